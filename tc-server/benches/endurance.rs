@@ -23,17 +23,20 @@ const WORK: Duration = Duration::from_secs(3);
 /// The minimum throughput of 64 clients, relative to one.
 const TOGETHER: f64 = 4.0;
 const CLIENTS: u64 = 512;
+/// The long run is measured after each of this many equal parts.
 const STEPS: u64 = 10;
 /// The limits for memory and disk, in MiB. The coordinator retains the latest finished transactions in full,
 /// and 15 minutes of outcomes.
 const MOST: (u64, u64) = (2_048, 1_024);
 
+/// The resident memory of this process, in MiB.
 fn memory() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or_default();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap_or_default() >> 10
 }
 
+/// The size of the files in a directory, in MiB.
 fn disk(path: &Path) -> u64 {
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
     entries
@@ -108,6 +111,8 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
             reporter.report(task.id, TaskOutcome::Done, "p1");
         }
     });
+
+    // First check: the throughput must grow with the number of clients.
     let next = Arc::new(AtomicU64::new(u64::MAX / 2));
     println!("{:>12} {:>24}", "clients", "transactions, one has 1.0");
     let mut baseline = None;
@@ -133,6 +138,8 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
             );
         }
     }
+
+    // Second check: memory and disk must stay within their limits.
     next.store(0, Relaxed);
     println!(
         "{:>12} {:>10} {:>12} {:>10} {:>12}",
@@ -168,6 +175,8 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
             return Err(format!("it grows beyond {} MiB of memory and {} MiB of disk", MOST.0, MOST.1).into());
         }
     }
+
+    // Finally, measure a restart on that log.
     driver.abort();
     running.stop().await;
     let begun = Instant::now();

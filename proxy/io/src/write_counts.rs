@@ -1,4 +1,7 @@
 //! Counts the writes of one database by account and statement, with and without an xid, for `atone coverage`.
+//!
+//! A statement is *tagged* if it has an xid. Its *shape* is its text without values. A table is *enlisted* if a global
+//! transaction has used it lately, so an untagged write to it may be a mistake.
 
 use atone_protocol::{
     activity::truncate,
@@ -30,7 +33,7 @@ pub enum Counted {
 /// The counts since the proxy started.
 #[derive(Default)]
 pub struct WriteCounts {
-    /// Each with the time of its last statement.
+    /// The counts by a hash of account, table and statement, each with the time of its last statement.
     entries: DashMap<u64, (CoverageEntry, Instant), RandomState>,
     hasher: RandomState,
     /// The enlisted tables as the database has last listed them, and when.

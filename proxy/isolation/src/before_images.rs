@@ -9,6 +9,10 @@
 //! 4. The read runs once, however long it takes, with each table [replaced](Guess::replacements) by its committed rows.
 //!
 //! A MySQL transaction at REPEATABLE READ has its snapshot already, so [`CommittedRead::in_snapshot`] replaces the first three steps.
+//!
+//! An *undecided* branch has committed locally, but its global transaction may still roll back. The *view* is the proxy's copy of
+//! the global locks, and a `Moment` is a time on its clock. A *suspect* is a branch that the read may have seen, together with
+//! its undo record. A read *hides* a change when it shows the before image in its place.
 
 use crate::{
     examine::{Depth, PartKeys, Question, Suspect, Unknown, confirmed_suspects},
@@ -80,14 +84,17 @@ pub struct CommittedRead<'a> {
 /// The rows to replace, if the snapshot is taken before anything else happens to them.
 #[derive(Default)]
 pub struct Guess {
+    /// The moment from before the guess. The snapshot is taken after it.
     since: Moment,
     /// By the table's name in lock keys.
     rows: BTreeMap<String, Vec<OldRow>>,
     /// The branches that have changed them.
     branches: BTreeSet<BranchId>,
+    /// The global transactions of those branches.
     writers: BTreeSet<Xid>,
     /// The lock keys of the rows.
     pub keys: Vec<LockKey>,
+    /// The hidden changes, which a later write of the same reader must not overwrite (`stale_rows`).
     stale: Vec<StaleRow>,
 }
 
@@ -232,6 +239,8 @@ impl CommittedRead<'_> {
 
     /// The rows to replace in a snapshot from this window. The branches that the `snapshot` has hidden count beside those of the
     /// view. `None` if the committed version of one is not known.
+    ///
+    /// `treatment` decides what becomes of one row, given its changes.
     async fn rows_in(
         &self,
         window: Window,
@@ -243,6 +252,7 @@ impl CommittedRead<'_> {
             return Err(NoImages("its own global transaction has rolled back"));
         }
 
+        // List the suspects in the order of their registration, with those that earlier reads of this snapshot have hidden.
         let parts = self.uses.parts(Role::Read, |rows| PartKeys::only_row(rows, self.constants));
         let question =
             Question { xid, window, changes: Changes::Visible, depth: Depth::Images, parts: &parts };
@@ -366,6 +376,7 @@ fn old_row(versions: &[Version<'_>]) -> Result<OldRow, NoImages> {
         return Err(NoImages("the proxy does not know which of a row's changes was the first"));
     }
 
+    // Collect the columns that the updates have changed. There is no such list after an insert or a delete.
     let mut changed = Some(BTreeSet::new());
     for Version { effect, .. } in versions {
         match (effect.before, &effect.row.after, &mut changed) {

@@ -3,6 +3,9 @@
 //! A closure reserves the tables' fence keys. The leader tells all proxies, whose global transactions then wait before their
 //! first statement on such a table. When it ends, they read their catalogs again. Like any reservation it is advice: it makes
 //! nobody fail, and only a fence or a lock check decides.
+//!
+//! A *reservation* is a place in the leader's queue for a lock key. A table's *fence key* is the lock key that stands for the
+//! whole table (`fence`). To *drain* a table is to wait for its present users.
 
 use atone_protocol::{LockKey, reservations::Reserve};
 use atone_proxy_coordinator_client::{CallError, Client};
@@ -29,6 +32,7 @@ pub enum Users {
 /// Keeps tables closed until it is dropped. The table [`atone_protocol::FENCE`] stands for the whole database.
 pub struct Closure {
     reservation: Reservation,
+    /// When the tables open again. `None`: only when the closure is dropped.
     reopens: watch::Sender<Option<Instant>>,
 }
 
@@ -39,6 +43,7 @@ struct Reservation {
 }
 
 impl Reservation {
+    /// The same request under a new ticket, which can be released on its own.
     fn another(&self) -> Self {
         let request = Reserve { ticket: self.coordinator.ticket(), ..self.request.clone() };
         Self { coordinator: self.coordinator.clone(), request }

@@ -1,6 +1,13 @@
-//! The place of DDL in the lock queue.
+//! Makes DDL wait its turn among global transactions, and makes their statements wait for DDL.
 //!
-//! DDL closes its tables (`super::closure`), and waits for their present users. Unless it is additive, a fence then goes up.
+//! DDL could make undo records unusable, so it takes these steps (`QueuedDdl`):
+//!
+//! 1. It *closes* its tables (`super::closure`): global transactions that do not use them yet must wait.
+//! 2. It *drains* them: it waits for their present users.
+//! 3. Unless it is additive, it raises a *fence* (`super::fence`), which keeps global locks out of those tables while it runs.
+//!
+//! A statement's *reach* is the set of tables that it may write. `DdlWatch` is the other side: it tells a session which closed
+//! tables its statement names, and clears the catalog cache after DDL.
 
 use super::{
     closure::{Closure, OPTIONAL_WAIT, Users},
@@ -57,8 +64,8 @@ impl QueuedDdl {
         self.closure.drain(tables_of(&self.site.reach), Users::All, wait).await
     }
 
-    /// Waits for the local transactions that it would wait for in the database. There it would also hold up
-    /// the reads that their commits need, and further branches of their global transactions.
+    /// Waits for the local transactions that the DDL would wait for in the database. There it would also hold up the reads that
+    /// their commits need, and further branches of their global transactions.
     #[dyn_future]
     pub async fn await_open_transactions(&self, wait: Duration) {
         let tables = tables_of(&self.site.reach).chain(self.children.iter().map(String::as_str));
@@ -128,7 +135,7 @@ impl QueuedDdl {
         self.reopen().await;
     }
 
-    /// Does that before the transaction of the DDL ends.
+    /// Like `end`, but before the transaction of the DDL ends.
     #[dyn_future]
     pub async fn reopen(&mut self) {
         if let Some(fence) = self.fence.take() {
@@ -166,6 +173,7 @@ pub struct DdlWatch {
     backend: Arc<Backend>,
     /// PostgreSQL: when each routine with DDL last queued, by OID. It is cleared when DDL changes a table.
     routines_queued_at: Cache<u32, Instant>,
+    /// Grows whenever this proxy learns of DDL, so that sessions can drop what they have cached.
     announcements: AtomicU64,
 }
 
@@ -175,6 +183,7 @@ pub struct Mentioned {
     pub table: String,
     /// The table's schema occurs too.
     pub is_qualified: bool,
+    /// When the table was closed.
     since: Instant,
 }
 

@@ -13,6 +13,9 @@
 //! Sessions that wait in that queue behind a global transaction cause no query, however long they wait.
 //!
 //! The coordinator asks only once a local transaction, DDL or an undo has been in a session's way for over 100 ms.
+//!
+//! A session is *bound* while it works for a global transaction. A *reservation* is its place in the coordinator's queue for a
+//! global lock. A statement's *gate* (`interrupt`) makes sure that an interrupt hits no other statement.
 
 use super::cancels::Cancels;
 use super::interrupt::{InterruptGate, InterruptOutcome};
@@ -53,6 +56,7 @@ pub struct DeadlockMonitor {
     resource: String,
     coordinator: Client,
     state: Mutex<State>,
+    /// Wakes `watch` when there may be something to watch.
     begun: Notify,
     /// The clients' own requests to end a statement. They come from the coordinator in the same way as its interrupts.
     pub cancels: Cancels,
@@ -72,6 +76,7 @@ struct State {
     queued: usize,
     /// When the coordinator last asked for all waits, on behalf of one of those sessions.
     asked_for_all: Option<Instant>,
+    /// The number of the latest `Registration`.
     registrations: u64,
     /// While the database is queried for waits: the connections that have changed their transaction meanwhile.
     reused: Option<BTreeSet<u64>>,
@@ -92,6 +97,7 @@ struct Report {
 
 struct BoundSession {
     xid: Xid,
+    /// The `Registration` that has made this entry. An older one of the same connection must not remove it.
     number: u64,
     /// The binding was reported to the coordinator, so its end must be reported too.
     reported: bool,
@@ -236,6 +242,8 @@ impl DeadlockMonitor {
                 self.report_waits(&long, BTreeMap::new());
                 continue;
             }
+
+            // Query the lock waits, and report them.
             let begun = Instant::now();
             self.state().reused = Some(BTreeSet::new());
             let waits = tokio::time::timeout(QUERY_TIMEOUT, self.waits(&backend)).await;
@@ -253,6 +261,8 @@ impl DeadlockMonitor {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }
+
+            // Back off while the same statements keep running.
             let same = long.keys().copied().collect::<BTreeSet<_>>();
             pause = if same == before {
                 (pause * 2).clamp(WAIT_THRESHOLD, MAX_POLL_INTERVAL - WAIT_THRESHOLD)
@@ -300,6 +310,8 @@ impl DeadlockMonitor {
             }
             None => true,
         });
+
+        // Report the end of each wait that is gone, and then each wait that is new, changed or due.
         let ended = state.reported.keys().filter(|connection| !waits.contains_key(connection));
         ended.for_each(|connection| self.send_wait(*connection, None, Vec::new()));
         let now = Instant::now();
@@ -430,6 +442,7 @@ impl State {
         self.queued > 0 && self.asked_for_all.is_some_and(|at| at.elapsed() < WATCH_ALL_FOR)
     }
 
+    /// The statements that have been in the database for `WAIT_THRESHOLD` or longer, by connection, each with its xid and start.
     fn long(&self) -> BTreeMap<u64, (Xid, Instant)> {
         let running = self.running.iter();
         let running = running.filter_map(|(connection, s)| Some((*connection, (s.xid, s.since?))));

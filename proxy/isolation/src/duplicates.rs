@@ -3,6 +3,10 @@
 //! If the existing row belongs to an undecided transaction, that may be undone, and the write should then succeed. So the error is
 //! checked like any other result (`writer_wait`). The server names the index and shows the value, but gives no lock key. Three things
 //! narrow the search: the index's name, the keys that the statement has reserved, and the words of the value.
+//!
+//! The *view* is the proxy's copy of the global locks, and a *mark* is a time on its clock. A statement *reserves* the keys that
+//! it expects to lock before it runs (`reservations`). A lock key *shows* its value as text for operators, and the words of that
+//! text are compared with those of the server's message.
 
 use super::{
     examine::{Depth, Met, Part, PartKeys, Question, examine},
@@ -47,6 +51,7 @@ pub(crate) fn words_of(text: &str) -> Option<BTreeSet<String>> {
     Some(words.map(str::to_ascii_lowercase).collect())
 }
 
+/// Whether a lock key shows values of this kind as the server's error message does.
 pub(crate) fn is_shown_alike(kind: &ColumnKind) -> bool {
     *kind == ColumnKind::Number || kind.is_mysql_text() || kind.is_postgres_type(&SHOWN_ALIKE)
 }

@@ -1,5 +1,10 @@
 //! The proxy's lease on a database's enlisted tables. While it lasts, a local write that reaches none of them needs no
 //! lock check, and is relayed. Without it, every write is checked.
+//!
+//! A table is *enlisted* at the coordinator before a global transaction locks rows in it, so no other table can have global
+//! locks. The *lease* is the coordinator's promise that this proxy's list of those tables is complete for a short time. A write
+//! that runs under it is *unchecked*. A write *reaches* its own table and those that foreign keys connect it with
+//! (`Neighborhood`).
 
 use atone_protocol::enlistment::{LEASE, Lease, LeaseRequest, RETIRE_AFTER, enlisted_name};
 use atone_proxy_coordinator_client::Client;
@@ -25,17 +30,20 @@ const CAPACITY: usize = 10_000;
 /// The enlisted tables of one database, as this proxy knows them.
 pub struct Enlistment {
     state: Mutex<State>,
+    /// Wakes `keep_lease` after enough local writes.
     wanted: Notify,
+    /// Signals the end of the last unchecked statement on some tables.
     drained: Notify,
     /// When this proxy last enlisted each table.
     requested: Cache<String, Instant>,
-    /// When it last enlisted what some names lead to.
+    /// When it last enlisted the tables that a statement may write through triggers and routines, by the names in that statement.
     followed: Cache<String, Instant>,
 }
 
 #[derive(Default)]
 struct State {
     leased_until: Option<Instant>,
+    /// The coordinator's version of `tables`.
     version: u64,
     tables: BTreeSet<String>,
     /// The number of unchecked statements that are running.
@@ -55,6 +63,7 @@ impl State {
         self.leased_until.is_some_and(|until| Instant::now() < until)
     }
 
+    /// The enlisted tables that unchecked statements are still using. Those statements began before the tables were enlisted.
     fn busy(&self) -> Vec<String> {
         let reached = self.running.keys().flat_map(|reach| reach.iter());
         reached.filter(|name| self.tables.contains(*name)).cloned().collect()
@@ -144,6 +153,9 @@ impl Enlistment {
             while self.state().writes < WRITES_BEFORE_LEASE {
                 self.wanted.notified().await;
             }
+
+            // Renew the lease until the local writes stop. Each request tells the coordinator which version of the list this
+            // proxy has, and which of its tables are still busy.
             let mut holder = rand::random();
             let mut written = Instant::now();
             while written.elapsed() < IDLE {

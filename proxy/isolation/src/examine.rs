@@ -13,6 +13,10 @@
 //! |---|---|---|---|
 //! | `missed_rows` and `duplicates`, for writes and locking reads | Waits. | Runs again. | Runs again. |
 //! | `writer_wait`, for `read_committed` | Waits. | Reads again. | Reads again. |
+//!
+//! The *view* is the proxy's copy of the global locks. A *window* is two moments on its clock between which the snapshot was
+//! taken. A *part* is one use of a table in the statement. A *suspect* is a listed branch with its undo record. A *split commit*
+//! is a committed transaction with several branches, of which a snapshot may include only some.
 
 #[cfg(test)]
 mod tests;
@@ -269,12 +273,13 @@ async fn outage(undecided: &UndecidedRows, question: &Question<'_>) -> Option<Ca
 }
 
 impl Question<'_> {
-    /// `None` stands for all tables.
+    /// The tables that the question is about. `None` stands for all tables.
     fn tables(&self) -> Option<Vec<String>> {
         self.parts.iter().map(|part| (part.table != ANY_TABLE).then(|| part.table.to_owned())).collect()
     }
 }
 
+/// Step 1: the branches that the view has for this question.
 async fn list(
     source: &impl Branches,
     question: &Question<'_>,
@@ -323,6 +328,7 @@ impl Suspect {
         }
     }
 
+    /// One of the branch's keys, which stands for all its rows.
     fn any_row(&self) -> MetRow {
         self.row(self.seen.branch.keys[0].clone(), Evidence::NoImages)
     }

@@ -29,7 +29,9 @@ const DRAIN: Duration = Duration::from_millis(100);
 
 /// While this exists, no global transaction holds or takes a lock in its tables.
 pub struct Fence {
+    /// Dropping it asks the fence's task to lift the fence.
     lift: oneshot::Sender<()>,
+    /// Completes when that task has finished.
     lifted: oneshot::Receiver<()>,
 }
 
@@ -37,7 +39,7 @@ pub struct Fence {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Victim {
     Statement,
-    /// DDL has had its turn, and that transaction's wait is short.
+    /// The other transaction fails. DDL has had its turn, and that transaction's wait is short.
     Transaction,
 }
 
@@ -97,6 +99,8 @@ impl FenceSite {
         self.coordinator.check(wanted.into_request(&self.backend, None, self.session, wait)).await
     }
 
+    /// Renews the fence until `lift` is dropped, and then releases it. Each renewal takes a new fence before it releases the old
+    /// one.
     async fn keep(
         &self,
         mut holder: Holder,
@@ -136,6 +140,7 @@ impl FenceSite {
         self.release(holder).await;
     }
 
+    /// Begins a global transaction, and registers a branch with the fence keys of the tables. It does not wait for their rows.
     async fn take(&self, wait: Duration) -> Result<Holder, CallError> {
         let Self { backend, coordinator, .. } = self;
         if backend.is_read_only() {
@@ -171,7 +176,7 @@ impl FenceSite {
         taken.map(|_| (xid, branch))
     }
 
-    /// Reporting the branch as failed frees its locks at once and leaves nothing to undo.
+    /// Ends the fence's transaction. Reporting the branch as failed frees its locks at once and leaves nothing to undo.
     async fn release(&self, (xid, branch): Holder) {
         let coordinator = &self.coordinator;
         let released = async {

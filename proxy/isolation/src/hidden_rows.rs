@@ -1,5 +1,8 @@
 //! Finds the rows that undecided branches *hide* from a statement: their before image meets its condition, and a branch has
 //! changed or deleted them. One database would still show those rows, and make the statement wait for them.
+//!
+//! For example, a branch has set order 1 from `open` to `void`. That hides the order from `UPDATE … WHERE state = 'open'`. The
+//! *view* is the proxy's copy of the global locks, and a `Moment` is a time on its clock.
 
 use super::{
     examine::{Depth, Evidence, Met, MetRow, Part, Question, examine},
@@ -110,7 +113,7 @@ impl TableUses {
         })
     }
 
-    /// Whether such a change seems to have been undone after a moment.
+    /// Whether a change of a column of the conditions seems to have been undone after a moment. `None` if there is no view.
     pub(crate) fn was_undone(&self, undecided: &UndecidedRows, since: Moment) -> Option<bool> {
         // Without any event since then, there is nothing to list.
         if self.is_empty() || undecided.mark() == since {

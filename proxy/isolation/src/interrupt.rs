@@ -21,7 +21,9 @@ pub struct InterruptGate {
 
 #[derive(Default)]
 struct GateState {
+    /// The client's statement has finished, so no interrupt may be sent.
     closed: bool,
+    /// The deadlock cycle, from when an interrupt is about to be sent.
     cycle: Option<Vec<String>>,
     /// The interrupt was sent completely. If `cycle` is set without this, the attempt was abandoned midway.
     sent: bool,

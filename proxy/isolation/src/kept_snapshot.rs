@@ -6,6 +6,9 @@
 //!
 //! Of a branch that came or went within the window, only the snapshot itself can tell. A branch commits its undo record with its
 //! rows, and its undo ends that record. So the snapshot has the branch's changes if, and only if, it has that record.
+//!
+//! The *view* is the proxy's copy of the global locks. A *moment* is a time on its clock, and a *window* is the time between two
+//! of them. A read *hides* a change when it is answered from that change's before image (`before_images`).
 
 use crate::{
     examine::{Depth, PartKeys, Question, Suspect, rows_met},
@@ -51,7 +54,7 @@ struct Taken {
 }
 
 impl KeptSnapshot {
-    /// That of a transaction whose statements since this moment have not been followed.
+    /// The snapshot of a transaction whose statements since this moment have not been followed.
     pub fn unknown_since(since: Moment) -> Self {
         Self { since: Some(since), ..Self::default() }
     }
@@ -88,6 +91,7 @@ impl KeptSnapshot {
         self.is_doubtful
     }
 
+    /// The window in which the snapshot was taken. It has no end until a statement has certainly had the snapshot.
     pub fn window(&self) -> Window {
         Window {
             since: self.since.unwrap_or_default(),

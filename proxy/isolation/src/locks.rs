@@ -1,4 +1,9 @@
 //! Global lock keys, and sets of them.
+//!
+//! A lock key names a table, an index and a *canonical* value, whose bytes are the same for all values that the index treats as
+//! equal. A write locks its row's key and unique values exclusively. For foreign keys, it locks the values that others may
+//! reference exclusively, and the parent values that it references in shared mode. A *counter update* only adds to columns that
+//! were declared as counters, so several transactions may hold its lock at once.
 
 use super::key_set::KeySet;
 use atone_protocol::{EXISTENCE, LockKey};

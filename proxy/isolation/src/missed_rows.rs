@@ -10,6 +10,10 @@
 //! * If there is none, the result stands. That is the usual case, and costs no query.
 //! * If such a branch is still undecided, the statement waits for it. After a commit, the result stands.
 //! * After an undo, or if the view cannot tell, the statement runs again where it can, and otherwise fails with a retryable error.
+//!
+//! A branch *hides* a row if the row's before image meets the statement's condition, and the branch has changed or deleted it.
+//! The *view* is the proxy's copy of the global locks, and a *mark* is a time on its clock. A *reservation* is a place in the
+//! leader's queue for a key.
 
 use super::{
     examine::{Depth, Met, Part, PartKeys, Question, examine},

@@ -2,6 +2,10 @@
 //!
 //! If an undecided transaction has deleted the parent, that may be undone, and the write should then succeed. A write that gives the
 //! parent's key as a constant has reserved it, and has waited already. For any other, the error is checked like a result (`writer_wait`).
+//!
+//! The *view* is the proxy's copy of the global locks, and a *mark* is a time on its clock. A branch that inserts or deletes a
+//! referenced value holds an *existence lock* on it. The server's error gives no lock key, so the words of its message are
+//! compared with the text of each such lock.
 
 use crate::restricted::NoConstants;
 use crate::{

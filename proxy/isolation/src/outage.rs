@@ -8,6 +8,8 @@
 //! | Belongs to a branch that the view had as undecided | Is answered from its before images |
 //! | Has been undone since the read began | Fails |
 //! | Is unknown to the view | Fails. The record may be committed or forged, so its images are never shown. |
+//!
+//! The *view* is the proxy's copy of the global locks, and a `Moment` is a time on its clock.
 
 use crate::{
     examine::{Question, Suspect, Unknown},
@@ -28,6 +30,7 @@ use std::{
 };
 use tokio::sync::{Mutex, Notify};
 
+/// The pause between two lists in the background.
 const PAUSE: Duration = Duration::from_millis(200);
 /// After a longer time without a list, a record may have been undone and deleted unseen. The margin is for the drift of clocks.
 const LONGEST_GAP: Duration = UNDONE_RETENTION.saturating_sub(Duration::from_millis(100));
@@ -70,6 +73,8 @@ impl UndecidedRows {
         }
     }
 
+    /// Lists the undo table once, and updates `lists`. They start anew after a gap, and are dropped if there are too many
+    /// records.
     async fn list_undo_table(&self, lists: &mut Option<Lists>) -> Result<(), BackendError> {
         let backend = &self.backend;
         let asked = Instant::now();
@@ -82,6 +87,8 @@ impl UndecidedRows {
         if listed.len() > MAX_RECORDS {
             return Ok(());
         }
+
+        // Read the records that are new since the last list.
         let is_new =
             |id: &(Xid, BranchId)| lists.as_ref().is_none_or(|lists| !lists.records.contains_key(id));
         let new = Vec::from_iter(listed.keys().copied().filter(is_new));
@@ -139,6 +146,9 @@ impl UndecidedRows {
             None if !is_in_view => Vec::new(),
             None | Some(Seen::Incomplete) => return Err(Unknown::Gap),
         };
+
+        // Take the branches that the view has, and correct their states by the undo table. One that had ended before the snapshot
+        // is left out.
         let id = |seen: &SeenBranch| (seen.branch.xid, seen.branch.id);
         let mut suspects = Vec::new();
         let images = self.images(&Vec::from_iter(known.iter().map(|seen| seen.branch.clone()))).await;
@@ -157,6 +167,7 @@ impl UndecidedRows {
             suspects.push(Suspect { seen, record });
         }
 
+        // Add the records that the view does not know.
         for (&(writer, id), listed) in lists.records.iter().filter(|_| !is_in_view) {
             let is_known = self.view().peek(|view| view.has_branch(writer, id)) == Some(true);
             if Some(writer) != xid
@@ -170,6 +181,7 @@ impl UndecidedRows {
     }
 }
 
+/// A branch that only the undo table shows. It counts as undone, so a read that it concerns fails.
 fn unknown_branch(xid: Xid, id: BranchId) -> SeenBranch {
     let branch = UndecidedBranch {
         xid,

@@ -14,6 +14,10 @@
 //! | MySQL's text under one of the [`PLAIN_COLLATIONS`] | `=` and IN, if both sides are printable ASCII. Case and trailing spaces are ignored. |
 //! | Date, DATETIME or DECIMAL in a unique key | `=`, IN |
 //! | PostgreSQL's `numeric`, `timestamp` and `timestamptz` | `=`, IN |
+//!
+//! For example, a branch has changed the note of order 7. That cannot affect `SELECT total FROM orders` by the first proof, or
+//! `SELECT * FROM orders WHERE id = 8` by the second. A change is *undecided* while its global transaction may still roll back.
+//! An `Effect` is one row's before and after image, and a `Shape` is its table's columns as the undo record has them.
 
 use super::restricted::{Constants, Restricted};
 use crate::locks::lock_key;
@@ -105,6 +109,8 @@ impl<'a> Condition<'a> {
         self.evaluate(&self.tree, shape, image, &|_| true)
     }
 
+    /// Whether an image meets this part of the condition. `is_reliable` tells whether the value at a place in the image may be
+    /// used.
     fn evaluate(
         &self,
         tree: &Tree,
@@ -216,7 +222,7 @@ impl Domain {
 }
 
 impl Comparison {
-    /// `None` if that is not known.
+    /// Whether a column's value passes this comparison. `None` if that is not known.
     fn passes(&self, domain: Domain, value: Option<&[u8]>) -> Option<Match> {
         let passes = match (self, value) {
             (Self::IsNull, _) => value.is_none(),
@@ -252,6 +258,7 @@ impl Binder<'_> {
         }
     }
 
+    /// The tree for one test of a column. `None` if the proxy cannot repeat that test exactly.
     fn comparison(&self, name: &str, test: &Test) -> Option<Tree> {
         let column = self.entry.column_named(name)?;
         let domain = self.domain(column)?;
@@ -290,7 +297,7 @@ impl Binder<'_> {
         Some(Tree::Column(column, domain, comparison))
     }
 
-    /// `None` for a column whose comparisons only the server can repeat.
+    /// How a column's values are compared. `None` for a column whose comparisons only the server can repeat.
     fn domain(&self, column: usize) -> Option<Domain> {
         let kind = &self.table.columns[column].kind;
         let collation = self.entry.loose_collation(&self.table.columns[column].name);

@@ -3,6 +3,10 @@
 //! A statement reserves the keys that it is expected to lock, and waits for them without their row locks. Afterwards
 //! the keys that it did lock take their place. Only a key that another session may want is awaited at the leader. That
 //! wait outlasts an election. In a longer outage the statement runs, and the check after it decides.
+//!
+//! A statement that waited for a global lock while it held the row lock would block the holder's undo. Reserving first avoids
+//! that. A *ticket* identifies one reservation. To *hold* one is to take it without waiting. The *view* is the proxy's copy of
+//! the global locks. A table is *closed* while DDL waits for it (`closure`), and its *fence key* stands for the whole table.
 
 use super::{
     closure::{BRIEF_CLOSURE, Closure, OPTIONAL_WAIT, Users},
@@ -179,6 +183,7 @@ impl Reservations {
         }
     }
 
+    /// Sends one request for those keys that the local transaction has not reserved yet.
     async fn request_new(&mut self, xid: Option<Xid>, mut locks: Locks, parents: &[LockKey]) -> Progress {
         let keeps_turn = std::mem::take(&mut self.keeps_turn);
         let mut parents =
@@ -196,6 +201,8 @@ impl Reservations {
         self.expected.locks.extend(&parents);
         let request = Reserve { parents: parents.shared.into_vec(), keeps_turn, ..self.request(xid, locks) };
         self.expected.tickets.push(request.ticket);
+
+        // The view decides whether another session may want the keys. Only then does the statement wait at the leader.
         let awaits_leader = self.view.may_lag_behind_peers() && Box::pin(self.needs_leader(&request)).await;
         let reserving = if awaits_leader {
             self.view.reserve_at_new_leader(request)
@@ -353,6 +360,8 @@ impl Queued {
             }
             () = outage(&coordinator) => {}
         }
+
+        // The wait is over without an answer. Ask once more without waiting, so that a global lock is reported as a conflict.
         if !coordinator.connected() {
             return Ok(false);
         }
@@ -360,7 +369,8 @@ impl Queued {
     }
 }
 
-/// Other failures are left to Register and the lock check.
+/// Turns the leader's answer into whether the request has waited, or a refusal that ends the statement. Other failures are left
+/// to Register and the lock check.
 fn outcome(answer: Result<bool, CallError>) -> Result<bool, Box<Refusal>> {
     match answer {
         Ok(waited) => Ok(waited),
@@ -371,6 +381,7 @@ fn outcome(answer: Result<bool, CallError>) -> Result<bool, Box<Refusal>> {
     }
 }
 
+/// Completes once the coordinator has been unreachable for `OUTAGE_SECONDS`.
 async fn outage(coordinator: &Client) {
     let mut seconds = 0;
     while seconds < OUTAGE_SECONDS {

@@ -1,4 +1,7 @@
 //! [`Restricted`]: a table with a statement's condition on it, and [`Constants`]: the values of one run of that statement.
+//!
+//! The proxy evaluates that condition on the row images of undecided changes, to prove that they cannot affect the statement
+//! (`proof`).
 
 use atone_proxy_database::Entry;
 use atone_sql::{
@@ -11,7 +14,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone)]
 pub struct Restricted {
     pub entry: Arc<Entry>,
-    /// It may have markers in place of the statement's values.
+    /// The condition. It may have markers in place of the statement's values.
     pub predicate: Arc<Predicate>,
     /// The columns on which the statement's choice of rows depends. `None` stands for all.
     pub depends_on: Option<Arc<[String]>>,

@@ -12,6 +12,9 @@
 //! undo since step 1, the rows may be others, and the next round begins.
 //!
 //! A reservation can be lost or passed. So the wait ends with the keys that `missed_rows` must check after the statement.
+//!
+//! To *reserve* a key is to take a place in the leader's queue for it (`reservations`). The *view* is the proxy's copy of the
+//! global locks. A statement's *given* keys are those whose values its text has, as in `WHERE id = 7`.
 
 use super::{
     examine::{Met, Unknown},

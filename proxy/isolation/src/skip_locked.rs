@@ -1,4 +1,7 @@
 //! Bounds how often a SKIP LOCKED read is repeated because of globally locked rows.
+//!
+//! The server skips only rows that have a row lock, so it may return a row that has only a global lock. The service account then
+//! locks that row briefly, and the read runs again.
 
 use atone_protocol::LockKey;
 use std::collections::BTreeMap;
@@ -13,6 +16,7 @@ const MAX_RUNS_PER_ROW: usize = 16;
 #[derive(Debug, Default)]
 pub struct SkipAttempts {
     runs: usize,
+    /// How many runs have returned each locked row.
     rows: BTreeMap<LockKey, usize>,
 }
 

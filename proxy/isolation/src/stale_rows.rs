@@ -33,6 +33,7 @@ pub struct Reader {
     pub xid: Option<Xid>,
 }
 
+/// For whom a row is remembered.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Owner {
     Connection(u64),
@@ -166,6 +167,7 @@ impl StaleRows {
     }
 }
 
+/// The statement's uses of tables in this role, each with its condition.
 fn conditions<'u>(
     uses: &'u TableUses,
     role: Role,

@@ -72,7 +72,7 @@ impl Streaks {
 /// One session's failed runs, and its turn.
 #[derive(Default)]
 pub struct Turn {
-    /// It may have a large text, which an idle session must not keep.
+    /// The session's latest statement. It may have a large text, which an idle session must not keep.
     statement: Option<Weak<dyn RunningStatement>>,
     /// Its [`Self::counted_text`] when it ended.
     ended_text: Option<String>,
@@ -80,8 +80,10 @@ pub struct Turn {
     failed_on: Option<BTreeSet<String>>,
     /// The statement's last run has failed, and has been counted.
     has_failed: bool,
-    /// The same text may succeed in other sessions, with other values. That must not end the streak of this one.
+    /// This session's own streak, with its statement's text. The same text may succeed in other sessions, with other values. That
+    /// must not end this streak.
     own: Option<(String, Streak)>,
+    /// Keeps the tables closed during the statement's turn.
     closure: Option<Closure>,
 }
 

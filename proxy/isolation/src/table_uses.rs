@@ -2,6 +2,10 @@
 //!
 //! A plan builds it from the statement's outline and the catalog entries of its tables. What is not known of a table stands for any
 //! of its rows.
+//!
+//! The *outline* is what the SQL parser has found in the statement: its tables and their conditions. A check asks which undecided
+//! rows the statement has met, and that *question* has one *part* for each use of a table (`examine`). A table's *heirs* are the
+//! PostgreSQL tables that inherit from it.
 
 use super::{
     examine::{Part, PartKeys},

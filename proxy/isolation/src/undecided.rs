@@ -3,6 +3,11 @@
 //! The database shows such changes as committed. The true committed state is each table with its undecided rows replaced
 //! by their before images. The set is small, so statements can look at it and need not wait for whole tables. The
 //! proxy's view of the global locks lists the branches, and their undo records have the images.
+//!
+//! The *view* is a copy of the leader's locks, which a stream of events keeps up to date. A *mark* is a time on its clock. The
+//! view is certainly current while it has a *lease*, or after a question to the leader has *confirmed* it. Methods that say
+//! "seems" use it without either, so their answer is only advice. A table is *enlisted* if global transactions have used it
+//! lately. No other table has global locks.
 
 use super::record_cache::{InView, RecordCache};
 use crate::outage::Outage;
@@ -352,6 +357,8 @@ impl UndecidedRows {
     /// The images of each of these branches. It takes one query if any are not cached.
     pub async fn images(&self, branches: &[UndecidedBranch]) -> Vec<Images> {
         let id = |branch: &UndecidedBranch| (branch.xid, branch.id);
+
+        // Look in the cache. If another session is reading a missing record, wait for it, and look again.
         let from_cache = || Vec::from_iter(branches.iter().map(|branch| self.records.get(branch.id)));
         let mut cached = from_cache();
         let mut _loading = Vec::new();
@@ -361,6 +368,8 @@ impl UndecidedRows {
                 Box::pin(self.records.begin_loading(uncached.map(|(branch, _)| branch.id).collect())).await;
             cached = from_cache();
         }
+
+        // Read the other records from the database, except those that are known to be too large.
         let oversized = Vec::from_iter(
             branches.iter().map(|branch| branch.id).filter(|id| self.records.is_oversized(*id)),
         );
@@ -407,6 +416,7 @@ impl UndecidedRows {
         }
     }
 
+    /// Checks and decodes a stored record, and caches it.
     fn decode(&self, branch: &UndecidedBranch, (status, parts): Stored) -> Images {
         let key = branch.undo_key.map_or(SigningKey::Unsigned, SigningKey::Known);
         let signer = Signer { xid: branch.xid, branch: branch.id, resource: self.backend.name(), key };

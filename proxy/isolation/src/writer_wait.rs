@@ -3,6 +3,9 @@
 //! After their commit the statement's result stands. After an undo, or if the view cannot tell, it does not. Later writers cannot have
 //! changed what the statement has seen, so they are not waited for. A statement that undos fail again and again gets a
 //! [turn](super::starvation).
+//!
+//! A row is *undecided* while the global transaction that has changed it, its *writer*, may still roll back. The *view* is the
+//! proxy's copy of the global locks. `examine` finds the rows that a statement has *met*: those on which its result may depend.
 
 use super::{
     closure::OPTIONAL_WAIT,
@@ -36,7 +39,7 @@ pub struct Finding {
     purpose: Purpose,
     /// The tables that it was asked about.
     tables: Vec<String>,
-    /// It was asked about rows whose keys are not known.
+    /// The view was asked about rows whose keys are not known. Only such a statement can starve.
     is_wide: bool,
 }
 
@@ -209,6 +212,7 @@ impl LockCheck<'_> {
         Ok(())
     }
 
+    /// Waits for the finding's writers and asks the view again, until none is left, one has been undone, or `wait` has passed.
     async fn follow_writers(&mut self, finding: &mut Finding, wait: Duration) -> Result<(), MissError> {
         let deadline = Instant::now() + wait;
         if !matches!(finding.purpose, Purpose::Keys(..)) && !finding.tables.is_empty() {

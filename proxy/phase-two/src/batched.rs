@@ -2,6 +2,9 @@
 //!
 //! It uses cached table definitions and the recorded order of changes. If anything is not as expected, the undo starts
 //! again step by step, which can reorder steps and say why it is blocked.
+//!
+//! The *guard* is the insert into the undo table that finds out whether the branch has committed locally (`guard`). An `Entry` is
+//! a table's definition in the catalog cache.
 
 use super::rows::{keeps_columns, keeps_keys, keys_of, place_rows};
 use atone_protocol::planted::{Bug, planted};
@@ -82,6 +85,7 @@ pub(crate) async fn undo(
     }
 }
 
+/// Locks, restores and verifies the rows. Returns false if anything is not as the record says.
 async fn attempt(
     tx: &mut Tx,
     signer: Signer<'_>,
@@ -122,7 +126,7 @@ async fn attempt(
     Ok(restored.is_some_and(|rows| rows.iter().map(Option::as_ref).eq(record.first_images())))
 }
 
-/// The rows in the record's order.
+/// The rows in the record's order, given those that were found in each table. `None` if one cannot be placed.
 fn in_order(record: &UndoRecord, found: Option<Vec<Vec<Captured>>>) -> Option<Vec<Option<Row>>> {
     let mut rows = vec![None; record.rows.len()];
     found?.into_iter().enumerate().all(|(at, read)| place_rows(record, at, read, &mut rows)).then_some(rows)

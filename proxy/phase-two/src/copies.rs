@@ -1,4 +1,7 @@
 //! The rows of a table without a key, which are compared by counting equal ones.
+//!
+//! Such a row's *canonical key* is made from all its values, so equal rows (*copies*) have the same one. An undo cannot tell the
+//! copies apart. It only needs their number to be right before and after its steps.
 
 use atone_proxy_database::{BackendError, Entry, Tx};
 use atone_sql::table::{Datum, Row};

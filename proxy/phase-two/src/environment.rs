@@ -1,4 +1,8 @@
 //! What an undo does about the tables' own expressions, which the server evaluates again for the restored rows.
+//!
+//! A generated column or an index on an expression may depend on session settings, such as the time zone. The *environment* is
+//! the writer's values of those settings, which the undo record has. The undo runs with them, and then verifies the computed
+//! values.
 
 use super::{stepwise::Undo, stop::Stop};
 use atone_proxy_database::{Entry, TIME_ZONE};

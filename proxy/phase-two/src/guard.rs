@@ -3,6 +3,9 @@
 //! Inserting it waits for the outcome of any uncommitted undo record of the branch. Once the guard is
 //! committed, the branch can never commit. There is no SELECT … FOR UPDATE first: on MySQL, two of those on a
 //! missing row deadlock when both insert.
+//!
+//! A guard is a row in the undo table with the same primary key as the branch's undo record. The branch inserts that record in
+//! its own local transaction, so only one of the two can exist.
 
 use atone_protocol::{BranchId, Xid, dyn_future};
 use atone_proxy_database::{Backend, BackendError, Tx};
@@ -52,7 +55,7 @@ pub(crate) async fn place(
     })
 }
 
-/// Runs the insert, and terminates sessions that block it for too long.
+/// Runs the insert, and terminates sessions that block it for too long. Returns the status of the branch's row, if it has one.
 async fn insert(
     backend: &Backend,
     tx: &mut Tx,

@@ -1,5 +1,8 @@
 //! Inspection of a branch for an operator: each row's before image, after image and current value, as text.
 //! It locks no rows.
+//!
+//! A row is *dirty* if somebody has changed it outside the global transaction, so that it blocks the undo. A *resolution* is an
+//! operator's way to finish such a branch.
 
 use super::{
     remedy,
@@ -40,9 +43,9 @@ impl Selection {
 pub(crate) struct Found {
     pub record: UndoRecord,
     pub current: Vec<Option<Row>>,
-    /// Those of the record's tables. `None` if the rows of one cannot be compared.
+    /// The catalog entries of the record's tables. `None` if the rows of one cannot be compared.
     pub entries: Vec<Option<Arc<Entry>>>,
-    /// Why not.
+    /// Why some rows cannot be compared. It is empty if all can.
     pub trouble: String,
 }
 
@@ -66,7 +69,7 @@ pub(crate) async fn inspect(
 }
 
 impl Found {
-    /// The inner error says why the branch has no rows.
+    /// Reads a branch's record and its current rows. The inner error says why the branch has no rows.
     pub(crate) async fn read(
         tx: &mut Tx,
         signer: Signer<'_>,
@@ -120,6 +123,8 @@ impl Found {
         let Self { record, current, entries, trouble } = self;
         let mut inspection =
             Inspection { record: "normal".into(), trouble: trouble.clone(), ..Inspection::default() };
+
+        // Count the rows in each state. `asked` gets the dirty and unknown ones, so that they come first.
         let (mut asked, mut others) = (Vec::new(), Vec::new());
         for (at, (row_entry, before)) in record.rows.iter().zip(record.first_images()).enumerate() {
             let is_known = entries[row_entry.table as usize].is_some();
@@ -151,6 +156,7 @@ impl Found {
             asked.append(&mut others);
         }
 
+        // Format as many as fit.
         let mut bytes = 0;
         for (at, images, state) in asked.iter().take(selection.max_rows.min(MAX_ROWS)) {
             if bytes > MAX_BYTES {
@@ -178,7 +184,7 @@ pub(crate) fn cut(inspection: &mut Inspection, max_bytes: usize) {
     inspection.rows.truncate(kept);
 }
 
-/// The same comparison as in the dirty-write check.
+/// A row's state, by the same comparison as in the dirty-write check. `as_left` means as the branch has left it.
 fn state(images: &Images<'_>) -> &'static str {
     match (images.after, images.current) {
         (after, current) if after == current => "as_left",
@@ -189,6 +195,7 @@ fn state(images: &Images<'_>) -> &'static str {
     }
 }
 
+/// Formats the images of the record's row `at`, column by column.
 async fn inspected_row(
     tx: &mut Tx,
     record: &UndoRecord,
@@ -198,6 +205,8 @@ async fn inspected_row(
 ) -> Result<InspectedRow, BackendError> {
     let row_entry = &record.rows[at];
     let shape = &record.tables[row_entry.table as usize];
+
+    // Convert all values to text in one call, and then hand the texts out in the same order.
     let all = [images.before, images.after, images.current, images.becomes.flatten()];
     let mut asked: Vec<(&ColumnKind, &[u8])> = Vec::new();
     for (at, column) in shape.columns.iter().enumerate() {

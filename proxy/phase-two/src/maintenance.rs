@@ -1,5 +1,8 @@
 //! Background tasks of one database: deleting the undo records of committed branches, sweeping guards and
 //! undone records, counting undo rows, and recording the coordinator's log position.
+//!
+//! It also has the queues in which the coordinator's tasks for that database wait. An undo that is slow while others wait is
+//! *postponed*: its next attempt runs in a queue of its own. A *guard* is a row that keeps a branch from committing (`guard`).
 
 use super::{
     LIMIT, forget,
@@ -51,12 +54,14 @@ pub(crate) struct Maintenance {
     /// The undos that are in `postponed`. They may wait for as long as they must, since no other task queues behind them.
     slow_undos: InFlight,
     other_tasks: InFlight,
+    /// The undos that have given way to other tasks.
     pub postponed: Arc<DashSet<Work>>,
     deletions: mpsc::Sender<Deletion>,
     _tasks: JoinSet<()>,
 }
 
 impl Maintenance {
+    /// Starts the background tasks. Each is restarted if it panics.
     pub(crate) fn begin(backend: Arc<Backend>, coordinator: &Client) -> Self {
         let (deletions, mut waiting) = mpsc::channel(MAX_QUEUED);
         let mut tasks = JoinSet::new();

@@ -1,4 +1,7 @@
 //! What the coordinator or an operator wants done with a branch that is rolled back.
+//!
+//! Usually that is a plain undo. If the undo is blocked by changed rows, an operator previews another *remedy*, and then orders
+//! it. The *digest* is a hash of the rows at the preview.
 
 use crate::stop::Stop;
 use atone_protocol::resolutions::{Operator, Remedy, Summary};

@@ -1,4 +1,7 @@
 //! Phase two of branches that no coordinator knows, on an operator's command.
+//!
+//! Such *orphans* remain when the coordinator has lost its log. Nobody knows their transactions' outcomes, so an operator chooses
+//! to keep or to undo each.
 
 use super::{
     inspect::{Selection, inspect},
@@ -20,7 +23,7 @@ pub struct StoredBranch<'a> {
 }
 
 impl<'a> StoredBranch<'a> {
-    /// All of a database, in the order in which they must be undone.
+    /// All such branches of a database, in the order in which they must be undone.
     #[dyn_future]
     pub async fn all(backend: &'a Backend) -> Result<Vec<Self>, BackendError> {
         let prepared = match backend.prepared().await {

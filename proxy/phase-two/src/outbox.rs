@@ -57,7 +57,8 @@ pub async fn run(backend: Arc<Backend>, coordinator: Client) {
     tokio::join!(outbox, barrier, std::future::pending::<()>());
 }
 
-/// The monitor of the primary reports a database that is down.
+/// Logs a failure, and returns the value otherwise. A database that is down is not logged, since the monitor of the primary
+/// reports it.
 fn log<T>(backend: &Backend, result: Result<T, BackendError>) -> Option<T> {
     match &result {
         Err(error) if !error.is_unreachable() => {
@@ -68,6 +69,7 @@ fn log<T>(backend: &Backend, result: Result<T, BackendError>) -> Option<T> {
     result.ok()
 }
 
+/// Brings the outbox table up to the current definition, and retries with growing pauses.
 async fn migrate(backend: &Backend) {
     let (mut pause, longest) = MIGRATION_PAUSES;
     while !backend.messaging().is_migrated() {

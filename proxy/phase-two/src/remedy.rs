@@ -1,4 +1,7 @@
 //! What each [`Remedy`] makes of a branch's rows. The undo and its preview both ask here, so they agree.
+//!
+//! A *remedy* is a way to finish a branch that is rolled back. A *direct write* is a change of its rows that has bypassed the
+//! global locks. A row is *dirty* if such a write blocks its undo.
 
 use atone_protocol::resolutions::Remedy;
 use atone_proxy_database::{Backend, Entry, automatic_columns, quantity_columns};

@@ -1,4 +1,8 @@
 //! Answers an operator's [`Request`]: the preview of a resolution, the resolution itself, and the lasting record.
+//!
+//! An undo is blocked if somebody has changed its rows meanwhile. A *resolution* finishes such a transaction with a *remedy* that
+//! the operator chooses, such as to overwrite the rows or to keep them. The preview shows what each branch's rows would become,
+//! and gives a *digest* of the rows as they are. The resolution applies only while that digest still matches.
 
 use super::{
     inspect::{self, Found, MAX_BYTES, Selection},
@@ -38,6 +42,7 @@ pub(crate) fn signer(backend: &Backend, xid: Xid, branch: BranchId, key: Option<
     Signer { xid, branch, resource: backend.name(), key: key.map_or(SigningKey::Unsigned, SigningKey::Known) }
 }
 
+/// Previews the branches, newest first, up to the first that has an obstacle. Each later one gets a plain undo if that is enough.
 async fn preview(
     backend: &Backend,
     xid: Xid,
@@ -97,6 +102,7 @@ async fn preview_branch(
     step.digest = found.digest(backend);
     found.rebase(backend);
 
+    // Try the remedies, and remember the rows that this branch leaves for the older ones.
     let mut result = Err(String::new());
     for remedy in remedies {
         (step.remedy, result) = (*remedy, result_of(backend, &found, *remedy));
@@ -133,6 +139,7 @@ fn result_of(backend: &Backend, found: &Found, remedy: Remedy) -> Result<Vec<Opt
     }
 }
 
+/// Takes the previewed steps in order. The reply has the number of finished steps, and why the next one has failed.
 async fn apply(
     backend: &Backend,
     xid: Xid,

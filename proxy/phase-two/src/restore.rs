@@ -6,6 +6,8 @@
 //! 3. Lock the rows, check them for dirty writes, restore them and verify the result. `batched` sends the statements of a small,
 //!    simple branch together. `stepwise` does it for all others, and whenever the rows are not as the branch has left them.
 //! 4. Mark the record as undone, and commit.
+//!
+//! The *lasting record* is the table `atone.resolutions`. It keeps an account of each branch whose rows others had changed.
 
 use super::{
     batched,
@@ -51,7 +53,7 @@ pub(crate) enum Restored {
     Postponed(&'static str),
 }
 
-/// The running undo's view of its queue.
+/// What the running undo knows of its queue, and what it reports of its waits.
 #[derive(Default)]
 pub(crate) struct Turn {
     /// Set if the undo should give way while tasks wait in this queue.
@@ -240,7 +242,7 @@ async fn give_up(tx: Tx, stop: Stop) -> Result<Restored, BackendError> {
     }
 }
 
-/// The cause of an error that a retry cannot help. Any other is returned as it is.
+/// Describes an error that a retry cannot help, so that it blocks the undo. Any other error is returned as it is.
 fn lasting_cause(error: BackendError) -> Result<String, BackendError> {
     match error.refusal() {
         Some(why) => Ok(format!("the database refuses the undo: {why}")),

@@ -1,4 +1,8 @@
 //! Reads the current state of an undo record's rows.
+//!
+//! In these functions, `at` is the index of a table in the record, and `current` has a place for each of the record's rows, with
+//! `None` for a row that does not exist. A *canonical key* is a key's bytes in a form that is the same for all values which the
+//! index treats as equal.
 
 use super::copies::Copies;
 use atone_proxy_database::{BackendError, Entry, Tx};

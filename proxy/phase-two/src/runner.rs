@@ -1,5 +1,8 @@
 //! Runs the coordinator's phase-two tasks concurrently. Deletions of undo records are batched in
 //! `maintenance`.
+//!
+//! A task tells the proxy to do one thing for one branch, such as to undo it, to commit it with XA, or to show its rows. Each
+//! report names the primary on which the task has run, so that the leader can ignore work on a wrong server.
 
 use super::{
     RollbackSignals, forget,
@@ -64,6 +67,7 @@ impl Runner {
         let mut maintained = BTreeMap::new();
         self.sync_backends(&mut maintained);
         loop {
+            // Take the next task, and find its database.
             let task = tokio::select! {
                 task = tasks.next() => task,
                 Ok(()) = self.backends.changed() => {
@@ -83,6 +87,8 @@ impl Runner {
                 // The monitor then wakes the database. The task need not wait for that.
                 backend.request_probe();
             }
+
+            // The deletion of an undo record joins a batch.
             if task.kind == TaskKind::Forget {
                 if !maintenance.forget(&task) {
                     backend.metrics().task(task.kind, Instant::now(), Err(RetryReason::Busy));
@@ -107,12 +113,16 @@ impl Runner {
                 });
                 continue;
             }
+
+            // A rollback first tells the transaction's sessions on this proxy, whose row locks would block it.
             if matches!(
                 task.kind,
                 TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep | TaskKind::RollBackXa
             ) {
                 self.rollback_signals.roll_back(task.xid);
             }
+
+            // Queue the task. It is abandoned if the primary changes.
             let (id, kind, begun) = (task.id, task.kind, Instant::now());
             let named = ((task.xid, task.branch, kind), id);
             let coordinator = self.coordinator.clone();
@@ -222,6 +232,8 @@ async fn perform(
             forget::forget(backend, &[(xid, branch)]).await.map(|primary| (TaskOutcome::Done, primary))
         }
     };
+
+    // Count the task, and turn an error into a retry that names the connections in its way.
     let ended = match &result {
         Ok((TaskOutcome::Retry(_), _)) => Err(RetryReason::Busy),
         Ok(_) => Ok(()),

@@ -3,6 +3,11 @@
 //! On MySQL and MariaDB, an undo turns foreign key checks off only when no order of its steps works, as with cycles and
 //! cascaded key updates. It then checks the references itself, except those that phase one found already broken. On
 //! MariaDB it ignores `CHECK` constraints, which a stored row may violate.
+//!
+//! A *step* reverses one change of a row: it goes `from` the row as it is `to` its before image, and either may be missing. For
+//! example, the undo of two inserts must delete the child before its parent, so a step that fails waits for the next round. A
+//! *quiet* step runs with the server's foreign key checks off, which on PostgreSQL also suppresses triggers. An *orphan* is a row
+//! whose parent was missing already when the branch wrote it.
 
 use super::triggers;
 use super::{stepwise::Undo, stop::Stop};
@@ -58,6 +63,7 @@ impl Undo<'_> {
         });
         let mut how = Strategy::Plain;
         while !pending.is_empty() {
+            // One round. `later` gets the postponed steps, and `waiting` their rows.
             let (mut later, mut waiting, mut refusal) = (Vec::new(), BTreeSet::<usize>::new(), None);
             let count = pending.len();
             let mut deleted_next =
@@ -65,6 +71,7 @@ impl Undo<'_> {
             // `singly` counts the next steps that could not be merged.
             let (mut rest, mut singly) = (pending.into_iter(), 0);
             loop {
+                // Try to run the next steps as one statement.
                 if singly == 0 && how == Strategy::Plain {
                     let alike = alike(record, entries, rest.as_slice(), &waiting);
                     singly = alike.len();
@@ -73,6 +80,8 @@ impl Undo<'_> {
                         continue;
                     }
                 }
+
+                // Otherwise run one step, unless an earlier step on its rows has been postponed.
                 singly = singly.saturating_sub(1);
                 let Some(step) = rest.next() else { break };
                 if step.rows.iter().any(|row| waiting.contains(row)) {
@@ -95,6 +104,8 @@ impl Undo<'_> {
                     refusal = Some(why);
                 }
             }
+
+            // If no step has succeeded, choose the next strategy. After the last one, split a step in two.
             match refusal {
                 Some(why) if later.len() == count => {
                     let quiet = later
@@ -256,6 +267,8 @@ impl Undo<'_> {
         {
             return Ok(None);
         }
+
+        // Look for rows that reference this one through a foreign key whose action the step would set off.
         for reference in entry.cascades.iter().filter(|reference| fires(table, reference, step)) {
             if !self.tx.has_child(entry, reference, from).await? {
                 continue;
@@ -361,6 +374,8 @@ impl Undo<'_> {
                     "{row} would reference a row of {parent} that no longer exists"
                 )));
             }
+
+            // No other row may still reference a value that the undo has removed.
             let adopted_orphans = was_broken && first.is_none();
             let Some(after) = row_entry.after.as_ref().filter(|_| !adopted_orphans) else { continue };
             for (key, reference) in keys.children.iter().enumerate() {

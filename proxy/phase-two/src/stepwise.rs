@@ -39,7 +39,8 @@ pub(crate) struct Undo<'a> {
 }
 
 impl Undo<'_> {
-    /// Returns the branch's entry for the lasting record, unless it is a normal undo of rows that nobody else has changed.
+    /// Restores the rows. Returns the branch's entry for `atone.resolutions`, unless it is a normal undo of rows that nobody else
+    /// has changed.
     pub(crate) async fn run(
         &mut self,
         mut record: UndoRecord,

@@ -4,7 +4,9 @@ use atone_proxy_database::BackendError;
 
 /// Why an attempt was aborted. Nothing was changed.
 pub(crate) enum Stop {
+    /// A retry cannot help, so an operator must resolve it. The text says why.
     Blocked(String),
+    /// A database operation has failed.
     Failed(BackendError),
 }
 

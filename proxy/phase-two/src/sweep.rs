@@ -5,6 +5,9 @@
 //!
 //! An undone record stays for [`UNDONE_RETENTION`] after that. A proxy that has lost the coordinators learns of an undo only from
 //! the undo table, and must not miss one between two of its lists.
+//!
+//! A *guard* is a row in the undo table that takes the place of a branch's undo record, so that the branch can never commit
+//! (`guard`).
 
 use atone_protocol::{TxStatus, Xid};
 use atone_proxy_coordinator_client::Client;

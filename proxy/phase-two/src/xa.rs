@@ -3,6 +3,9 @@
 //! An XA branch inserts an empty undo record before it is prepared. That row competes with the guard like any undo
 //! record, so a prepare that comes after the rollback fails. But a guard insert waits for as long as the branch stays
 //! prepared, so the list of prepared transactions is watched meanwhile.
+//!
+//! The *guard* is a row in the undo table with the same key as the branch's record (`guard`). Whichever is committed first
+//! excludes the other.
 
 use super::{
     LIMIT,
@@ -20,6 +23,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Why a rollback is blocked if somebody else has committed the prepared branch.
 const HEURISTIC: &str = "the prepared transaction was committed outside Atone, and has no undo record. Correct its rows \
     by hand, then use --give-up";
 
@@ -77,6 +81,8 @@ pub(crate) async fn roll_back(
     }
     backend.finish_prepared(xid, branch, false).await?;
     failpoint::reach("proxy.after_xa_finish").await;
+
+    // Insert the guard. A branch that is prepared meanwhile would block that insert, so it is rolled back as well.
     let guarded = async {
         let mut tx = backend.begin().await?;
         let primary = tx.primary().clone();
@@ -143,7 +149,8 @@ async fn delete_leftover_rows(
     Ok(())
 }
 
-/// One round. It leaves a branch to its task, unless the previous round has `seen` it too.
+/// One round. It leaves a branch to its task, unless the previous round has `seen` it too. `reported` has the branches that were
+/// logged as unknown to the coordinator.
 async fn sweep(
     backend: &Backend,
     coordinator: &Client,

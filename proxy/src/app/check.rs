@@ -92,6 +92,7 @@ async fn coverage_of(database: &Database, account: Option<&str>) -> Result<Cover
     examined.map_err(|error| error.to_string())
 }
 
+/// The report on one database as lines of text: each table's verdict, the failures, the notes and a summary.
 fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
     let coverage = match result {
         Ok(coverage) => coverage,
@@ -167,6 +168,8 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
     for Suggestion { table, reason } in &coverage.suggested_excluded {
         lines.push(format!("note  database '{name}': add {table} to exclude_tables: {reason}"));
     }
+
+    // The summary is about the account's writes if one was named, and otherwise about all tables.
     if let Some(AccountCoverage { name: account, exists, writable }) = &coverage.account {
         for (table, statements) in writable {
             lines.push(format!("ok    database '{name}': {table}: {}", statements.join(", ")));

@@ -36,7 +36,9 @@ pub(crate) struct TenantConnection {
     pub client: Client,
     /// What the tenant's gateways add to `atone coverage`.
     pub unrouted: Arc<UnroutedRequests>,
+    /// The databases that it announces, and whose phase-two tasks it runs.
     served: watch::Sender<Backends>,
+    /// Their deadlock monitors.
     watched: watch::Sender<MonitoredDatabases>,
 }
 
@@ -48,6 +50,8 @@ impl Coordinators {
             connection.client.reverify();
             return connection.clone();
         }
+
+        // The tenant has no connection yet. Create its client, and the handlers for the coordinator's requests.
         let (client, mut phase_two, mut deadlock_requests, mut driver) =
             Client::with_driver(self.options(tenant, announced(&backends)));
         let ((served, now), (watched, known)) =
@@ -78,7 +82,8 @@ impl Coordinators {
                 );
             }
         }));
-        // These three keep their queues across a restart.
+
+        // Start its tasks. These three keep their queues across a restart.
         let drive =
             async move { while tasks::needs_restart("coordinator connection", driver.run()).await {} };
         tasks::spawn("coordinator connection", until(self.stop.clone(), drive));
@@ -155,7 +160,8 @@ impl TenantConnection {
     }
 }
 
-/// In containers, every proxy has the same process id.
+/// The name by which the coordinator shows this proxy. It has the host name, because in containers every proxy has the same
+/// process id.
 fn proxy_name() -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").map(|name| format!("@{}", name.trim()));
     format!("atone-proxy-{}{}", std::process::id(), host.unwrap_or_default())
@@ -173,6 +179,7 @@ fn witness(served: watch::Receiver<Backends>) -> LogVerifier {
     })
 }
 
+/// The databases, as the proxy describes them to the coordinator.
 fn announced(backends: &Backends) -> Vec<Announced> {
     let announced = |backend: &Arc<Backend>| Announced {
         name: backend.name().to_owned(),

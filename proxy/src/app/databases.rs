@@ -3,6 +3,9 @@
 //! Start-up is a change from the empty set. Everything that can fail happens in [`Databases::prepare`],
 //! before anything changes. A database that is down or broken at start-up waits, and is added when it is up. So does one that a
 //! pattern has matched.
+//!
+//! A *pattern* is a section's `also_serve`, which adds the matching databases of the same PostgreSQL server (`discovery`). A
+//! *backend* is the service account's access to one database. A *waiting* database is not served yet (`waiting`).
 
 use super::{
     address, bind,
@@ -98,6 +101,7 @@ fn downgrade(socket: &Socket) -> Weak<TcpListener> {
 enum Opened {
     Unchanged,
     New(Box<PreparedDatabase>, Socket),
+    /// Only its credentials, certificates or limits have changed, so it keeps its sessions.
     Renewed(Box<Database>, Arc<Backend>),
     Waiting(Arc<WaitingDatabase>, Socket),
 }
@@ -143,6 +147,7 @@ impl Reconfiguration {
         Ok(self)
     }
 
+    /// Closes the connections that were opened for a change that is not applied.
     async fn abandon(self) {
         for (_, backend) in self.renewed {
             backend.close().await;
@@ -182,7 +187,7 @@ impl Databases {
         self.prepare(wanted, coordinators.tls.as_deref(), IfDown::Fail).await?.accepted_by(coordinators).await
     }
 
-    /// If this fails, nothing has changed.
+    /// Opens the wanted databases, and lists the ones to remove. If this fails, nothing has changed.
     async fn prepare(
         &self,
         wanted: &[Database],
@@ -240,6 +245,7 @@ impl Databases {
         Ok(())
     }
 
+    /// Compares one configured database with what is served, and opens it if it is new or changed.
     async fn open_one(
         &self,
         config: &Database,
@@ -256,6 +262,8 @@ impl Databases {
         {
             return Ok(Opened::Unchanged);
         }
+
+        // Bind its port, connect and run the checks. `reason` says why it cannot be served yet.
         let tenant = config.tenant(certificate)?;
         let is_matched = config.matched_database.is_some();
         let socket = if is_matched { None } else { Some(self.listener(config).await?) };
@@ -352,6 +360,7 @@ impl Databases {
         self.change(all, coordinators);
     }
 
+    /// The change that serves a waiting database which has come up, or why it must go on waiting.
     async fn prepare_arrival(
         &self,
         database: &Arc<WaitingDatabase>,
@@ -442,6 +451,7 @@ impl Databases {
         });
     }
 
+    /// Starts serving a database: builds the state that its sessions share, starts its background tasks, and accepts clients.
     fn begin(
         &self,
         ready: PreparedDatabase,
@@ -468,6 +478,8 @@ impl Databases {
             ddl: DdlWatch::new(connection.client.closed_tables(backend.name()), backend.clone()),
             monitor: monitor.clone(),
         });
+
+        // Start the background tasks. Each ends at `stop`, and is restarted after a panic.
         let leasing = resource.clone();
         keep_running("lease", &stop, move || leasing.clone().keep_lease());
         let reading = resource.clone();
@@ -510,6 +522,8 @@ impl Databases {
         let (served, waits) = (backend.clone(), monitor.clone());
         keep_running("deadlock monitor", &stop, move || waits.clone().watch(served.clone()));
         connection.watch(monitor, backend.clone());
+
+        // Accept clients.
         let accepting =
             shared.listeners.add(&ready.config, resource, sessions.clone(), closing.clone(), None);
         let weak_listener = downgrade(&listener);
@@ -544,6 +558,7 @@ impl Databases {
     }
 }
 
+/// Accepts clients on the socket, if there is one, until the returned guard is dropped.
 fn accept(listener: Arc<Listener>, socket: Socket, stop: &CancellationToken) -> (Arc<Listener>, DropGuard) {
     let (serving, stop) = (listener.clone(), stop.child_token());
     if let Some(socket) = socket {

@@ -1,4 +1,7 @@
 //! Finds the databases that a section's `also_serve` matches, as they are created and dropped.
+//!
+//! A *section* is one `[[database]]` of the configuration file, and `also_serve` is its pattern for other databases of the same
+//! PostgreSQL server. A *listing* is the names of all that server's databases.
 
 use crate::checks::databases_of_server;
 use atone_proxy_config::{Config, Database};

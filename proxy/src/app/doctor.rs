@@ -128,7 +128,7 @@ async fn coordinator_trouble(config: &Config) -> Option<Finding> {
     )))
 }
 
-/// An application that is down is no fault of the proxy: it may start later.
+/// Checks that a gateway's application accepts connections. One that is down is no fault of the proxy: it may start later.
 async fn upstream(gateway: &Gateway) -> Finding {
     let address = gateway.upstream.address();
     let what = format!("gateway {}: upstream {address}", gateway.listen);
@@ -151,6 +151,7 @@ async fn health_page(http: SocketAddr) -> Option<String> {
     tokio::time::timeout(PROBE_TIMEOUT, ask).await.ok()?
 }
 
+/// Checks the embedded coordinator's settings, or else that each coordinator answers, has the right time and knows a leader.
 async fn coordinators(config: &Config) -> Vec<Finding> {
     if let Some(examined) = embedded::diagnose(config) {
         let mut found =

@@ -75,10 +75,12 @@ pub(crate) use atone_tc_server::cli::recovery as command_line;
 /// The result of the `doctor` check for blocked rollbacks.
 pub(crate) use atone_tc_server::doctor::blocked_rollbacks;
 
+/// The embedded coordinator's configuration, or `None` if the proxy uses a cluster.
 fn settings(config: &Config) -> Option<Result<atone_tc_server::Config, String>> {
     config.coordinators.is_empty().then(|| translate(config))
 }
 
+/// Builds a coordinator's configuration from the keys in the proxy's file.
 fn translate(config: &Config) -> Result<atone_tc_server::Config, String> {
     let wrong = |section| move |error: toml::de::Error| format!("{section} {}", error.message());
     let targets: Result<_, _> = config.targets.0.iter().cloned().map(toml::Table::try_into).collect();

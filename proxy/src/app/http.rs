@@ -55,7 +55,7 @@ pub(crate) struct HttpState {
     pub client_tls: Option<Arc<ClientTls>>,
     /// The certificate for the coordinators.
     pub coordinator_tls: Option<Arc<Tls>>,
-    /// They are set as the last step of the start.
+    /// The running gateways. They are set as the last step of the start.
     pub gateways: Arc<OnceLock<Vec<RunningGateway>>>,
     /// Cancelled when shutdown begins.
     pub shutdown: CancellationToken,
@@ -119,14 +119,15 @@ async fn route(listener: TcpListener, page: HttpState) {
     }
 }
 
+/// Turns a handler's panic into the status 500.
 async fn contain(request: Request, next: Next) -> Response {
     let response = tasks::contain("http request", next.run(request)).await;
     response.unwrap_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())
 }
 
-/// For load balancers. Unlike [`health`] it ignores an outage of the coordinator, which reads and many writes do not need. But a
-/// proxy leaves its clients to the others if it alone has no leader. One that has never reached a coordinator assumes that, until
-/// it has found otherwise.
+/// Tells load balancers whether to send clients here. Unlike [`health`] it ignores an outage of the coordinator, which reads and
+/// many writes do not need. But a proxy leaves its clients to the others if it alone has no leader. One that has never reached a
+/// coordinator assumes that, until it has found otherwise.
 async fn serving(State(page): State<HttpState>) -> impl IntoResponse {
     let status_view = page.status_view.borrow().clone();
     let (code, status) = if page.shutdown.is_cancelled() {
@@ -160,6 +161,7 @@ async fn started(State(page): State<HttpState>) -> Response {
     serving(State(page)).await.into_response()
 }
 
+/// For operators: the state of the proxy and of each database. The status names the first problem, if there is one.
 async fn health(State(page): State<HttpState>) -> impl IntoResponse {
     #[derive(serde::Serialize)]
     struct Health {
@@ -246,6 +248,7 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
     (code, Json(health))
 }
 
+/// The metrics, in the Prometheus text format.
 async fn scrape(State(page): State<HttpState>) -> impl IntoResponse {
     let mut scrape = Scrape::default();
     page.metrics.render(&mut scrape);

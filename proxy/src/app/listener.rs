@@ -1,4 +1,7 @@
 //! The listeners: each accepts the connections of one database, and runs a session task for each.
+//!
+//! A PostgreSQL client names its database at login, and that need not be the one of the listener that it came through, its
+//! *entry*. It is then handed to a *sibling*: the listener of that database on the same server.
 
 use super::discovery::Discovery;
 use atone_protocol::socket;
@@ -251,7 +254,7 @@ impl Listener {
         }
     }
 
-    /// `None`: there was no session.
+    /// Logs a client in, and runs its session to the end. `None`: there was no session.
     async fn connection(self: Arc<Self>, mut client: TcpStream) -> Option<()> {
         socket::configure(&client);
         let (origin, peer) = self.route().origin(&mut client).await?;
@@ -285,6 +288,8 @@ impl Listener {
                 return None;
             }
         };
+
+        // Find the listener of the database that the client has named.
         let serves =
             |frontend: &postgres::Frontend| frontend.resource.backend.database() == applicant.database();
         let mut sibling = if serves(entry) { None } else { self.shared.sibling(entry, serves) };
@@ -307,6 +312,7 @@ impl Listener {
         Some(())
     }
 
+    /// Runs a session, which is counted and listed for operators meanwhile.
     async fn run(&self, activity: Arc<Activity>, peer: SocketAddr, session: impl Future<Output = ()>) {
         let _counted = (self.shared.all_sessions.session(), self.sessions.session());
         let _listed = self.shared.registry.add(activity, peer);

@@ -118,6 +118,7 @@ pub async fn run(mut config: Config) -> Result<(), String> {
     print_line(&format!("atone-proxy ready{addresses} http={http}"))
         .map_err(|e| format!("standard output: {e}"))?;
 
+    // Serve until a signal or a failure of the embedded coordinator. Reloads and new databases are handled one at a time.
     let failed = loop {
         tokio::select! {
             asked = signals.next() => match asked {
@@ -139,6 +140,9 @@ pub async fn run(mut config: Config) -> Result<(), String> {
             why = embedded.failure() => break Some(why),
         }
     };
+
+    // Shut down: report that to load balancers, let the clients leave, drain the sessions, and only then stop the background
+    // tasks.
     let shutdown = async {
         ending.cancel();
         if failed.is_none() && config.shutdown_delay_s > 0 {

@@ -1,4 +1,9 @@
 //! Background probes of a database: which server is the primary, DDL that bypassed the proxy, restores, and whether it is unused.
+//!
+//! A *probe* is a new login of the service account, which shows which server the address leads to. The *maintainer* is the proxy
+//! that the leader has chosen for a database's background work, so the others can probe less often. An unused database is
+//! *dormant*: its background tasks pause, and only a rare *heartbeat* checks it. The leader asks all proxies for a probe by
+//! starting a new *round*.
 
 use atone_protocol::primaries::{Maintainer, Standing};
 use atone_proxy_coordinator_client::Client;
@@ -142,6 +147,7 @@ pub(crate) async fn watch(
             backend.take_upkeep();
         }
 
+        // Skip the probe, and fall dormant after the idle timeout. Or else probe.
         if is_in_order && last.elapsed() < IDLE_PROBE_INTERVAL {
             backend.metrics().reached(true);
             coordinator.probe_answered(name);
@@ -160,6 +166,7 @@ pub(crate) async fn watch(
             }
         }
 
+        // Start the work that follows, unless the server is a replica or refused.
         let is_needed = backend.is_used() || sessions.has_bound_sessions();
         if (is_needed || !is_in_order) && !backend.is_read_only() && backend.primary_info().refused.is_none()
         {
@@ -186,7 +193,8 @@ async fn probe(backend: &Backend, coordinator: &Client) -> bool {
     backend.probe_failure().is_none()
 }
 
-/// It runs beside the probes, because pooled connections may hang with their server.
+/// Tells the leader what the server has kept, if it has yet to accept that server as the primary, and keeps the pool filled if it
+/// `is_needed`. It runs beside the probes, because pooled connections may hang with their server.
 async fn after_probe(backend: Arc<Backend>, coordinator: Client, is_needed: bool) {
     let work = async {
         if coordinator.connected()

@@ -1,4 +1,8 @@
 //! `atone orphans` and `atone adopt`. They need the databases, so `atone` runs them in this program.
+//!
+//! An *orphan* is a branch in a database that the coordinator does not know, for example after the loss of its log. An operator
+//! keeps or undoes it. To *adopt* a copy of a database is to give it a new name and *lineage*, the id by which the coordinator
+//! tells databases apart. It can then be served beside its original.
 
 use super::embedded::command_line::{
     Confirmation, Invocation, OrphanAction, Recovery, rows_as_json, rows_as_text,
@@ -93,6 +97,7 @@ async fn adopt(config: &Config, backend: &Backend, name: &str, confirmation: &Co
     Ok(())
 }
 
+/// Lists the orphans, or shows one and then undoes or keeps it after a confirmation.
 async fn orphans(
     invocation: &Invocation,
     config: &Config,
@@ -136,6 +141,7 @@ async fn orphans(
     audited.end(finish.await)
 }
 
+/// The orphans in these databases by xid, or `only` those of one transaction.
 async fn find<'a>(
     invocation: &Invocation,
     backends: &'a [Backend],
@@ -148,6 +154,8 @@ async fn find<'a>(
             return Err(format!("a proxy serves '{}' with cluster {other}, but --server is in cluster {ours}. Give the right server, or \
                  restart that proxy if its cluster is lost", backend.name()).into());
         }
+
+        // A stored branch is an orphan unless the coordinator has it as an open branch.
         let mut unknown = Vec::new();
         for branch in StoredBranch::all(backend)
             .await?

@@ -89,6 +89,7 @@ impl WaitingDatabase {
         keep_running("database retry", &self.stop, move || this.clone().retry(arrivals.clone()));
     }
 
+    /// Opens the database again and again, and offers it to the proxy as an `Arrival`, until that is accepted.
     async fn retry(self: Arc<Self>, arrivals: mpsc::Sender<Arrival>) {
         let mut pause = if self.config.matched_database.is_some() { Duration::ZERO } else { RETRY_INTERVAL };
         loop {

@@ -7,6 +7,7 @@ use atone_proxy_database::{AccountRights, Entry, WRITES};
 use atone_sql::mysql::analyze::Verb;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// An application's account, with the tables and rules of its database.
 pub(crate) struct Writer<'a> {
     pub rights: &'a AccountRights,
     pub tables: &'a BTreeMap<&'a str, &'a Entry>,
@@ -19,7 +20,8 @@ impl<'a> Writer<'a> {
         self.rights.tables.get(table).is_some_and(|rights| rights.writes.contains(statement))
     }
 
-    /// Each has its reason in the first sentence, and its fix in the second.
+    /// Why the account's INSERT, UPDATE or DELETE on this table would be refused. Each text has its reason in the first sentence,
+    /// and its fix in the second.
     pub(crate) fn refusals(&self, statement: &'static str, entry: &'a Entry) -> Vec<String> {
         let grantee = &self.rights.grantee;
         let mut refusals = Vec::new();

@@ -15,10 +15,12 @@ const UNREADABLE_HBA: &str = "the service account cannot read pg_hba.conf, so th
 struct Concerned {
     by_host: Vec<String>,
     by_tls: Vec<String>,
+    /// Those that the server identifies by the socket's user or a client certificate.
     by_identity: Vec<String>,
 }
 
-/// A server that cannot be reached is reported by the other checks.
+/// Notes on the accounts whose rules the proxy applies itself, since the server sees only the proxy's address. A server that
+/// cannot be reached is reported by the other checks.
 pub(crate) async fn examine_accounts(config: &Database, account: &Account) -> Vec<Finding> {
     let name = &config.name;
     let note = |text: &str| Finding::Note(format!("database '{name}': {text}"));

@@ -1,4 +1,7 @@
 //! Finds the tables that global transactions cannot fully protect, from the catalog alone. It changes nothing.
+//!
+//! This is the report of `atone check`. A *gap* is a kind of write to one table that a global transaction would refuse, with its
+//! reason and a fix. To *capture* a write is to record its rows' images for the undo. An XA branch needs no capture.
 
 use crate::checks::{account_coverage::Writer, accounts::unknown_required_accounts};
 use atone_proxy_config::Mode;
@@ -70,7 +73,7 @@ impl TableVerdict {
 pub(crate) struct Gap {
     /// `schema.table`
     pub table: String,
-    /// Of INSERT, UPDATE and DELETE.
+    /// Which of INSERT, UPDATE and DELETE are refused.
     pub statements: Vec<&'static str>,
     pub reason: String,
     pub fix: String,
@@ -259,6 +262,7 @@ impl Suggestion {
 }
 
 impl Gap {
+    /// Adds this gap, or merges it into one with the same table and reason.
     fn add_to(self, gaps: &mut Vec<Self>) {
         match gaps.iter_mut().find(|earlier| earlier.table == self.table && earlier.reason == self.reason) {
             Some(same) => same.statements.extend(self.statements),
@@ -291,6 +295,8 @@ pub(crate) async fn report(
     let unknown_required_accounts = unknown_required_accounts(name, account, rules).await?;
     let by_name: BTreeMap<&str, &Entry> = entries.iter().map(|entry| (entry.name.as_str(), entry)).collect();
     let catalog = Catalog { by_name, functions, dialect: account.dialect, rules };
+
+    // Judge each table by the catalog and the configuration.
     let names = || catalog.by_name.keys();
     let is_unknown = |listed: &&str| !names().any(|name| WriteRules::names(listed, name));
     let needs_capture = |entry: &&&Entry| !account.mode.may_prepare() || entry.non_transactional;
@@ -363,6 +369,8 @@ pub(crate) async fn report(
         .map(|entry| TableVerdict::of(entry, &catalog.gaps(entry), &coverage, account.mode))
         .collect();
     coverage.verdicts.sort_by(|one, other| one.table.cmp(&other.table));
+
+    // Then take the rights of the application's account into account.
     let Some(application) = application else { return Ok(coverage) };
     let rights = match account.dialect {
         Dialect::MySql => Box::pin(MySql::rights_of(name, account, application)).await?,
@@ -422,6 +430,7 @@ pub(crate) async fn trigger_script(
     Ok(script)
 }
 
+/// All tables of one database, with the rules by which its writes are judged.
 struct Catalog<'a> {
     functions: UsedFunctions,
     by_name: BTreeMap<&'a str, &'a Entry>,
@@ -496,6 +505,7 @@ impl Catalog<'_> {
             .collect()
     }
 
+    /// The refused writes to one table: all of them, or those that its constraints, triggers or cascades rule out.
     fn gaps(&self, entry: &Entry) -> Vec<Gap> {
         if let Some(why) = self.refusal(entry) {
             return vec![Gap::new(&entry.name, &["INSERT", "UPDATE", "DELETE"], &why)];

@@ -19,7 +19,7 @@ pub(super) struct Amqp {
     exchange: String,
     routing_key: Option<String>,
     connection: Mutex<Option<Arc<Connection>>>,
-    /// A channel has one publication at a time, because a returned message does not say which one it was.
+    /// The unused channels. A channel has one publication at a time, because a returned message does not say which one it was.
     idle: std::sync::Mutex<Vec<Channel>>,
 }
 
@@ -48,6 +48,7 @@ impl Amqp {
         Ok(Self { uri, exchange, routing_key, connection: Mutex::default(), idle: Default::default() })
     }
 
+    /// An idle channel, or a new one with publisher confirms. It connects if there is no working connection.
     async fn channel(&self) -> lapin::Result<Channel> {
         {
             let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);

@@ -41,6 +41,7 @@ pub(super) struct Kafka {
     producers: Producers,
     topic: String,
     connector: Connector,
+    /// How long a query for metadata waits for one server before it asks the next one too.
     stagger: Duration,
     leaders: Mutex<Arc<Lookup>>,
     /// By address. They outlive a lookup, because their pauses must.
@@ -115,6 +116,7 @@ impl Kafka {
         }
     }
 
+    /// The current lookup of the leaders, or a new one if its result is too old.
     fn lookup(&self) -> Arc<Lookup> {
         let mut lookup = lock(&self.leaders);
         if lookup.get().is_some_and(|(result, since)| {
@@ -183,6 +185,7 @@ fn partition(leaders: &Leaders, call: &Call) -> usize {
     partition_of(call, leaders.len())
 }
 
+/// Turns Kafka's answer into a receipt, a permanent failure, or one that the outbox retries.
 fn outcome(Produced { error, reason, .. }: Produced) -> Result<Receipt, Failure> {
     let permanent = |why: String| Err(Failure::new(FailureKind::Permanent, why));
     match error {

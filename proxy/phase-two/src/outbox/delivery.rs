@@ -1,5 +1,9 @@
 //! The loop that delivers one database's messages to one target. Each round acknowledges the finished runs, scans a page for
 //! lanes that no session has signalled, and claims as many lanes as there are free slots.
+//!
+//! A *lane* is the messages of one key, which are delivered in order. A *run* is some consecutive messages of a lane. A proxy
+//! *claims* a lane in the database, which keeps the other proxies off it. A session *signals* a lane when it has committed a
+//! message there. Each run takes one *slot* of the target's concurrency limit.
 
 use super::{
     log,
@@ -33,6 +37,7 @@ const CLAIM_JITTER_US: i64 = 100_000;
 /// A pass over the ready messages, oldest first. Each class has its own, so that slow retries do not hide new messages.
 struct Scan {
     class: Class,
+    /// The creation time at which the next page begins.
     from: i64,
     next_page: Instant,
     /// The messages that were delivered since its last page.
@@ -92,7 +97,7 @@ impl Delivery {
         }
     }
 
-    /// Returns when the next round is due.
+    /// Runs one round. Returns when the next one is due.
     async fn round(&mut self) -> Result<Instant, BackendError> {
         self.acknowledge().await?;
         let Some(policy) = self.policy().await else { return Ok(Instant::now() + PAGE_PAUSE) };
@@ -107,7 +112,8 @@ impl Delivery {
         Ok(pages.chain(self.schedule.next_retry()).fold(now + POLL_INTERVAL, Instant::min))
     }
 
-    /// `None` while this proxy must not deliver. A copy holds messages that the primary has delivered, or will.
+    /// The target's delivery policy, or `None` while this proxy must not deliver. A copy of the database holds messages that the
+    /// primary has delivered, or will.
     async fn policy(&self) -> Option<Policy> {
         if !self.coordinator.connected()
             || self.coordinator.standing(self.backend.name()) != Some(Standing::Primary)
@@ -122,6 +128,8 @@ impl Delivery {
         }
     }
 
+    /// Writes the outcomes of the finished runs to the database: it postpones the failed messages, and deletes the delivered
+    /// ones.
     async fn acknowledge(&mut self) -> Result<(), BackendError> {
         // The first message of a run holds the claim, so it goes last.
         let setbacks =
@@ -142,6 +150,7 @@ impl Delivery {
         Ok(())
     }
 
+    /// Reads the next page of each scan that is due, and schedules its lanes.
     async fn scan(&mut self) -> Result<(), BackendError> {
         for scan in &mut self.scans {
             if scan.next_page > Instant::now() || !self.schedule.wants_page(scan.class) {
@@ -182,6 +191,7 @@ impl Delivery {
         claimed.map(drop)
     }
 
+    /// Reads the due messages of these turns' lanes, and claims the lanes. Returns the runs of those that this proxy has won.
     async fn claim(
         &mut self,
         turns: &mut Vec<Turn>,

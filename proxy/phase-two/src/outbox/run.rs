@@ -1,4 +1,7 @@
 //! Delivers consecutive messages of a claimed lane.
+//!
+//! A *lane* is the outbox messages of one key, which must be delivered in order. The *claim* keeps other proxies off it for a
+//! limited time. A *run* is the messages that are delivered under one claim. It ends at the first failure.
 
 use atone_protocol::targets::{Failure, FailureKind, MAX_QUEUE_WAIT, Policy};
 use atone_proxy_coordinator_client::Client;
@@ -18,6 +21,7 @@ pub(crate) fn lease(policy: &Policy) -> Duration {
     RUN_TIME + call_budget(policy) + MARGIN
 }
 
+/// The longest time that one delivery through the coordinator may take.
 fn call_budget(policy: &Policy) -> Duration {
     MAX_QUEUE_WAIT + policy.timeout + MARGIN
 }
@@ -74,6 +78,7 @@ impl Claim {
         self.coordinator.deliver(message, call_budget(&self.policy)).await
     }
 
+    /// What to store for a failed message that had `earlier` attempts. It has no pause if the policy gives up.
     fn setback(&self, id: String, earlier: u32, failure: Failure) -> Setback {
         let attempts = earlier.saturating_add(failure.is_attempt().into());
         let pause = (!self.policy.gives_up(&failure, attempts))

@@ -1,4 +1,8 @@
 //! The order in which a target's lanes are delivered. It is only a cache: the scans find every lane that is missing here.
+//!
+//! A *lane* is the outbox messages of one key. It gets here by a *signal* from the session that has committed a message, or by a
+//! *scan* of the outbox. In its *turn*, a *run* of its messages is delivered. Each turn takes one *slot* of the target's
+//! concurrency limit.
 
 use atone_protocol::targets::Policy;
 use atone_proxy_database::Lane;
@@ -58,6 +62,7 @@ pub(crate) struct Schedule {
     known: HashSet<Lane>,
     /// By class.
     queues: [Queue; 2],
+    /// The lanes that wait for a retry, by its time.
     paused: BTreeSet<(Instant, Lane)>,
     /// The classes take turns.
     retry_is_next: bool,
@@ -72,7 +77,7 @@ impl Schedule {
         self.add(lane, Class::Fresh, MAX_LANES / 2);
     }
 
-    /// Returns whether the lane is new.
+    /// Queues a lane that a scan has found. Returns whether the lane is new.
     pub(crate) fn add_scanned(&mut self, lane: Lane, class: Class) -> bool {
         let is_new = self.add(lane, class, MAX_LANES);
         let queue = &mut self.queues[class as usize];
@@ -122,6 +127,7 @@ impl Schedule {
         taken
     }
 
+    /// Frees a turn's slot, and queues, pauses or forgets its lane.
     pub(crate) fn end(&mut self, Turn { lane, class, .. }: Turn, next: Next, now: Instant) {
         self.queues[class as usize].running -= 1;
         match next {

@@ -1,4 +1,7 @@
 //! Converts binary statement parameters and query attributes to SQL literals with the same value and type.
+//!
+//! In this file, `count` is the statement's number of parameters, and `attributes` means that the client has negotiated query
+//! attributes. Those are named values that are sent after the parameters.
 
 use super::{
     command::STMT_EXECUTE,
@@ -256,6 +259,8 @@ pub fn bulk_rows(payload: &[u8], count: usize, types: &mut Vec<ParamType>) -> Op
     let (types, mut rows) = (types.get(..count).filter(|_| count > 0)?, Vec::new());
     while !reader.0.is_empty() {
         let (mut nulls, mut values) = (vec![0; count.div_ceil(8)], Vec::new());
+
+        // An indicator byte precedes each value: 0 for a value, and 1 for NULL.
         for (at, kind) in types.iter().enumerate() {
             match reader.byte()? {
                 0 => {
@@ -286,6 +291,7 @@ pub fn query_text(payload: &[u8], attributes: bool) -> Option<usize> {
     Some(payload.len() - reader.0.len())
 }
 
+/// Reads the NULL bitmap, the types and `count` values. `named`: each type has a name, as with query attributes.
 fn values(
     reader: &mut PayloadReader<'_>,
     count: usize,
@@ -336,6 +342,7 @@ fn head<'a>(
     Some(nulls)
 }
 
+/// Reads one binary value. `kind` is its `MYSQL_TYPE_*` code, and the flag 0x80 marks an unsigned integer.
 fn value(reader: &mut PayloadReader<'_>, [kind, flags]: ParamType) -> Option<Param> {
     let unsigned = flags & 0x80 != 0;
     let mut integer = |bytes: usize| {
@@ -346,20 +353,26 @@ fn value(reader: &mut PayloadReader<'_>, [kind, flags]: ParamType) -> Option<Par
     };
     match kind {
         0x06 => Some(Param::Null),
+        // TINY, then SHORT and YEAR, LONG and INT24, and LONGLONG.
         0x01 => integer(1),
         0x02 | 0x0d => integer(2),
         0x03 | 0x09 => integer(4),
         0x08 => integer(8),
+        // FLOAT and DOUBLE.
         0x04 => Some(Param::Double(f64::from(f32::from_bits(reader.number(4)? as u32)))),
         0x05 => Some(Param::Double(f64::from_bits(reader.number(8)?))),
+        // DECIMAL, which is sent as text.
         0x00 | 0xf6 => {
             let text = std::str::from_utf8(reader.lenenc_bytes()?).ok()?;
             let plain = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b));
             plain.then(|| Param::Number(text.to_owned()))
         }
+        // TIMESTAMP, DATE, DATETIME and NEWDATE, and then TIME.
         0x07 | 0x0a | 0x0c | 0x0e => date(reader, kind == 0x0a || kind == 0x0e),
         0x0b => time(reader),
+        // The string types, ENUM, SET and JSON.
         0x0f | 0xfd | 0xfe | 0xf7 | 0xf8 | 0xf5 => Some(Param::Text(reader.lenenc_bytes()?.to_vec())),
+        // BIT, the BLOBs and GEOMETRY.
         0x10 | 0xf9..=0xfc | 0xff => Some(Param::Blob(reader.lenenc_bytes()?.to_vec())),
         _ => None,
     }

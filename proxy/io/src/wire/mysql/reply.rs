@@ -1,5 +1,8 @@
 //! Finds the end of a server's reply. The tracker inspects only frames that may end a part of it. Rows and
 //! column definitions are counted, never decoded.
+//!
+//! A payload's first byte is its *tag*: 0x00 starts an OK, 0xff an ERR, 0xfe an EOF, and 0xfb a request for a file (LOAD DATA
+//! LOCAL).
 
 use super::{
     capability::{CURSOR_EXISTS, DEPRECATE_EOF, MORE_RESULTS, OUT_PARAMS},
@@ -16,7 +19,7 @@ pub enum Expect {
     One,
     /// Results of a query: OK, ERR, LOCAL INFILE request, or columns and rows; perhaps several.
     Results,
-    /// Of COM_STMT_PREPARE.
+    /// The reply to COM_STMT_PREPARE.
     Prepared,
     /// Rows of a cursor.
     Rows,
@@ -55,8 +58,10 @@ pub enum Progress {
 /// The largest OK or ERR frame that is buffered. They hold only messages and session state.
 const INSPECTED_FRAME_LIMIT: usize = 1 << 20;
 
+/// What the tracker expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
+    /// The first frame of a result: OK, ERR, a request for a file, or the number of columns.
     First,
     Single,
     PrepareOk,
@@ -74,6 +79,7 @@ enum State {
     End,
 }
 
+/// What follows a list of column or parameter definitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum After {
     Rows,
@@ -133,6 +139,7 @@ impl Tracker {
         let mut at = 0;
         self.statuses.clear();
         loop {
+            // Pass the rest of the current frame.
             let step = self.skip.min(bytes.len() - at);
             self.skip -= step;
             at += step;
@@ -145,6 +152,8 @@ impl Tracker {
             if self.state == State::Rows && !self.continued {
                 at = self.count_whole_rows(bytes, at);
             }
+
+            // Look at the next frame. One that must be inspected has to arrive completely first.
             let Some((length, _)) = header(&bytes[at..]) else { return Progress::More(at) };
             if self.continued {
                 self.continued = length == MAX_PAYLOAD;

@@ -48,6 +48,8 @@ impl Retyper {
         } else if arrived.is_empty() {
             return Some(converted);
         }
+
+        // Compare the two lists of columns, and send the original definitions once.
         let answer = self.answer.as_ref()?;
         let [wanted] = <[_; 1]>::try_from(result_sets(&self.original, self.capabilities)?).ok()?;
         let [given] = <[_; 1]>::try_from(result_sets(answer, self.capabilities)?).ok()?;
@@ -66,6 +68,7 @@ impl Retyper {
             );
         }
 
+        // Convert the rows that have arrived completely.
         let mut length = 0;
         for frame in whole_frames(arrived) {
             let row = Some(&frame[HEADER..]).filter(|row| row.len() < MAX_PAYLOAD)?;
@@ -79,6 +82,7 @@ impl Retyper {
     }
 }
 
+/// Whether the values of the column `from` can be written in the type of `to`.
 fn is_convertible(from: &ResultColumn<'_>, to: &ResultColumn<'_>) -> bool {
     let is_whole_number = |column: &ResultColumn<'_>| {
         column.integer_size().is_some() || column.kind == DECIMAL && column.decimals == 0

@@ -133,6 +133,8 @@ pub fn one_column(out: &mut Vec<u8>, name: &str) {
     message(out, b'T', |out| {
         out.extend(1_u16.to_be_bytes());
         text(out, name.as_bytes());
+
+        // No table or column number, then the type `text` (25), a variable size, no modifier, and the text format.
         out.extend([0; 6]);
         out.extend(25_u32.to_be_bytes());
         out.extend((-1_i16).to_be_bytes());

@@ -1,4 +1,12 @@
 //! Tracks the client messages that await a reply, while a session is only relayed.
+//!
+//! A message is known by its tag byte:
+//!
+//! * From the client: `Q` Query, `F` FunctionCall, `S` Sync, `P` Parse, `B` Bind, `D` Describe, `E` Execute, `C` Close, `c`
+//!   CopyDone and `f` CopyFail.
+//! * From the server: `1`, `2` and `3` complete a Parse, Bind and Close. The others are `T` RowDescription, `n` NoData, `C`
+//!   CommandComplete, `I` EmptyQueryResponse, `s` PortalSuspended, `E` ErrorResponse, `V` FunctionCallResponse, `G`
+//!   CopyInResponse, `W` CopyBothResponse and `Z` ReadyForQuery.
 
 use std::collections::VecDeque;
 
@@ -33,7 +41,8 @@ impl Pending {
         self.skipping
     }
 
-    /// The caller sends that Sync and reads its reply.
+    /// Stops waiting for the client's Sync. Returns whether the server is discarding messages. If so, the caller must send that
+    /// Sync and read its reply.
     pub fn give_up(&mut self) -> bool {
         std::mem::take(&mut self.skipping)
     }

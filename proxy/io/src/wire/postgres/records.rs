@@ -1,4 +1,8 @@
 //! Wraps each column of a query in a record of one field, and takes the values out again.
+//!
+//! PostgreSQL fails a prepared statement with "cached plan must not change result type" if DDL has changed the type of a result
+//! column. The type `record` never changes, so the proxy can keep a wrapped copy of a client's query prepared across DDL. The
+//! client still gets the rows and the description that its own query would give.
 
 use super::{HEADER, build, row};
 use std::borrow::Cow;
@@ -9,6 +13,7 @@ const COLUMN_ATTRIBUTES: usize = 16;
 /// In binary format, a record begins with the number of its fields and the type of the first.
 const RECORD_HEADER: usize = 8;
 
+/// The wrapped form of a query with this many columns, such as `SELECT ROW(c0), ROW(c1) FROM (…) q (c0, c1)`.
 pub fn wrapping_query(query: &str, columns: usize) -> String {
     let names = Vec::from_iter((0..columns).map(|at| format!("c{at}")));
     format!("SELECT ROW({}) FROM ({query}\n) q ({})", names.join("), ROW("), names.join(", "))

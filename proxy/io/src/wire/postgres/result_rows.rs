@@ -57,6 +57,9 @@ pub fn result_sets(bytes: &[u8]) -> Vec<ResultSet<'_>> {
     let mut previous = 0;
     for (tag, frame) in messages(bytes) {
         let body = &frame[HEADER..];
+
+        // `T` is RowDescription, `D` DataRow, `C` CommandComplete and `s` PortalSuspended. `N`, `A` and `S` may arrive at any
+        // time.
         match tag {
             // After a ParameterDescription it describes a statement, which need not be the one that runs next.
             b'T' if previous != b't' => columns = result_columns(body),

@@ -102,6 +102,8 @@ pub fn read(packet: &[u8]) -> Option<First> {
 /// server's.
 pub fn without_channel_binding(body: &[u8]) -> Option<Vec<u8>> {
     let mut reader = BodyReader(body);
+
+    // The code of AuthenticationSASL is 10.
     if reader.int()? != 10 {
         return None;
     }
