@@ -193,8 +193,8 @@ async fn probe(backend: &Backend, coordinator: &Client) -> bool {
     backend.probe_failure().is_none()
 }
 
-/// Tells the leader what the server has kept, if it has yet to accept that server as the primary, and keeps the pool filled if it
-/// `is_needed`. It runs beside the probes, because pooled connections may hang with their server.
+/// Tells the leader what the server has kept, if the leader has yet to accept it as the primary. If the database `is_needed`, it
+/// also keeps a connection open for undos. It runs beside the probes, because pooled connections may hang with their server.
 async fn after_probe(backend: Arc<Backend>, coordinator: Client, is_needed: bool) {
     let work = async {
         if coordinator.connected()

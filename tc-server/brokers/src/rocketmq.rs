@@ -1,4 +1,6 @@
 //! Sends to a RocketMQ topic. A message counts as delivered once the broker has stored it.
+//!
+//! The name servers give the topic's *route*: its brokers and their queues. Messages with the same key go to the same queue.
 
 mod remoting;
 mod route;
@@ -14,8 +16,10 @@ use route::{Route, RouteData};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+/// The request codes of the remoting protocol.
 const SEND_MESSAGE: i32 = 10;
 const GET_ROUTE: i32 = 105;
+/// Its response codes.
 const SUCCESS: i32 = 0;
 const FLUSH_DISK_TIMEOUT: i32 = 10;
 const SLAVE_NOT_AVAILABLE: i32 = 11;
@@ -113,7 +117,8 @@ impl RocketMq {
     }
 }
 
-/// The bytes 1 and 2 end a name and a value. Of two properties with one name, the last counts.
+/// The message's properties as one string. The bytes 1 and 2 end a name and a value. Of two properties with one name, the last
+/// counts.
 fn properties(call: &Call) -> String {
     let key = call.key.replace(['\u{1}', '\u{2}'], "\u{fffd}");
     let own = [("KEYS", key.as_str()), ("UNIQ_KEY", &call.token), ("WAIT", "true")];

@@ -169,6 +169,7 @@ impl Tree<'_> {
         format!("{name} ({})", facts.join(", "))
     }
 
+    /// Prints those that wait for `blocker`, each followed by its own waiters. A waiter is expanded only once, so a cycle ends.
     fn expand(&mut self, blocker: &str, indent: &str) {
         let edges: Vec<_> = self.edges.iter().filter(|(by, ..)| by == blocker).cloned().collect();
         for (at, (_, waiter, wait)) in edges.iter().enumerate() {
@@ -193,6 +194,8 @@ fn tree(answer: &api::Waits) -> String {
     let mut tree = Tree { answer, edges: edges.collect(), expanded: BTreeSet::new(), text: String::new() };
     let waiters: BTreeSet<_> = tree.edges.iter().map(|(_, waiter, _)| waiter.clone()).collect();
     let mut blockers: Vec<_> = tree.edges.iter().map(|(blocker, ..)| blocker.clone()).collect();
+
+    // Begin with the blockers that wait for nothing. What is left after them is in a cycle.
     blockers.sort_by_key(|blocker| waiters.contains(blocker));
     for root in blockers {
         if tree.expanded.insert(root.clone()) {

@@ -1,4 +1,6 @@
 //! `atone coverage`: which writes run in global transactions, and which do not.
+//!
+//! A write is *tagged* if it has an xid. The proxies count the writes, and the coordinator collects their counts.
 
 use super::Shown;
 use super::http::{CallError, Server};

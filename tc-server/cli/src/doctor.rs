@@ -86,6 +86,7 @@ fn become_proxy(arguments: impl Iterator<Item = OsString>) -> DoctorError {
     DoctorError::Missing { source: Command::new(&program).args(arguments).exec(), program }
 }
 
+/// The path of a program: beside this one if it is there, and otherwise its bare name, for a search in `PATH`.
 fn program(name: &str) -> PathBuf {
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(name));
     beside.filter(|path| path.exists()).unwrap_or_else(|| name.into())

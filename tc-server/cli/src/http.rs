@@ -163,6 +163,7 @@ impl Server {
         self.follow(format!("{base}{path}"), Some(body))
     }
 
+    /// Tries the nodes in order. It goes on to the next only if that cannot run a change twice. Without a `body` it is a GET.
     fn ask<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -197,6 +198,7 @@ impl Server {
         }
     }
 
+    /// Sends a request to one node, and follows its redirects to the leader.
     fn follow<T: DeserializeOwned>(
         &self,
         mut url: String,
@@ -254,6 +256,7 @@ fn not_sent(error: &CallError) -> bool {
     ) || matches!(&**source, ureq::Error::Io(error) if UNREACHED.contains(&error.kind()))
 }
 
+/// Decodes a response, or turns its error body into a `CallError`.
 fn read<T: DeserializeOwned>(
     url: &str,
     mut answer: ureq::http::Response<ureq::Body>,

@@ -361,6 +361,7 @@ pub fn run(arguments: &Arguments) -> Result<Output, CommandError> {
     }
 }
 
+/// Runs a command that calls a coordinator, and formats its answer as text or JSON.
 fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallError> {
     let server = http::Server::new(&arguments.server, &arguments.trust)?;
     let mut blocked = false;

@@ -1,4 +1,7 @@
 //! `atone tx resolve` and `atone resolutions`.
+//!
+//! A rollback is *blocked* if its rows were changed without the proxy. An operator *resolves* it: the first call previews a
+//! remedy and prints a code, and a second call with that code applies it.
 
 use super::http::{CallError, Server, segment};
 use super::table::{self, cell, table};
@@ -77,7 +80,7 @@ impl How {
         named.into_iter().find_map(|(is_named, remedy)| is_named.then_some(remedy))
     }
 
-    /// `None` if it needs a preview.
+    /// The resolution for a request that applies at once. `None` if it needs a preview.
     fn resolution(&self) -> Option<Resolution> {
         match self.remedy() {
             Some(RemedyName::Restore) => Some(Resolution::Restore),
@@ -90,7 +93,7 @@ impl How {
 }
 
 impl Resolve {
-    /// Also returns whether a branch has stayed blocked.
+    /// Resolves one named branch at once, or else previews or confirms a plan. Also returns whether a branch has stayed blocked.
     pub(super) fn run(&self, server: &Server) -> Result<(Shown, bool), CallError> {
         let by = self.who.name();
         let how = self.how.resolution().filter(|_| !self.preview && self.confirm.is_none());
@@ -146,7 +149,7 @@ fn plan(plan: &api::ResolutionPlan) -> String {
     text
 }
 
-/// Lists the lasting record.
+/// Lists the resolutions that the databases have recorded.
 pub(super) fn list(server: &Server, xid: Option<&str>, limit: u32) -> Result<Shown, CallError> {
     let answer = server.get("/v1/resolutions", &[("xid", xid), ("limit", Some(&limit.to_string()))])?;
     Ok(answer.show(|record: &api::RecordedResolutions| {

@@ -74,6 +74,7 @@ pub(super) fn transactions(answer: &api::Transactions) -> String {
     )
 }
 
+/// The output of `atone tx show`: the transaction's fields, branches, dependencies, locks, waits and timeline.
 pub(super) fn transaction(answer: &api::TransactionDetails, fetched: &rows::Fetched) -> String {
     let (mut text, tx) = (String::new(), &answer.transaction);
     let fields = [
@@ -273,6 +274,7 @@ pub(super) fn unknown_verdict(error: &impl ToString) -> api::HealthVerdict {
     api::HealthVerdict { verdict: "unknown".to_owned(), reasons: vec![why] }
 }
 
+/// The output of `atone health`: the verdict with its reasons, what needs an operator, and then the nodes and proxies.
 pub(super) fn health(
     verdict: &api::HealthVerdict,
     answer: &api::Health,

@@ -17,7 +17,8 @@ pub(super) fn watch(server: &Server, interval: Duration) -> Result<(), CallError
     let mut text = screen(&server.get("/v1/overview", &[])?.body);
     let mut start = "\x1b[2J";
     loop {
-        // Each frame restores line wrapping, so that an interrupt leaves the terminal as it was.
+        // The escape sequences move the cursor home, turn line wrapping off, and erase what is left of the last frame. Each frame
+        // restores line wrapping, so that an interrupt leaves the terminal as it was.
         let lines = format!("{text}\nCtrl-C quits.\n").replace('\n', "\x1b[K\n");
         let mut out = io::stdout();
         if write!(out, "{start}\x1b[H\x1b[?7l{lines}\x1b[J\x1b[?7h").and_then(|()| out.flush()).is_err() {

@@ -39,6 +39,7 @@ pub const REQUESTS: &str = "requests.log";
 /// One rotating log file.
 pub struct Audit {
     path: PathBuf,
+    /// The size in bytes at which the file is rotated.
     most: u64,
     /// Serializes writers.
     write_lock: Mutex<()>,
@@ -154,6 +155,8 @@ impl Audit {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
+
+            // The lines are read newest first, so an outcome comes before its action, and waits in `ends`.
             let lines = text.lines().rev().filter_map(|line| serde_json::from_str::<Value>(line).ok());
             for mut line in lines.filter(|line| xid.is_none_or(|xid| line["xid"] == xid)) {
                 let id = line["id"].as_str().unwrap_or_default().to_owned();

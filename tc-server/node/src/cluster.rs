@@ -49,7 +49,9 @@ pub struct Cluster {
     snapshot_after: u64,
     retention_mib: u32,
     environment: Arc<Environment>,
+    /// The log index that each node has acknowledged. A node that starts with a shorter log has lost data.
     reached: Acknowledged,
+    /// Passes the effects of applied entries on to the current `Leader`.
     inbox: Arc<Inbox>,
     /// `None` while the node waits to join a cluster.
     identity: watch::Sender<Option<Identity>>,
@@ -183,6 +185,8 @@ impl Cluster {
         if me.founder {
             node.found(&self.addresses.grpc).await?;
         }
+
+        // Start the node's background tasks.
         self.spawn_heartbeats(Arc::clone(&node), spawner);
         let (candidate, rng) = (Arc::clone(&node), Arc::clone(&self.environment.rng));
         spawner.spawn("elections", async move { candidate.run_election_timer(&*rng).await });
@@ -218,6 +222,8 @@ impl Cluster {
         loop {
             let term = node.elected().await;
             self.environment.clock.at_least(node.read(|state| state.clock()));
+
+            // Create the leader. A single node records this period of leadership on disk before any proxy can see it (`runs`).
             let (leading, leadership) = watch::channel(());
             let part = (Arc::clone(&node), node.proposer(term, leadership.clone()));
             let (path, single_node) = (self.directory.path(), node.members().len() == 1);
@@ -231,6 +237,8 @@ impl Cluster {
             if let Err(error) = noted {
                 return self.end(format!("data_dir {}: {error}; fix the disk and restart", path.display()));
             }
+
+            // Start its background tasks, which end when `leading` is dropped.
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "drive", &leader, async move { driven.drive().await });
             let driven = Arc::clone(&leader);
@@ -267,6 +275,8 @@ impl Cluster {
                 driven.upgrade_when_ready().await;
                 driven.log_retention(retention_mib).await;
             });
+
+            // Serve until this node is deposed.
             tracing::info!(node = node.identity().node, term, "became leader");
             self.current_leader.send_replace(Some(leader));
             tokio::select! {
@@ -347,6 +357,7 @@ impl Cluster {
     }
 }
 
+/// Spawns a task that is dropped when this leader loses its leadership.
 fn while_leading(
     spawner: &Spawner,
     name: &'static str,

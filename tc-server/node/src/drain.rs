@@ -36,7 +36,8 @@ impl Spawner {
         self.spawn_boxed(name, Box::pin(task));
     }
 
-    /// It is not generic, so the runtime's code for a task is compiled once, and with this crate's optimisation.
+    /// Does the work of `spawn`. It is not generic, so the runtime's code for a task is compiled once, and with this crate's
+    /// optimisation.
     fn spawn_boxed(&self, name: &'static str, task: BoxFuture<'static, ()>) {
         let stopped = self.stopped();
         let running = self.running.clone();

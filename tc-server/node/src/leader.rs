@@ -108,6 +108,7 @@ pub struct Leader {
     term: watch::Receiver<()>,
     inbox: Arc<Inbox>,
     memory: Mutex<Memory>,
+    /// What is recorded for operators: current waits, rates, and the sessions behind branches.
     activity: Mutex<observations::Observations>,
     accepted: accepted::Accepted,
     /// Locked for writing while the leadership is transferred.
@@ -116,7 +117,7 @@ pub struct Leader {
     leases: leases::Leases,
     /// Signalled when a proxy has connected or reported a primary.
     primary_reported: Notify,
-    /// Signalled when a round of the succession may have ended.
+    /// Signalled when a round of the succession, which chooses a database's next primary, may have ended.
     round_ended: watch::Sender<()>,
     /// Signalled when task reports wait to be proposed.
     reported: Notify,

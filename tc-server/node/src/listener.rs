@@ -166,6 +166,7 @@ async fn refuse_peer(socket: &mut TcpStream, stranger: &Stranger) -> Option<Stri
     (*stranger != Stranger::NotFound).then_some(why)
 }
 
+/// Runs the TLS handshake within its timeout.
 async fn handshake(
     (socket, slot): (TcpStream, OwnedSemaphorePermit),
     from: SocketAddr,
@@ -182,6 +183,7 @@ async fn handshake(
     (from, connection.map_err(Some))
 }
 
+/// Accepts TLS if the connection's `first` byte starts a handshake, and identifies a peer by its certificate.
 async fn negotiate(
     (mut socket, slot): (TcpStream, OwnedSemaphorePermit),
     first: u8,

@@ -1,6 +1,9 @@
 //! The gRPC services. Each proxy has one bidirectional stream, served by one task that runs its requests
 //! concurrently. Answers and tasks that are ready together share a frame. `embedded` serves a proxy
 //! in the same process.
+//!
+//! A stream begins with the proxy's *hello*. The leader then sends three kinds of message: answers to requests, *events* of the
+//! feed that keeps the proxy's view of the locks up to date, and *pushed* messages such as phase-two tasks.
 
 mod embedded;
 mod event_frames;
@@ -133,6 +136,7 @@ const MEMBER_CHECK: Duration = Duration::from_secs(1);
 type Inbound = Streaming<wire::FromProxy>;
 
 impl Service {
+    /// Reads and checks a proxy's hello, and starts the task that serves its stream.
     async fn open(
         &self,
         peer: Peer,
@@ -184,10 +188,12 @@ impl Service {
     }
 }
 
+/// The task that serves one proxy's stream.
 struct Session {
     stream: ProxyStream,
     /// The nodes' addresses, as the proxy knows them.
     members: Vec<String>,
+    /// The requests that are being answered.
     pending: FuturesUnordered<Abortable<BoxFuture<'static, CoordinatorMessage>>>,
     /// Cancels pending requests, by id.
     handles: HashMap<u64, AbortHandle>,
@@ -210,6 +216,7 @@ impl Session {
         }
         let mut member_check = tokio::time::interval(MEMBER_CHECK);
         loop {
+            // Take in messages until an answer is ready, or `outgoing` has something to send.
             let first = tokio::select! {
                 _ = member_check.tick() => {
                     if self.send_members().await.is_err() {

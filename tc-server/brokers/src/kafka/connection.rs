@@ -19,9 +19,9 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 
-/// Quotas can name it.
+/// The client id in each request. Quotas can name it.
 const CLIENT_ID: &str = "atone";
-/// The first that can keep a broker from creating the topic.
+/// The first version of Metadata that can keep a broker from creating the topic.
 const METADATA_VERSION: i16 = 4;
 const MAX_RESPONSE: u32 = 16 << 20;
 /// The pause while a broker fetches a block of producer ids. The timeout of the attempt bounds the repetitions.
@@ -101,7 +101,7 @@ impl Connection {
             .ok_or_else(malformed)
     }
 
-    /// A broker sends nothing on an idle connection, except to close it.
+    /// Whether an idle connection is still usable. A broker sends nothing on it, except to close it.
     pub(crate) fn is_open(&mut self) -> bool {
         self.stream.read(&mut [0]).now_or_never().is_none()
     }
@@ -129,7 +129,7 @@ impl Connection {
         }
     }
 
-    /// Returns the broker's token.
+    /// Sends one SASL token, and returns the broker's.
     async fn sasl_step(&mut self, token: Vec<u8>) -> io::Result<Vec<u8>> {
         let request = SaslAuthenticateRequest::default().with_auth_bytes(token.into());
         let answer: SaslAuthenticateResponse = self.request((ApiKey::SaslAuthenticate, 0), request).await?;
@@ -143,6 +143,7 @@ impl Connection {
         }
     }
 
+    /// Sends one request in this version of its API, and reads the response. Each frame begins with its length in four bytes.
     async fn request<A: Decodable>(
         &mut self,
         (api, version): (ApiKey, i16),

@@ -14,8 +14,9 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// The first has record headers, and the last says why a record is invalid.
+/// The supported versions of Produce. The first has record headers, and the last says why a record is invalid.
 const PRODUCE_VERSIONS: RangeInclusive<i16> = 3..=8;
+/// The value of `acks=all`.
 const ALL_REPLICAS: i16 = -1;
 /// How long a broker waits for its replicas, as with Java's `request.timeout.ms`.
 const REPLICATION_TIMEOUT_MS: i32 = 30_000;

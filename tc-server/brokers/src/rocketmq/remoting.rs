@@ -59,6 +59,7 @@ impl Remoting {
         self.idle().clear();
     }
 
+    /// Builds a request's frame. With a login, it is signed over the fields' values in the order of their names, and the body.
     fn encode(&self, code: i32, fields: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
         let signature;
         let mut fields: BTreeMap<_, _> = fields.iter().copied().collect();

@@ -1,4 +1,7 @@
 //! Determines the identity of a data directory at startup.
+//!
+//! The *identity* is the cluster's id and this node's id in it. A directory without one founds a new cluster, unless it is empty
+//! and the configuration says to join one.
 
 use atone_tc_server_management::config::Config;
 use atone_tc_server_raft::raft::{ClusterId, Directory, Identity, LoadedNode, NodeError};

@@ -1,4 +1,7 @@
 //! The begins that the leader has accepted, and that are not in the state yet.
+//!
+//! The leader may answer a Begin before its log entry is committed, which saves the client a log write's time. Until that entry
+//! is applied, other requests find the transaction's tenant and creator here.
 
 use atone_protocol::Xid;
 use atone_tc_server_raft::state::State;
@@ -37,6 +40,7 @@ impl Accepted {
         Some(self.lock().get(&xid)?.creator.clone())
     }
 
+    /// Locks the map, after it has dropped the oldest begins that the state has by now, or that are too old to be logged.
     pub(crate) fn unlogged(&self, state: &State) -> MutexGuard<'_, BTreeMap<Xid, Initiator>> {
         let mut accepted = self.lock();
         let is_over =

@@ -1,5 +1,9 @@
 //! The leader's background loops: handling effects and reports, waking waiters, assigning tasks, and
 //! timeouts.
+//!
+//! *Effects* are what applied log entries have changed, such as decided transactions and freed locks. A *task* tells a proxy to
+//! run phase two of one branch, and a *job* is the leader's record of it (`memory::jobs`). The proxy's *report* gives the
+//! outcome, which then becomes a log entry.
 
 use super::{
     Leader,
@@ -32,6 +36,7 @@ impl Leader {
     /// Handles effects and assigns tasks, forever.
     pub async fn drive(&self) {
         loop {
+            // Take in the effects, and queue the tasks again whose report is overdue.
             let effects = self.inbox.take();
             let can_assign = self.with(|state, memory| {
                 self.node.metrics.observe_finished(state, &effects);
@@ -221,6 +226,7 @@ impl Leader {
     }
 }
 
+/// Turns a task's outcome into the log entry to propose, or schedules a retry.
 fn handle_outcome(
     state: &State,
     memory: &mut Memory,
@@ -331,6 +337,8 @@ fn gather(entries: Vec<Entry>) -> Vec<Entry> {
     others
 }
 
+/// Brings the memory up to date with applied entries: it fails the waiters of decided transactions, updates their tasks, and
+/// wakes those that wait for freed locks.
 fn absorb(state: &State, memory: &mut Memory, effects: Effects) {
     let no_waiters = memory.waiters.len() + memory.checks.len() == 0;
     for xid in &effects.decided {

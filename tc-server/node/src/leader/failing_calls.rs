@@ -16,7 +16,7 @@ struct FailingCall {
     since: Instant,
 }
 
-/// This mutex is locked after the state.
+/// The failing calls, for the health pages. This mutex is locked after the state.
 #[derive(Default)]
 pub(super) struct FailingCalls(Mutex<BTreeMap<(Xid, Step), FailingCall>>);
 
@@ -32,6 +32,7 @@ impl FailingCalls {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// One problem for each target, with the number of its failing calls and the details of the oldest transaction.
     pub(crate) fn by_target(&self, state: &State) -> Vec<DeliveryProblem> {
         let mut targets = BTreeMap::new();
         for ((xid, step), FailingCall { target, error, since }) in self.lock().iter() {
@@ -57,6 +58,7 @@ impl FailingCalls {
 }
 
 impl TrackedCall<'_> {
+    /// Notes a failed attempt. The call is listed once it has failed often enough.
     pub(crate) fn record(&self, target: &str, failure: &Failure, attempts: u32) {
         if attempts >= FAILING_ATTEMPTS && failure.is_attempt() {
             self.calls.lock().insert(

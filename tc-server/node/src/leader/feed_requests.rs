@@ -1,4 +1,10 @@
 //! Handles subscriptions to the feed, the questions and leases that make a view current, and the wait for acknowledgements.
+//!
+//! Each proxy keeps a *view*: a copy of its databases' global locks. The *feed* is the stream of events that updates it. A proxy
+//! knows that its view is current in one of two ways:
+//!
+//! * It asks a *question*, and the leader answers with the position of the newest event.
+//! * It holds a *lease*. The leader then answers no Register until that proxy has acknowledged the new branch.
 
 use super::memory::feed::{Delivery, Sources};
 use super::{Leader, SessionId, SharedSink};

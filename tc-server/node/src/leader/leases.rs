@@ -2,6 +2,9 @@
 //!
 //! A proxy with a lease relays writes to other tables unchecked. So a new table can get a global lock only once each holder has
 //! acknowledged it, or its lease has ended.
+//!
+//! A table is *enlisted* before global transactions lock rows in it. Each database has a *set* of those tables, whose *version*
+//! grows when one is added. A *holder* is a proxy with a lease on a set.
 
 use atone_protocol::enlistment::LEASE;
 use atone_tc_server_raft::state::{Enlistment, EnlistmentChange, State};
@@ -21,13 +24,16 @@ pub(super) struct Leases {
     holders: Mutex<BTreeMap<(String, u64), Holder>>,
     /// Signalled when a set may have changed.
     changed: watch::Sender<()>,
+    /// Wakes the task that logs acknowledgements and the ends of leases.
     sweep: Notify,
 }
 
 struct Holder {
     /// `None`: the end of its lease is being logged.
     expires: Option<Instant>,
+    /// The version of the set that the holder has.
     seen: u64,
+    /// The enlisted tables that it is still writing unchecked.
     busy: Vec<String>,
 }
 

@@ -1,4 +1,7 @@
 //! Watches the proxies and the owners of transactions, so that one that is unhealthy or gone does not hold up the others.
+//!
+//! An *owner* is the process that has begun a transaction and will decide it. If it is gone, its transactions are rolled back
+//! before their timeout.
 
 use super::memory::Memory;
 use super::proxies::health::PING_INTERVAL;
@@ -34,6 +37,7 @@ impl Leader {
         tokio::join!(self.watch_proxies(), self.watch_owners());
     }
 
+    /// Pings the proxies, chooses each database's maintainer, and takes tasks away from unhealthy proxies.
     async fn watch_proxies(&self) {
         const CHECKS_PER_SECOND: u128 = 1_000 / PING_INTERVAL.as_millis();
         for round in 0.. {
@@ -53,6 +57,7 @@ impl Leader {
         }
     }
 
+    /// Rolls back the transactions whose owners are gone.
     async fn watch_owners(&self) {
         loop {
             sleep(SWEEP_INTERVAL).await;

@@ -44,19 +44,29 @@ use view_leases::ViewLeases;
 /// The most keys of a table that are searched for their holders. The others are found once these are free.
 const MAX_SEARCHED: usize = 10_000;
 
+/// What the leader knows beyond the replicated state. A new leader starts without it.
 pub(super) struct Memory {
+    /// The connected proxies, and each database's primary.
     pub proxies: Proxies,
+    /// The local transactions that have written under an xid and have not ended.
     pub open: OpenTable,
+    /// Which of the processes that own transactions are alive.
     pub owners: owners::Owners,
+    /// The lock queue, the reservations and the wait-for graph.
     pub waiters: Waiters,
+    /// The waiting lock checks of local writes and locking reads.
     pub checks: Checks,
+    /// The reads that wait for decisions.
     pub readers: Readers,
+    /// The columns that each branch has changed.
     pub changes: Changes,
     pub xa_writes: xa_writes::XaWrites,
     pub table_claims: table_claims::TableClaims,
     pub table_writers: table_writers::TableWriters,
+    /// The streams of lock events to the proxies.
     pub feed: Feed,
     pub view_leases: ViewLeases,
+    /// The tasks of phase two.
     pub jobs: Jobs,
     pub inspections: Inspections,
     pub session_requests: Replies<Vec<SessionInfo>>,
@@ -227,6 +237,7 @@ impl Memory {
         }
     }
 
+    /// Sends one job's task to a proxy. Returns false if none can take it now.
     fn assign(
         &mut self,
         target: &TaskTarget,

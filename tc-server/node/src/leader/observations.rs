@@ -58,6 +58,7 @@ pub(super) struct Observations {
     next: u64,
     waits: BTreeMap<u64, CurrentWait>,
     ended_waits: u64,
+    /// The waits for each key in the current period, and in the one before.
     hot: [BTreeMap<Lock, Contention>; 2],
     hot_since: Millis,
     samples: VecDeque<Sample>,

@@ -1,4 +1,9 @@
 //! Logs each database's primary, keeps branches off its other servers, and shows them to operators.
+//!
+//! Each proxy reports which server its address leads to. If they differ, or the server has changed, the leader starts a *round*
+//! in which all proxies probe again (`proxies::succession`). It then sends each proxy a *verdict*: whether its server is the
+//! primary. A new primary's *contents* are the undo records and progress that it has kept, which show what a failover has lost.
+//! The *progress* is a time that proxies write into `atone.progress`. If it goes back, the database has been restored.
 
 use super::proxies::progress::RestoreCheck;
 use super::proxies::succession::{ROUND, Succession};

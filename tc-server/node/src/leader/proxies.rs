@@ -1,4 +1,7 @@
 //! The connected proxies, the primaries they report, and the branches they report as locally committed.
+//!
+//! A *session* here is one proxy's stream, not a client's connection. A *task* is one step of phase two. A *lineage* is the id
+//! that a database keeps across failovers. A *round* is one decision about a database's primary (`succession`).
 
 pub(super) mod health;
 mod maintainers;
@@ -36,6 +39,7 @@ pub(super) struct Session {
     pub version: u32,
     /// Keyed by resource name.
     pub resources: BTreeMap<String, Served>,
+    /// The queue of messages to the proxy.
     pub outbox: mpsc::Sender<ToProxy>,
     pub outstanding: Outstanding,
     pub health: Health,
@@ -86,9 +90,9 @@ pub(super) struct Served {
     pub address: String,
     /// See [`Resource::settings`].
     pub settings: BTreeMap<String, String>,
-    /// The last one that the proxy was sent.
+    /// What the proxy was last told about its server: whether that is the primary.
     verdict: Option<Verdict>,
-    /// The last one that the proxy was sent.
+    /// What the proxy was last told about who does the database's background work.
     maintainer: Maintainer,
     /// When the proxy last measured the outbox, and what it found.
     pub outbox: Option<(Instant, Vec<Backlog>)>,
@@ -130,6 +134,7 @@ impl Session {
 pub(super) struct Proxies {
     next: u64,
     pub sessions: BTreeMap<SessionId, Session>,
+    /// The health of proxies that have disconnected, which they get back when they return.
     departed: ranking::Departed,
     /// By resource name. Kept after its proxies disconnect.
     pub databases: BTreeMap<String, Succession>,
@@ -396,7 +401,7 @@ impl Proxies {
             .any(|(id, session)| session.serves(target) && self.is_at_primary(*id, &target.resource))
     }
 
-    /// Why no proxy serves it, with advice for the operator.
+    /// Why no proxy can run a task for this target, with advice for the operator. `None` if one can.
     pub(crate) fn unreached(&self, target: &TaskTarget) -> Option<String> {
         if self.reach(target) {
             return None;

@@ -1,4 +1,8 @@
 //! Handlers for the requests of proxies and operators. Answers come only from applied entries.
+//!
+//! This file dispatches them, and handles the two that wait for global locks. A *Register* takes the locks of a branch before its
+//! local commit. A *check* takes none, and only waits until its keys are free. A *fence* is a shared lock on a whole table or
+//! resource, which keeps other transactions from locking rows there.
 
 pub(super) mod begin;
 pub(super) mod callbacks;
@@ -59,6 +63,7 @@ pub(super) fn unavailable(error: ProposeError) -> Answer {
     }
 }
 
+/// Turns the state's reply to a log entry into the answer for a proxy.
 pub(super) fn plain(reply: Reply) -> Answer {
     match reply {
         Reply::Done => Answer::Done,
@@ -259,6 +264,7 @@ impl Leader {
         Answer::Active(find().filter(|xid| matches!(self.known_status(*xid), Some((TxStatus::Active, _)))))
     }
 
+    /// Logs a branch with its locks. If they are held or others are queued for them, it waits in the lock queue.
     async fn register(self: &Arc<Self>, register: Register) -> Answer {
         let Register { xid, branch, resource, lineage, undo_key, keys, shared, wait, session } = register;
         let count = keys.len() + shared.len();
@@ -285,6 +291,8 @@ impl Leader {
                 Entry::RegisterShared { xid, branch, resource, keys, shared }
             }
         };
+
+        // Propose it at once, unless that would overtake a waiter. A conflict with an active holder sends it to the queue.
         let queued = self.memory().waiters.len() > 0;
         // The renewal of a fence must not queue behind the requests that the fence blocks.
         let renews = wait.is_zero() && shared.first().is_some_and(LockKey::is_fence);
@@ -319,6 +327,7 @@ impl Leader {
         }
     }
 
+    /// Waits in the lock queue for `wants`, and proposes `entry` when they are free.
     async fn wait_for_locks(
         self: &Arc<Self>,
         xid: Xid,
@@ -476,6 +485,7 @@ fn new_fence<'a>(answer: &'a Answer, wants: &[LockRequest]) -> Option<&'a LockKe
     (key.is_fence() && wants.iter().all(|want| want.lock.key != *key)).then_some(key)
 }
 
+/// The lock requests for these exclusive `keys` and `shared` keys.
 pub(super) fn wants<'k>(
     resource: Arc<str>,
     keys: &'k [LockKey],

@@ -1,4 +1,7 @@
 //! [`SharedEvent`]: an event of the feed that all proxies of its database share, so that it is built and encoded only once.
+//!
+//! The *feed* is the stream of lock events that the leader sends to each proxy. A *sink* takes one proxy's events, and returns
+//! false when it cannot take more.
 
 use atone_protocol::convert::pack_event;
 use atone_protocol::feed::{Event, EventKind, Sink};
@@ -17,6 +20,7 @@ pub struct SharedEvent {
 /// What is the same in all streams.
 pub(super) struct EventBody {
     pub kind: EventKind,
+    /// Its encoded form, once a stream has needed that.
     packed: OnceLock<Vec<u8>>,
 }
 

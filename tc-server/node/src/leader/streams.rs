@@ -67,10 +67,14 @@ impl Leader {
         )))
     }
 
+    /// Answers a request that may wait. A registration is checked against the proxy's server first, and is answered only when the
+    /// other proxies' views have it.
     async fn answer_later(self: Arc<Self>, stream: SessionId, tenant: Arc<str>, request: Request) -> Answer {
         if let Request::Feed(request) = request {
             return self.answer_feed(stream, request).await;
         }
+
+        // A branch may register only on the primary, and nothing is checked or registered while its database is being repaired.
         let fed = fed_branch(&request);
         let branch = registration(&request);
         let is_fence =

@@ -102,6 +102,8 @@ impl Client {
         }
     }
 
+    /// Sends phase two of a branch to this client, and waits for its branch status. `resource` is the client's own id of the
+    /// resource.
     async fn finish(&self, task: &SeataTask, resource: String) -> SeataOutcome {
         let mode = match task.branch.mode {
             SeataMode::At => 0,
@@ -116,7 +118,9 @@ impl Client {
             status.await.ok()
         };
         let describe = |what: &str| format!("{} at {} {what}", self.identity.application, self.address);
-        // The numbers are those of Seata's `BranchStatus`.
+
+        // The numbers are those of Seata's `BranchStatus`: 5 is committed and 8 rolled back, 7 and 10 are failures that must not
+        // be retried, and 11 and 12 mean that the database does not know the XA branch.
         match (tokio::time::timeout(TASK_TIMEOUT, exchange).await, task.commit) {
             (Ok(Some(5)), true) | (Ok(Some(8)), false) => SeataOutcome::Done,
             (Ok(Some(7 | 10)), _) => SeataOutcome::Blocked(describe("cannot finish the branch; see its log")),

@@ -1,4 +1,7 @@
 //! Seata's wire format: frame version 1 with the default codec. Big-endian, and without I/O.
+//!
+//! A frame's head has 16 bytes: the magic number with the version (3), the frame's length (4), the head's length (2), the kind of
+//! frame, the codec and the compressor (1 each), and the id (4). The body begins with the type of its message.
 
 /// The length of a frame's fixed head.
 const HEAD: usize = 16;
@@ -188,6 +191,7 @@ impl FrameReader<'_> {
         String::from_utf8(bytes.to_vec()).map_err(|_| DecodeError::Malformed)
     }
 
+    /// A string with a length of two bytes. That of `long_text` has four.
     fn text(&mut self) -> Decoded<String> {
         self.u16().and_then(|length| self.utf8(length.into()))
     }
@@ -294,6 +298,7 @@ impl Writer {
         });
     }
 
+    /// Writes the start of a response: its type, 1 for success or 0 with a message, and the error code.
     fn result(&mut self, request: u16, failure: Option<&Failure>) -> &mut Self {
         match failure {
             None => self.u16(request + 1).put(&[1, 0]),

@@ -44,9 +44,11 @@ struct Connection<'a> {
     client: Option<Arc<Client>>,
     outbox: mpsc::Sender<Outgoing>,
     output: Writer,
-    /// Each also returns its part of `backlog`.
+    /// The running requests. Each also returns its part of `backlog`.
     requests: FuturesUnordered<BoxFuture<'a, (Envelope, Vec<Response>, usize)>>,
+    /// The approximate memory of the running requests.
     backlog: usize,
+    /// The phase-two requests that wait for the client's response, by frame id.
     tasks: BTreeMap<u32, oneshot::Sender<u8>>,
     last_id: u32,
 }
@@ -169,7 +171,7 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// A further hello adds resources.
+    /// Handles a hello. The first one registers the client, and a further one adds resources.
     fn register(&mut self, hello: &Hello) -> Result<(), String> {
         let client = match &self.client {
             Some(client) => client,

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 /// The pause after an error such as too many open files.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
-/// Runs forever.
+/// Accepts Seata's clients, and serves each in a task of its own, forever.
 #[dyn_future]
 pub async fn accept(seata: Arc<Seata>, listener: TcpListener, config: SeataConfig, spawner: Spawner) {
     let places = Arc::new(Semaphore::new(config.max_connections.get() as usize));

@@ -23,8 +23,11 @@ pub(crate) fn resource(id: &str) -> String {
     }
 }
 
+/// Removes the passwords from a JDBC URL, because its resource name is logged and shown to operators.
 fn without_secrets(url: &str) -> String {
     let (mut clean, mut rest) = (String::new(), url);
+
+    // Drop the value of each parameter whose name suggests a secret. The separator before the name tells where the value ends.
     while let Some(at) = rest.find('=') {
         let (before, value) = rest.split_at(at + 1);
         let start = before.rfind(['?', '&', ';', ',', '(', ':']).unwrap_or(0);

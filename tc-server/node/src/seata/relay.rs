@@ -28,7 +28,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 const WRITERS_INTERVAL: Duration = Duration::from_millis(500);
 const DAY_MS: u64 = 86_400_000;
-/// These two are as in Seata's server.
+/// The time before the first purge of old undo records, and the days for which those are kept. Both are as in Seata's server.
 const FIRST_PURGE: Duration = Duration::from_secs(180);
 const KEEP_DAYS: u64 = 7;
 const OUTCOMES: [&str; 4] = ["ok", "lock_conflict", "refused", "unavailable"];

@@ -34,7 +34,7 @@ mod code {
     pub(crate) const FAIL_FAST: u8 = 20;
 }
 
-/// Of Seata's `BranchStatus`.
+/// The two values of Seata's `BranchStatus` after which a branch has nothing to commit.
 const PHASE_ONE_FAILED: u8 = 3;
 const READ_ONLY: u8 = 13;
 
@@ -164,6 +164,7 @@ impl Handler<'_> {
     }
 }
 
+/// The error code and message for a client of this release.
 fn failure(release: (u32, u32), error: CallError) -> Failure {
     let refusal = match error {
         CallError::Refused(refusal) => refusal,
@@ -185,8 +186,8 @@ fn failure(release: (u32, u32), error: CallError) -> Failure {
     (code, refusal.to_string())
 }
 
-/// `@GlobalTransactional` ignores a commit's error, and throws only for a few statuses. Where none fits, a response of the
-/// wrong type makes the client retry and then throw.
+/// The response to a commit. `@GlobalTransactional` ignores a commit's error, and throws only for a few statuses. Where none
+/// fits, a response of the wrong type makes the client retry and then throw.
 fn commit_response(release: (u32, u32), result: CallResult) -> Response {
     let error = match result {
         Ok(Some(TxStatus::Committed)) => return Response::Status(kind::COMMIT, status::COMMITTED, None),

@@ -1,5 +1,8 @@
 //! Deadlocks that lie entirely within databases. The leader asks proxies which transactions the blocking
 //! connections are bound to, and has the victim's statement interrupted.
+//!
+//! For example, transaction A waits for a row lock of B in MySQL, and B waits for one of A in PostgreSQL. Neither database sees
+//! the cycle. A connection is *bound* to the global transaction that its session works for.
 
 use super::{
     deadlock::Graph,
@@ -21,6 +24,7 @@ pub(in crate::leader) enum Recipient {
 /// The reported bindings of connections, and the requests still to send.
 #[derive(Debug, Default)]
 pub(in crate::leader) struct ProxyQueries {
+    /// Each blocking connection's transaction, and the proxy that has reported it.
     bound: BTreeMap<Connection, (Xid, SessionId)>,
     /// Sent after each search for cycles, before the memory's lock is released.
     pub to_send: Vec<(Recipient, DeadlockRequest)>,
@@ -111,6 +115,7 @@ impl Graph {
         let mut here = BTreeSet::from([first]);
         let mut same_database = true;
         for who in cycle.iter().skip(1).chain(cycle.first()) {
+            // `here` has the waiting connections of the previous member. Find those of `who` that block them.
             let by = here.iter().filter_map(|connection| self.database_blockers(connection)).flatten();
             let reached: BTreeSet<_> =
                 by.filter(|by| self.owner(by) == *who && !self.waits_for_global_lock(by)).collect();
@@ -120,6 +125,8 @@ impl Graph {
             let waits_itself =
                 reached.len() == 1 && reached.iter().all(|one| self.database_blockers(one).is_some());
             same_database &= waits_itself || matches!(who, Party::Local(_));
+
+            // Go on from them. A connection that does not wait itself stands for its transaction's other waiting statements.
             here = BTreeSet::new();
             for connection in &reached {
                 match who {

@@ -4,6 +4,8 @@
 //! the proxies report. Such a connection may itself wait here, for the transaction whose statement waits
 //! there. If no member of a cycle waits here, a statement is interrupted in its database
 //! (`database_deadlock`).
+//!
+//! "Here" means at the leader. A node of the graph is a `Party`: a global transaction, or a session outside any.
 
 use super::yielding::YieldingWaits;
 use super::{
@@ -54,9 +56,11 @@ pub(in crate::leader) struct WaitingRead {
     pub locks: bool,
 }
 
+/// A statement that waits for row locks in its database, as a proxy has reported it.
 #[derive(Debug)]
 struct RowWait {
     xid: Option<Xid>,
+    /// The connections that block it.
     by: Vec<Connection>,
     reporter: SessionId,
     /// When it was first reported.
@@ -252,6 +256,8 @@ impl Graph {
         self.queries.forget(reporter);
     }
 
+    /// The party that a connection belongs to: its global transaction if any report names one, and otherwise the connection
+    /// itself.
     pub(in crate::leader) fn owner(&self, connection: &Connection) -> Party {
         let reported = self.stuck.get(connection).and_then(|stuck| stuck.xid);
         let queued = || self.queued.get(connection).copied();
@@ -261,7 +267,7 @@ impl Graph {
         }
     }
 
-    /// Returns whether the connection was waiting in a check.
+    /// Fails the lock check of a local transaction that is the victim. Returns whether the connection was waiting in a check.
     pub(crate) fn fail_local(&mut self, connection: &Connection, cycle: &[Party], held: Held<'_>) -> bool {
         let Some((want, wakeup)) = self.locals.remove(connection) else { return false };
         match held.others(&want, None).into_iter().next() {
@@ -274,6 +280,7 @@ impl Graph {
 }
 
 impl Waiters {
+    /// The edges that start at `who`, from all kinds of waits.
     fn waits_for(&self, who: &Party, held: Held<'_>) -> BTreeSet<Party> {
         let graph = &self.graph;
         let mut found = BTreeSet::new();
@@ -305,6 +312,7 @@ impl Waiters {
     /// A shortest cycle through `who`, starting there. Shortest, so that the victim is never a mere
     /// bystander.
     pub(in crate::leader) fn cycle(&self, who: &Party, held: Held<'_>) -> Option<Vec<Party>> {
+        // Search breadth first. `reached` maps each party to the one that waits for it.
         let mut reached: BTreeMap<Party, Party> = BTreeMap::new();
         let mut next = VecDeque::from([who.clone()]);
         while let Some(at) = next.pop_front() {
@@ -335,6 +343,8 @@ impl Waiters {
         held: Held<'_>,
     ) -> Option<(Party, Vec<Party>)> {
         let reserves = |who: &Party| self.reservations.waits_for(who, held).next().is_some();
+
+        // The highest rank becomes the victim. A party without a rank has no wait that can be failed.
         let rank = |who: &Party| match who {
             _ if self.graph.only_reads(who) => Some((3, None)),
             Party::Local(connection) => {

@@ -7,6 +7,10 @@
 //! DDL reserves the fence keys of its tables, or that of the whole resource. It waits for all that hold or have reserved
 //! keys there, and other transactions that request those fence keys wait for it. Additive DDL requests its keys as shared,
 //! and does not wait for global locks.
+//!
+//! A *reservation* is a session's place in this queue for the keys that its next statement will lock. The session waits here
+//! before it takes the row locks in its database, where it would block the holder's undo. A *fence key* stands for a whole table
+//! or resource. A *ticket* is the proxy's id of a reservation.
 
 use super::wait::{Connection, Held, LockRequest, Party, Wakeup, conflict, with_cycle};
 use crate::leader::proxies::SessionId;
@@ -22,13 +26,16 @@ const MAX_KEYS: usize = 1_000_000;
 /// The order of arrival.
 pub(in crate::leader) type Position = u64;
 
+/// How far a reservation has come, and whom it still waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
+    /// The reservation waits for global locks and for all conflicting reservations ahead of it.
     Waiting,
     /// The reservation waits only for global locks and granted reservations, and then precedes earlier ones.
     First,
     /// The reservation waits only for global locks.
     Overtaking,
+    /// The session has the keys, and may run its statement.
     Granted,
 }
 
@@ -50,6 +57,7 @@ pub(in crate::leader) struct Reservation {
 /// What a reservation waits for.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::leader) enum Blocker<'a> {
+    /// A global lock of this transaction.
     Lock(Xid, TxStatus),
     /// A global lock on a parent row, or a prepared branch that may be in the way of DDL. It can be overtaken.
     Passable(Xid, TxStatus),
@@ -71,6 +79,7 @@ pub(in crate::leader) struct Reservations {
     by_ticket: BTreeMap<(SessionId, Ticket), Position>,
     by_lock: BTreeMap<Lock, Queue>,
     by_party: BTreeSet<(Party, Position)>,
+    /// The reservations that are not granted yet.
     waiting: BTreeSet<(Party, Position)>,
     /// The granted reservations of DDL, and the resources for which those have changed.
     ddl: BTreeSet<Position>,
@@ -374,6 +383,8 @@ impl Reservations {
         if ddl.stage == Stage::Overtaking {
             return users;
         }
+
+        // Add the transactions with reservations there, and those with prepared XA branches, whose tables are not known.
         let is_whole = fence.lock.key.table() == FENCE;
         let first_table = if is_whole { "" } else { fence.lock.key.table() };
         let first =
@@ -499,6 +510,8 @@ impl Reservations {
     /// drains the whole resource, and can go on without that.
     pub(crate) fn spare_migration(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
         let member = |at: usize| &cycle[at % cycle.len()];
+
+        // Look for three members in a row: one waits at a fence, whose migration waits for the third.
         let victim = (0..cycle.len()).find_map(|at| {
             let (migration, _) = self
                 .edge(member(at + 1), member(at + 2), held)

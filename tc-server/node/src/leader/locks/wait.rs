@@ -68,6 +68,7 @@ impl fmt::Display for Party {
 #[derive(Debug, Default)]
 pub(in crate::leader) struct Wakeup {
     woken: Notify,
+    /// The refusal with which the wait has failed, if it has.
     verdict: Mutex<Option<Refusal>>,
 }
 

@@ -2,6 +2,8 @@
 //!
 //! A waiter keeps its position until it gets its keys, fails or leaves. A later request for one of those keys
 //! waits behind it, unless its transaction already holds the key or both requests are shared.
+//!
+//! Its requests are the Registers of branches, which hold their row locks already. A waiter's id is its position.
 
 use super::{
     deadlock::Graph,
@@ -208,6 +210,7 @@ impl Waiters {
     /// Fails victims until no cycle passes through `who`.
     pub(crate) fn break_cycles_of(&mut self, who: &Party, held: Held<'_>) {
         while let Some(cycle) = self.cycle(who, held) {
+            // Try the ways that fail nobody before a victim is failed: a wait that gives way, or a reservation that overtakes.
             if self.graph.yielding.give_way(&cycle) {
                 continue;
             }
@@ -284,6 +287,7 @@ impl Waiters {
         }
     }
 
+    /// Fails each blocked request of a deadlock victim.
     fn fail_all_of(&mut self, xid: Xid, cycle: &[Party], held: Held<'_>) {
         for id in self.by_xid.get(&xid).cloned().unwrap_or_default() {
             // An earlier removal may have removed this one too. One that was woken is about to get its keys.

@@ -1,4 +1,7 @@
 //! Which columns each branch has changed. A branch without a report, as after a failover, counts as having changed everything.
+//!
+//! The feed passes these *reports* on to the proxies. A statement need not wait for a branch that has changed only columns which
+//! it does not use.
 
 use atone_protocol::{BranchId, Xid, undecided::TableColumns};
 use atone_tc_server_raft::state::{Decision, Transaction};
@@ -21,7 +24,8 @@ impl Changes {
         self.active.entry(xid).or_default().insert(branch, tables);
     }
 
-    /// A transaction is decided.
+    /// A transaction is decided. After a rollback its reports are kept for a while. After a commit of several branches, each gets
+    /// an empty report.
     pub(crate) fn decide(&mut self, xid: Xid, tx: Option<&Transaction>) {
         let reports = self.active.remove(&xid).unwrap_or_default();
         let decided = match tx.filter(|tx| tx.decision == Some(Decision::Commit)) {

@@ -2,6 +2,9 @@
 //!
 //! The feed remembers which branches it has announced. When a transaction may have changed, [`Feed::sync`] compares that with the
 //! state and sends the difference. So it does not matter which log entry has caused a change, or how often it is noticed.
+//!
+//! The *feed* is a numbered stream of events, from which a proxy keeps its *view*: a copy of those locks. It begins with a
+//! snapshot. A branch is *announced* once the subscribers have been told of its locks.
 
 use super::changes::Changes;
 use super::xa_writes::XaWrites;
@@ -50,11 +53,13 @@ pub(in crate::leader) struct Subscriber {
     /// `None` once it has refused an event. Its stream is then about to end.
     sink: Option<SharedSink>,
     newest: Position,
+    /// Another proxy serves one of its resources.
     has_peers: bool,
     /// The number of the newest event that has announced a branch.
     last_registered: u64,
     /// The number of the newest request for an acknowledgement.
     last_requested: u64,
+    /// The number of the newest event that the proxy has acknowledged.
     acknowledged: u64,
 }
 
@@ -258,6 +263,7 @@ impl Feed {
             self.sync(state, changes, xid);
         }
 
+        // Send the snapshot: the counts of releases, the branches, and the other proxies' reservations.
         new.send(EventKind::Started(feed));
         for resource in session.resources.keys() {
             let counted = Change::Counted(state.releases().get(resource).copied().unwrap_or_default());

@@ -1,6 +1,8 @@
 //! Phase-two scheduling: the progress of each branch's task, and the proxy it is assigned to.
 //!
 //! The set of tasks follows from the state alone ([`wanted`]). This table only tracks their progress.
+//!
+//! A *task* tells a proxy to do one thing for one branch, such as to undo it. A *job* is the leader's record of a task.
 
 use crate::leader::proxies::{SessionId, TaskTarget};
 use atone_protocol::{BranchId, TaskId, TaskKind, Xid};
@@ -36,7 +38,9 @@ pub(in crate::leader) struct Job {
     pub kind: TaskKind,
     pub target: TaskTarget,
     pub phase: Phase,
+    /// The proxy that had the task last.
     pub last: Option<SessionId>,
+    /// When the job is queued again, unless something else happens first.
     pub due: Option<Instant>,
     pub created: Instant,
     /// Why it was postponed, for `atone tx show`.
@@ -51,6 +55,7 @@ pub(in crate::leader) struct Job {
 pub(in crate::leader) struct Jobs {
     pub table: BTreeMap<Key, Job>,
     ids: BTreeMap<TaskId, Key>,
+    /// The queued jobs of each database, by their positions.
     ready: BTreeMap<TaskTarget, BTreeMap<u64, Key>>,
     next_place: u64,
     due: BTreeSet<(Instant, Key)>,
@@ -73,11 +78,14 @@ pub(in crate::leader) fn wanted(
     let after_xa = |(_, b): &(BranchId, &atone_tc_server_raft::state::Branch)| {
         of(Kind::Xa).all(|(_, xa)| xa.resource != b.resource)
     };
+
+    // A large rollback keeps its own order of the branches.
     if let Some(order) = tx.undo_order() {
         let next = order.next_branches().filter_map(|id| Some((id, tx.branch(id)?)));
         return next.map(task(TaskKind::RollBack)).collect();
     }
     match &tx.decision {
+        // Before a commit, each branch must be known to have committed locally.
         None if committing && tx.rollback_only.is_none() => {
             let unknown = |kind| of(kind).filter(|(id, b)| !is_committed(*id, &b.resource));
             let xa = unknown(Kind::Xa).map(task(TaskKind::ResolveXa));

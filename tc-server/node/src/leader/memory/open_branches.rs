@@ -2,6 +2,8 @@
 //!
 //! The branches are not logged, only the proxies that may have some (the reporters). Each stream starts with its proxy's
 //! list, and a new leader commits a transaction that it has inherited only after it has the list of every reporter.
+//!
+//! A commit waits for its transaction's open branches, because their changes would otherwise be missing from it.
 
 use crate::leader::proxies::SessionId;
 use atone_protocol::open_branches::{OpenBranch, OpenBranches, OpenKey};
@@ -29,6 +31,7 @@ pub(in crate::leader) struct Open {
     pub since: Instant,
 }
 
+/// The state of a reporter's stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Link {
     /// The proxy was a reporter when this leader started, and has not sent its list.
@@ -43,6 +46,7 @@ enum Link {
 
 struct Proxy {
     reporter: Reporter,
+    /// The proxy's number of its latest stream. The list of an older one is ignored.
     stream: u64,
     link: Link,
     last_open: Instant,
@@ -73,6 +77,7 @@ impl Proxy {
         }
     }
 
+    /// The reason for rolling back a transaction because this reporter is unheard.
     fn silence(&self) -> String {
         format!(
             "proxy {} may have had an open branch, and has not reached the new leader",

@@ -1,4 +1,7 @@
 //! Which [owners](atone_protocol::owners) the proxies have announced, and since when others are gone.
+//!
+//! An *owner* is the process that has begun a transaction and will decide it, such as an application or a gateway. A transaction
+//! whose owner has been gone for the grace period is *abandoned*, and is rolled back.
 
 use crate::leader::proxies::SessionId;
 use atone_protocol::Xid;
@@ -40,7 +43,8 @@ impl Owners {
         self.asked_to_commit.insert(xid);
     }
 
-    /// The end of a stream says nothing of the applications behind its proxy.
+    /// Forgets what a stream has announced. Its owners do not count as gone, because the end of a stream says nothing of the
+    /// applications behind its proxy.
     pub(crate) fn disconnect(&mut self, stream: SessionId) {
         self.announced.retain(|_, streams| {
             streams.remove(&stream);
@@ -59,6 +63,8 @@ impl Owners {
                 transactions.entry((tx.tenant.as_str(), id)).or_default().push(xid);
             }
         }
+
+        // A gateway that no stream announces is gone. Any other owner is gone only once a proxy has reported that.
         let mut abandoned = Vec::new();
         for (&(tenant, id), xids) in &transactions {
             let owner = (tenant.to_owned(), id.to_owned());

@@ -23,6 +23,7 @@ impl Readers {
         self.by_xid.get(&xid).into_iter().flat_map(BTreeMap::values).for_each(|wakeup| wakeup.wake());
     }
 
+    /// Adds a reader that waits for the transactions `behind`. Returns its id for `leave`.
     pub(crate) fn join(&mut self, behind: &BTreeSet<Xid>, wakeup: &Arc<Wakeup>) -> u64 {
         let id = self.next;
         self.next += 1;

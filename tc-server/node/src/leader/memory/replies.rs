@@ -4,7 +4,7 @@ use crate::leader::proxies::SessionId;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
-/// Bounded by the HTTP requests in progress.
+/// The awaited replies, by proxy and request id. Their number is bounded by the HTTP requests in progress.
 #[derive(Default)]
 pub(in crate::leader) struct Replies<T> {
     last: u64,

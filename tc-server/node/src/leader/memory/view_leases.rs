@@ -2,6 +2,9 @@
 //!
 //! The holder of a lease trusts its view without asking. So a Register is answered only when each holder has acknowledged the
 //! branch, or its lease has run out.
+//!
+//! A *view* is a proxy's copy of the global locks, which the *feed* of events keeps up to date. A *subscription* identifies one
+//! proxy process and one of its streams.
 
 use super::feed::Feed;
 use crate::leader::proxies::SessionId;

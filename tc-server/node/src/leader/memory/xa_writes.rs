@@ -1,4 +1,7 @@
 //! What the XA branches of active transactions have written.
+//!
+//! An XA branch has no global locks. Its proxy describes its writes instead, in bytes that the leader does not read. The feed
+//! passes them on to the other proxies.
 
 use atone_protocol::{BranchId, Xid};
 use std::collections::BTreeMap;

@@ -1,4 +1,7 @@
 //! Records waits, origins and samples, and reports them to operators.
+//!
+//! An *origin* is the session that has run a branch or a begin. A *sample* is the cluster's counts at one time, from which rates
+//! are computed.
 
 use crate::leader::{
     Leader,
@@ -129,6 +132,8 @@ impl Leader {
                     Some(Place::LockQueue(position)) => memory.waiters.by_id.get(position),
                     None => None,
                 };
+
+                // Show the holders of its keys. If no key is held, it waits only for those ahead of it in the queue.
                 let wants = queued.map_or(std::slice::from_ref(want), |queued| &queued.wants);
                 let held = wants.iter().map(|want| (want, holders(want)));
                 let mut held: Vec<(_, BTreeSet<Xid>)> =

@@ -72,6 +72,7 @@ struct Episode {
     symptom: Symptom,
     first_seen: Instant,
     last_seen: Instant,
+    /// How long the symptom must stay away before the proxy counts as healthy.
     recovery: Duration,
 }
 
@@ -97,6 +98,7 @@ impl Episode {
         }
     }
 
+    /// The symptom to show to operators, if it has lasted long enough and the proxy has not recovered.
     fn cause(&self, judged_at: Instant) -> Option<Symptom> {
         let is_lasting = self.symptom == Symptom::Silent || self.last_seen - self.first_seen >= SHOWN_AFTER;
         (is_lasting && self.fitness(judged_at) != Fitness::Healthy).then_some(self.symptom)
@@ -111,6 +113,7 @@ struct Measurements {
     unanswered: VecDeque<(u64, Instant)>,
     /// The latest round trips, newest first.
     round_trips: VecDeque<Duration>,
+    /// The databases that did not answer the proxy, as of its last reply.
     unreached: BTreeSet<String>,
 }
 

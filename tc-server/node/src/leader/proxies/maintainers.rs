@@ -2,6 +2,9 @@
 //!
 //! Proxies stand in for each other only if they have the same tenant and the same address for the database. Another address may
 //! lead to another server, and another tenant's transactions cannot be looked up.
+//!
+//! That proxy is the database's *maintainer*. It runs the frequent probes of the primary and the sweeps of the undo table, so
+//! that the others need not.
 
 use super::health::Fitness;
 use super::{Proxies, SessionId};

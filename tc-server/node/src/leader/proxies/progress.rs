@@ -1,4 +1,8 @@
 //! What the leader knows of one database's `atone.progress`, and whether the database may have been restored.
+//!
+//! Before a proxy deletes undo records, it writes a time into that table: the database has every transaction that had committed
+//! by then. The leader keeps the newest such time. If a proxy later finds an older one, the database has gone back. Its
+//! *contents*, which are its time and its undo records, are then logged and compared with the leader's transactions.
 
 use atone_tc_server_raft::state::Millis;
 use std::time::Duration;

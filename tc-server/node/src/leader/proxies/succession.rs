@@ -3,6 +3,9 @@
 //! Another writable server is a candidate if a proxy saw it replace the primary, if it is at an address of the primary, or
 //! if an operator chose it. A candidate starts a round, during which no server counts as the primary and every proxy probes.
 //! If one still finds the primary writable, the candidate is a copy. Otherwise it succeeds.
+//!
+//! The *lineage* is an id that is stored in the database, and a *server* is known by its own identity. To *probe* is to log in
+//! anew and read that identity. A *view* here is what one proxy finds at its address, not its copy of the locks.
 
 use super::SessionId;
 use super::progress::{KnownProgress, RestoreCheck};
@@ -24,6 +27,7 @@ pub(in crate::leader) struct View {
     pub address: String,
     /// Empty if the proxy has not found one yet.
     pub server: String,
+    /// The server is read-only, or fails its proxy's checks.
     unusable: bool,
     /// The server was probed recently at the hello, or has been reported since the last succession.
     fresh: bool,
@@ -37,6 +41,7 @@ pub(in crate::leader) struct View {
     contents: Option<Contents>,
 }
 
+/// The leader's knowledge of one database's servers.
 pub(in crate::leader) struct Succession {
     pub name: String,
     pub lineage: Option<Lineage>,
@@ -78,6 +83,8 @@ impl Succession {
         }
     }
 
+    /// Adds the view of a proxy that has connected. The servers that it has seen before tell whether the present one follows the
+    /// primary or a copy.
     pub(crate) fn connect(&mut self, id: SessionId, resource: Resource) {
         let Resource { primary, address, evidence, .. } = resource;
         let history = &evidence.history;
@@ -215,6 +222,8 @@ impl Succession {
             self.start_round();
         }
         if let Some(start) = self.contested {
+            // End the round. The primary stays if a proxy has found it writable again. Otherwise a proven candidate succeeds,
+            // once no proxy is left at the primary, or the time is up.
             let first = self.primary.server.is_empty();
             let incumbents = || {
                 self.views
@@ -231,6 +240,8 @@ impl Succession {
                 self.promote(successor.server.clone());
             }
         }
+
+        // Remember the addresses that lead to the primary.
         for view in self.views.values().filter(|view| view.fresh && view.server == self.primary.server) {
             self.reported = true;
             if !self.primary.addresses.contains(&view.address) && self.primary.addresses.len() < MAX_KEPT {
@@ -239,6 +250,7 @@ impl Succession {
         }
     }
 
+    /// Ends the round in favor of the primary. The candidates are remembered as copies.
     fn refuse_candidates(&mut self) {
         let candidates = self.views.iter().filter(|(_, view)| self.is_candidate(view));
         for id in Vec::from_iter(candidates.map(|(id, _)| *id)) {
@@ -258,6 +270,7 @@ impl Succession {
         self.contested = None;
     }
 
+    /// Ends the round with this server as the new primary.
     fn promote(&mut self, server: String) {
         if !self.primary.server.is_empty() {
             tracing::warn!(
@@ -274,6 +287,7 @@ impl Succession {
         (self.primary.server, self.primary.addresses, self.contested) = (server, Vec::new(), None);
     }
 
+    /// Whether no round is running, the primary is logged, and no restore is being checked.
     pub(crate) fn is_settled(&self) -> bool {
         self.contested.is_none()
             && self.logged.server == self.primary.server
@@ -290,6 +304,7 @@ impl Succession {
         self.views.get(&id).is_none_or(|view| view.server.is_empty() || view.server == self.primary.server)
     }
 
+    /// What a proxy is told about its server: it is the primary, it is refused, or that is not decided yet.
     pub(crate) fn standing(&self, view: &View) -> Standing {
         if self.is_primary(&view.server) {
             Standing::Primary

@@ -22,6 +22,7 @@ const MAX_NAME: usize = 256;
 /// How long a transfer of the leadership waits for the accepted begins to be logged.
 const FLUSH_WAIT: Duration = Duration::from_secs(1);
 
+/// Checks a begin's name and timeout, and builds its log entry. A timeout of zero means the default.
 fn entry(xid: Xid, name: &str, timeout: Duration, initiator: Initiator) -> Result<Entry, String> {
     let timeout_ms = match u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) {
         0 => DEFAULT_TIMEOUT_MS,

@@ -2,6 +2,9 @@
 //!
 //! What is due follows from the state alone ([`Transaction::steps`]). Only the count of attempts is in memory, so a
 //! new leader starts it again.
+//!
+//! A *target* is a service or a broker from the coordinator's configuration. A *callback* is a branch's pair of paths there: the
+//! forward one (confirm or action), and the backward one (cancel or compensate).
 
 use super::rollback::truncate_reason;
 use crate::leader::Leader;
@@ -99,6 +102,7 @@ impl Leader {
         self.propose(entry).await
     }
 
+    /// Makes one attempt to deliver an outbox message. Its proxy retries it after a failure.
     async fn deliver(
         &self,
         tenant: &str,
@@ -200,7 +204,8 @@ impl Leader {
         })
     }
 
-    /// Returns the entry that records the outcome, or `None` once the call is no longer due.
+    /// Calls a branch's target, with retries. Returns the entry that records the outcome, or `None` once the call is no longer
+    /// due.
     async fn call_until_done(&self, xid: Xid, branch: BranchId, operation: Operation) -> Option<Entry> {
         let mut attempts = 0_u32;
         let mut is_retry = false;
@@ -270,6 +275,7 @@ impl Leader {
     }
 }
 
+/// The first `N` bytes of a value's SHA-256 hash.
 pub(in crate::leader) fn digest<const N: usize>(value: &impl serde::Serialize) -> [u8; N] {
     let hash = Sha256::digest(postcard::to_stdvec(value).unwrap_or_default());
     std::array::from_fn(|at| hash[at])

@@ -1,5 +1,9 @@
 //! Global commit. It is proposed only when no branch is open, and every registered one is known to be locally
 //! committed, or prepared, on the current primary.
+//!
+//! A branch is *open* while its local transaction has written and has not ended. A proxy normally *reports* the local commit. If
+//! it does not, a Resolve task finds out by the *guard insert*: it tries to insert a row with the key of the branch's undo
+//! record, after which the branch can never commit.
 
 use super::{Watch, plain, unavailable};
 use crate::leader::{Leader, proxies::TaskTarget};
@@ -123,6 +127,7 @@ impl Leader {
         self.node.read(|state| !state.dependencies(xid).is_empty())
     }
 
+    /// Whether the answer to the commit must still wait for phase two: of an XA branch, or of a Seata branch that is not AT.
     fn has_awaited_branch(&self, xid: Xid) -> bool {
         self.node.read(|state| {
             // The rows are visible as soon as a proxy reports the commit. If that report is never logged, the task only runs again.
@@ -134,6 +139,7 @@ impl Leader {
         })
     }
 
+    /// Waits until the local outcome of every branch is known, and then proposes the commit.
     async fn decide_commit(
         self: &Arc<Self>,
         xid: Xid,
@@ -202,6 +208,8 @@ impl Leader {
                 }
                 Known::Unknown(unknown) => unknown,
             };
+
+            // Some branches have no report and no live session. Have Resolve tasks find out, and wait for them.
             match &asking {
                 None => asking = Some(Committing::new(self, xid)),
                 // A branch may have registered, or the primary may have changed, since resolution began.
@@ -216,6 +224,8 @@ impl Leader {
         }
     }
 
+    /// What is known of the transaction's branches. It also marks the open ones as awaited. `awaits_reports`: live sessions still
+    /// have time to report.
     fn known(&self, xid: Xid, awaits_reports: bool) -> Known {
         self.with(|state, memory| {
             let Some(tx) = state.transaction(xid) else {

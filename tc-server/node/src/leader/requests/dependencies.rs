@@ -1,5 +1,10 @@
 //! Logs commit dependencies, and makes commits and guarded reads wait for other transactions. See
 //! [`atone_protocol::dependencies`].
+//!
+//! A transaction that has read another's undecided row *depends* on that *writer*: its commit waits for the writer's decision,
+//! and fails after a rollback. If the writer stays undecided, or the two wait for each other, an ordinary dependency lets the
+//! commit go on. A *firm* one makes it fail. A *guarded read* is one that the application has protected, as with an advisory
+//! lock.
 
 use crate::leader::Leader;
 use crate::leader::locks::wait::{Connection, LockRequest, Party, WaitKind, Wakeup};

@@ -1,4 +1,8 @@
 //! Grants leases on the enlisted tables, and logs when their holders have acknowledged a new table.
+//!
+//! A table is *enlisted* before global transactions lock rows in it. A proxy with a *lease* on a database's set of those tables
+//! lets local writes to other tables pass unchecked. So a new table can be locked only when every *holder* of a lease has
+//! acknowledged it, or its lease has ended. A table that stays unused is *retired* from the set.
 
 use super::{plain, unavailable};
 use crate::leader::Leader;
@@ -59,6 +63,7 @@ impl Leader {
         }
     }
 
+    /// Waits until all holders have acknowledged these tables.
     async fn await_enlisted(&self, resource: &str, tables: &[String]) -> Result<(), String> {
         self.leases.announce();
         let mut changed = self.leases.changes();
@@ -78,6 +83,8 @@ impl Leader {
         Ok(())
     }
 
+    /// Grants or renews a lease. The answer lists the tables unless the holder has `seen` their version. A renewal without news
+    /// waits briefly for some, so that a new table reaches the holder at once.
     async fn lease(&self, LeaseRequest { resource, holder, seen, busy }: LeaseRequest) -> Answer {
         let mut changed = self.leases.changes();
         let waits = busy.is_empty();

@@ -1,4 +1,7 @@
 //! Logs the failed writes that proxies report, and their repetitions.
+//!
+//! A write that fails because of Atone, as at a lock timeout, keeps a strict transaction from committing. That ends when the
+//! application repeats the write successfully.
 
 use crate::leader::{Leader, memory::open_branches::LATE_BEGIN};
 use atone_protocol::failed_writes::{WritesCommitted, WritesFailed};

@@ -1,4 +1,8 @@
 //! Handles what proxies report of open branches, and logs what a failover must not forget of them.
+//!
+//! A branch is *open* while its local transaction has written under an xid and has not ended. A commit waits for it. Open
+//! branches are only in the leader's memory (`memory::open_branches`). The log has the *reporters*: the proxies that may have
+//! some, whose lists a new leader must wait for.
 
 use crate::leader::{Leader, memory::open_branches::LATE_BEGIN, proxies::SessionId};
 use atone_protocol::dyn_future;

@@ -28,7 +28,7 @@ pub struct BlockedUndo {
 }
 
 impl BlockedUndo {
-    /// Those of one transaction.
+    /// The blocked undos of one transaction, one for each blocked branch.
     pub fn all_of(xid: Xid, tx: &Transaction) -> Vec<Self> {
         let open =
             || tx.branches.iter().filter(|(_, branch)| branch.kind == Kind::At && branch.status.is_open());
@@ -117,6 +117,7 @@ impl Leader {
         all
     }
 
+    /// Has one proxy of the database carry out an operator's request.
     async fn operate(&self, xid: Xid, target: &TaskTarget, request: Request) -> Result<Reply, String> {
         let task = Task {
             id: TaskId(rand::random()),

@@ -1,4 +1,8 @@
 //! Handles the requests that reserve and release keys.
+//!
+//! A *reservation* is a session's place in the queue for the keys that its next statement will lock (`locks::reservations`). It
+//! is kept only in the leader's memory. At its deadline it is granted although other reservations are in its way, but it fails if
+//! a global lock is.
 
 use super::wants;
 use crate::leader::{
@@ -55,6 +59,7 @@ struct Attempt {
     stream: SessionId,
     position: Position,
     deadline: Instant,
+    /// It could not be granted at once.
     waited: bool,
     /// The conflict with a holder that is rolling back, and since when.
     undo: Option<(Refusal, Instant)>,
@@ -98,6 +103,8 @@ impl Attempt {
         }
     }
 
+    /// Why the reservation fails now, if it does: its own transaction cannot commit, it blocks the holder's undo, the holder's
+    /// rollback is blocked, or its time is up behind a global lock.
     fn refusal(&mut self, state: &State, memory: &Memory, is_free: bool) -> Option<Refusal> {
         let reservations = &memory.waiters.reservations;
         let own = reservations.get(self.position)?;
@@ -207,7 +214,7 @@ impl Leader {
         });
     }
 
-    /// `None` if the reservation is not for DDL.
+    /// Whether a table of this DDL has had a global lock just now. `None` if the reservation is not for DDL.
     fn ddl_tables_in_use(&self, position: Position) -> Option<bool> {
         self.with(|state, memory| {
             let own = memory.waiters.reservations.get(position).filter(|own| own.is_ddl())?;
@@ -222,6 +229,7 @@ impl Leader {
         })
     }
 
+    /// Waits until a queued reservation is granted or refused.
     pub(in crate::leader) async fn await_reservation(
         &self,
         stream: SessionId,
@@ -242,6 +250,8 @@ impl Leader {
             tokio::time::sleep(DDL_SETTLE.min(wait)).await;
         }
         let interval = if ddl.is_some() { DDL_REVIEW_INTERVAL } else { REVIEW_INTERVAL };
+
+        // Try once. If it must wait, show that to operators, and enter it in the wait-for graph.
         let (answer, waiting) = self.with(|state, memory| {
             let answer = attempt.decide(state, memory);
             let reservations = &memory.waiters.reservations;
@@ -261,6 +271,8 @@ impl Leader {
         if let Some(xid) = xid {
             self.memory().waiters.graph.waits(connection.clone(), xid);
         }
+
+        // Look for deadlocks, and try again at each wakeup or interval.
         let guard = WaitGuard { leader: self, connection, since };
         loop {
             self.with(|state, memory| {

@@ -36,7 +36,8 @@ pub enum SeataCall {
     Check { xid: Option<Xid>, resource: String, keys: Vec<LockKey> },
 }
 
-/// The check does not wait, because the client holds row locks that the deadlock detector cannot see.
+/// The lock check for a client's keys. It does not wait, because the client holds row locks that the deadlock detector cannot
+/// see.
 fn lock_check(xid: Option<Xid>, resource: String, keys: Vec<LockKey>) -> Check {
     let (shared, tables, referred) = Default::default();
     Check {

@@ -1,5 +1,8 @@
 //! Claims a branch's tables for the time of its registration, or refuses the branch with a lock conflict.
 //! `memory/table_claims.rs` has the rule.
+//!
+//! Seata's client and the proxies write their lock keys differently, so they must not hold rows of one table at the same time. A
+//! *claim* stands for a branch's locks in that comparison until its log entry is applied.
 
 use super::Watch;
 use crate::leader::Leader;

@@ -115,8 +115,8 @@ impl Leader {
         self.is_foreign(tenant, xid_of_message(message))
     }
 
-    /// A local read is enough: a transaction's tenant never changes, and the leader knows every begun
-    /// transaction.
+    /// Whether a transaction belongs to another tenant. A local read is enough: a transaction's tenant never changes, and the
+    /// leader knows every begun transaction.
     pub(in crate::leader) fn is_foreign(&self, tenant: &str, xid: Option<Xid>) -> bool {
         let Some(xid) = xid else { return false };
         self.node.read(|state| match state.retained(xid) {
@@ -153,7 +153,8 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
     }
 }
 
-/// Task reports need no check: a task goes only to proxies of its tenant (`proxies`), and its id is random.
+/// The transaction whose tenant a message's sender must have. Task reports need no check: a task goes only to proxies of its
+/// tenant (`proxies`), and its id is random.
 fn xid_of_message(message: &FromProxy) -> Option<Xid> {
     match message {
         FromProxy::Request(_, request) => xid_of_request(request),
