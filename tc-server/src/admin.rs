@@ -56,6 +56,7 @@ pub(crate) struct AdminState {
     pub(crate) audit: Arc<Audit>,
     /// The log of applications' requests for their own transactions.
     pub(crate) requests: Arc<Audit>,
+    /// Which client has begun each undecided transaction over HTTP.
     pub(crate) begun: Begun,
     pub(crate) seata: Arc<Seata>,
     /// `None` without `[seata.nacos]`.
@@ -317,6 +318,8 @@ async fn redirect_to_leader(Shared(admin): Shared<SharedAdmin>, request: Request
             leader.flush_begins().await;
             return next.run(request).await;
         }
+
+        // A client that cannot follow a redirect, such as the console, asks this node to pass its request on.
         let me = admin.cluster.identity().map(|me| me.node);
         let other = admin.cluster.node().and_then(|node| node.leader()).filter(|(node, _)| Some(*node) != me);
         if let Some((node, address)) =
@@ -371,6 +374,7 @@ fn parameters(query: Option<String>, known: &[&str]) -> Result<BTreeMap<String, 
     Ok(found)
 }
 
+/// The `limit` parameter, or `default` without one.
 fn limit(parameters: &BTreeMap<String, String>, default: usize) -> Result<usize, ApiError> {
     match parameters.get("limit") {
         None => Ok(default),

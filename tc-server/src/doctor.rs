@@ -32,6 +32,7 @@ pub fn check(file: &Path) -> Vec<Finding> {
 
 /// Checks a coordinator's settings. For an embedded one, messages use the key names of the proxy's file.
 pub fn diagnose_config(config: &Config) -> Vec<Finding> {
+    // A locked data directory means that the coordinator is running, so its ports may be in use.
     let used = Directory::is_used(&config.data_dir);
     let in_use = matches!(used, Ok(true));
     let grpc = port("listen", &config.listen, in_use);
@@ -111,7 +112,7 @@ pub fn blocked_rollbacks(count: u64) -> Finding {
     }
 }
 
-/// Asks the running coordinator. `None` if it does not answer.
+/// Asks the running coordinator how many rollbacks are blocked. `None` if it does not answer.
 fn count_blocked(mut http: SocketAddr, tls: bool) -> Option<u64> {
     if http.ip().is_unspecified() {
         http.set_ip(if http.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
@@ -148,6 +149,7 @@ fn port(key: &str, address: &str, in_use: bool) -> Result<(SocketAddr, String), 
     }
 }
 
+/// Checks that the data directory can be used, and says whose it is.
 fn directory(data: &Path, in_use: Result<bool, DirectoryError>) -> Finding {
     if in_use.map_err(|error| error.to_string())? {
         return Ok(format!("data_dir {} is in use by the running coordinator", data.display()));

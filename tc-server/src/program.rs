@@ -42,6 +42,8 @@ pub async fn main() -> ExitCode {
     // openraft logs every failed message to a dead node. Atone logs the changes that matter itself.
     log::init(arguments.log, "info,openraft=off");
     socket::raise_open_file_limit();
+
+    // `--check` prints its findings and exits. A note does not change the exit code.
     if let Some(file) = arguments.config.as_ref().filter(|_| arguments.check) {
         let mut found = doctor::check(file);
         // `check` has reported a file that cannot be loaded.
@@ -72,6 +74,7 @@ pub async fn main() -> ExitCode {
     }
 }
 
+/// Runs the coordinator until a signal or a fatal error stops it, or rebuilds the cluster if asked to.
 async fn run(arguments: Arguments) -> Result<(), Box<dyn std::error::Error>> {
     let config = match &arguments.config {
         Some(path) => Config::load(path)?,
@@ -83,6 +86,8 @@ async fn run(arguments: Arguments) -> Result<(), Box<dyn std::error::Error>> {
     if arguments.confirmation.is_given() {
         return Err("--yes, --reason and --by need --force-new-cluster".into());
     }
+
+    // Start. A signal also ends a start that takes long.
     let of = arguments.config.as_ref().map(|path| format!("{}: ", path.display())).unwrap_or_default();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -96,6 +101,8 @@ async fn run(arguments: Arguments) -> Result<(), Box<dyn std::error::Error>> {
     let mut out = std::io::stdout();
     writeln!(out, "atone-tc ready grpc={} http={}", running.grpc, running.http)?;
     out.flush()?;
+
+    // Serve, and follow changes of the configuration.
     let failed = loop {
         tokio::select! {
             _ = terminate.recv() => break None,

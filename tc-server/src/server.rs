@@ -70,13 +70,16 @@ pub struct Running {
     pub http: SocketAddr,
     /// The address for Seata's clients, if it is on.
     pub seata: Option<SocketAddr>,
+    /// This node's registration in Nacos, if it has one.
     nacos: Option<Registration>,
+    /// The current value of the key `members`.
     members: watch::Sender<Vec<String>>,
     cluster: Arc<Cluster>,
     service: Arc<Service>,
+    /// Stops the background tasks and waits for them.
     drain: Drain,
     spawner: Spawner,
-    /// An embedded coordinator has none.
+    /// The threads that run the gRPC connections. An embedded coordinator has none.
     _network: Option<NetworkThreads>,
 }
 
@@ -84,6 +87,7 @@ pub struct Running {
 /// listens.
 #[dyn_future]
 pub async fn start(config: Config) -> Result<Running, StartError> {
+    // Open the ports and check all settings before any task starts.
     config.check_members().map_err(StartError::Members)?;
     let (grpc_listener, grpc) = listen("listen", &config.listen).await?;
     // An embedded coordinator has no peers, and its proxy calls it directly. An open port would let any local process act as a proxy.
@@ -109,6 +113,8 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     let exporter = config.otlp.as_ref().map(Exporter::new).transpose();
     let exporter = exporter.map_err(|why| StartError::Traces(format!("[{}otlp] {why}", config.prefix())))?;
     let targets = crate::configured_targets::open(&config.targets).map_err(StartError::Target)?;
+
+    // Open the data directory, and start the background tasks.
     let addresses = addresses(&config, grpc, http);
     let network =
         if config.embedded { None } else { Some(NetworkThreads::start().map_err(StartError::Network)?) };
@@ -134,6 +140,8 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     if let Some(exporter) = exporter {
         spawner.spawn("traces", exporter.start(Arc::clone(&cluster)));
     }
+
+    // Serve the HTTP API, to clients and to other nodes that pass requests on. Then serve gRPC.
     let routes = admin::router(admin, &security);
     let for_peers = routes.clone();
     let api: ApiHandler =
@@ -162,6 +170,8 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
             &spawner,
         );
     }
+
+    // Start the Raft node, and then what needs it: the formation of the cluster, Seata's listener and the registration in Nacos.
     if let Err(error) = begin(&cluster, &spawner).await {
         drain.drain(spawner).await;
         cluster.stop().await;
@@ -233,6 +243,7 @@ async fn stalled(cluster: &Cluster) {
     }
 }
 
+/// Opens a port. `key` names its setting in an error.
 async fn listen(key: &str, address: &str) -> Result<(TcpListener, SocketAddr), StartError> {
     let failed = |source| StartError::Listen { key: key.to_owned(), address: address.to_owned(), source };
     let listener = TcpListener::bind(address).await.map_err(failed)?;

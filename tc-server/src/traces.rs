@@ -102,6 +102,7 @@ impl Exporter {
         }
     }
 
+    /// Sends a batch, with retries.
     async fn export(self: &Arc<Self>, batch: Arc<[Finished]>) -> Result<(), String> {
         let mut attempts = 0;
         loop {
@@ -116,6 +117,7 @@ impl Exporter {
         }
     }
 
+    /// Makes one blocking attempt to send a batch.
     fn send(&self, batch: &[Finished]) -> Result<(), Failure> {
         let spans: Vec<Value> =
             batch.iter().flat_map(|one| spans::of(one, self.settings.sample_ratio)).collect();

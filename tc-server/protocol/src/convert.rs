@@ -30,6 +30,7 @@ fn some_xid(text: &str) -> Result<Option<Xid>, WireError> {
     if text.is_empty() { Ok(None) } else { xid(text).map(Some) }
 }
 
+/// An xid as text, or the empty string for none.
 fn shown(xid: Option<Xid>) -> String {
     xid.map_or_else(String::new, |xid| xid.to_string())
 }
@@ -38,7 +39,7 @@ fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// 0 means no lineage.
+/// A lineage as a number. 0 means no lineage.
 fn number(lineage: Option<Lineage>) -> u64 {
     lineage.map_or(0, Lineage::as_u64)
 }
@@ -258,6 +259,8 @@ fn outcome_to_wire(outcome: TaskOutcome) -> task_report::Outcome {
 /// Decodes a proxy's message.
 pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireError> {
     use proxy_message::Body;
+
+    // A message that has no answer returns at once. The other arms build a request.
     let request = match message.body.ok_or_else(|| missing("a body"))? {
         Body::Hello(h) => {
             let resources = h.resources.into_iter().map(Into::into).collect();
@@ -619,7 +622,7 @@ fn task_to_wire(task: Task) -> wire::CoordinatorMessage {
     wire::CoordinatorMessage { id: 0, body: Some(coordinator_message::Body::Task(task)) }
 }
 
-/// These types have only text as their keys, so encoding cannot fail.
+/// Encodes a request or reply as JSON. These types have only text as their keys, so encoding cannot fail.
 fn to_json(value: &impl serde::Serialize) -> Vec<u8> {
     serde_json::to_vec(value).unwrap_or_default()
 }

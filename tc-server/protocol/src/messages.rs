@@ -1,4 +1,7 @@
 //! The messages between proxy and coordinator as domain types. `convert` encodes them.
+//!
+//! A *resource* is one database, under the name that it has in the proxies' configuration. A *branch* is one local transaction
+//! that belongs to a global one. The *hello* is the first message on a proxy's stream.
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::coverage::CoverageList;

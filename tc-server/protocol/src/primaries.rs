@@ -1,4 +1,9 @@
 //! What proxies and the leader exchange to tell a database's primary from its replicas and copies.
+//!
+//! Phase two on a replica or an old copy would undo or commit the wrong data. So each proxy regularly *probes* the server at a
+//! database's address, and reports that server's *identity*. The leader answers with a *verdict*, which says whether the server
+//! counts as the primary. A server's *contents* are the branches that it has kept, from which the leader learns what a failover
+//! has lost.
 
 use crate::{BranchId, Xid};
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,8 @@
 //! Requests that concern targets, the services and brokers named in the coordinator's configuration, and barrier
 //! tokens.
+//!
+//! A *barrier token* names one operation of one branch, as `xid.branch.operation`. A service records the tokens that it has
+//! handled, and so can ignore a call that is repeated or comes too late.
 
 mod headers;
 mod payload;

@@ -24,6 +24,7 @@ use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 /// without a restart.
 pub struct Tls {
     files: Files,
+    /// The files' stamp at the last look, and what was last loaded from them.
     now: Mutex<(Stamp, Arc<Loaded>)>,
 }
 
@@ -88,6 +89,7 @@ impl Tls {
         Arc::clone(&self.current().nodes)
     }
 
+    /// The loaded files. They are read again if they have changed.
     fn current(&self) -> Arc<Loaded> {
         let mut now = self.now.lock().unwrap_or_else(PoisonError::into_inner);
         let stamp = Stamp::of(&self.files);

@@ -14,6 +14,7 @@ pub struct Clock {
     wall: Box<dyn Fn() -> u64 + Send + Sync>,
     /// The wall clock at the start.
     started: (u64, Instant),
+    /// The time that `at_least` last set, and when.
     last: Mutex<(u64, Instant)>,
 }
 
@@ -38,7 +39,8 @@ impl Clock {
         self.at_least(self.local())
     }
 
-    /// This host's opinion. Either reading may be wrong, and only a time that is too late could not be taken back.
+    /// This host's time: the earlier of the wall clock, and its value at the start plus the monotonic time since. Either reading
+    /// may be wrong, and only a time that is too late could not be taken back.
     pub fn local(&self) -> u64 {
         (self.wall)().min(self.started.0.saturating_add(self.started.1.elapsed().as_millis() as u64))
     }

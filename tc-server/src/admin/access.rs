@@ -1,5 +1,7 @@
 //! Authentication and authorization for the HTTP API. With tokens, the token's role decides. Without them,
 //! the process's own user and root may do anything, except through a web page of another site. Other users get health and metrics.
+//!
+//! Without tokens, a *stranger* is a client that is neither of those two users.
 
 use super::ApiError;
 use atone_tc_server_management::api;
@@ -21,6 +23,7 @@ pub(super) struct Principal {
     pub peer: SocketAddr,
     /// The holder of its token, if it sent one.
     holder: Option<Holder>,
+    /// `None` for a client that has sent no token although tokens are configured.
     role: Option<Role>,
 }
 
@@ -102,6 +105,7 @@ pub(super) async fn guard(
     }
 }
 
+/// The error for a client whose role is too low: 403 with a token, and 401 without one.
 fn refusal(principal: &Principal, needed: Option<Role>, path: &str) -> ApiError {
     match (&principal.holder, needed) {
         (Some(Holder { name, role }), Some(needed)) => {

@@ -20,6 +20,7 @@ const RATE_WINDOW: usize = 5;
 
 pub(super) const WAITS_QUERY: &[&str] = &["limit"];
 
+/// Lists the lock waits with the transactions involved, and the undos that are delayed.
 pub(super) async fn waits(
     Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,
@@ -48,6 +49,7 @@ pub(super) async fn waits(
 
 pub(super) const SESSIONS_QUERY: &[&str] = &["database", "account", "xid", "limit"];
 
+/// Lists the sessions of all proxies. Waiting ones come first, then those in a global transaction.
 pub(super) async fn sessions(
     Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,
@@ -89,6 +91,7 @@ fn session(session: &SessionInfo, waits: &[Wait]) -> api::Session {
     }
 }
 
+/// Ends one session, on whichever proxy has it.
 pub(super) async fn kill(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -124,6 +127,7 @@ pub(super) async fn kill(
     Ok(Json(audited(&admin.audit, event, act, |_| "killed".to_owned()).await?))
 }
 
+/// The current rates and their history, the blocked and the oldest transactions, and the rows with the most contention.
 pub(super) async fn overview(
     Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,

@@ -114,7 +114,7 @@ pub(super) async fn audited<T>(
 
 pub(super) const AUDIT_QUERY: &[&str] = &["xid", "forced", "limit"];
 
-/// Each node has logged what it did as the leader, so this asks them all.
+/// Lists the newest audit events. Each node has logged what it did as the leader, so this asks them all.
 pub(super) async fn list(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -131,6 +131,8 @@ pub(super) async fn list(
         Some("true") => true,
         Some(text) => return Err(ApiError::bad(format!("forced '{text}' is neither true nor false"))),
     };
+
+    // Read this node's logs. `forced` selects the operators' actions, without the applications' requests.
     let mut lines = Vec::new();
     for log in [&admin.audit, &admin.requests].into_iter().take(if forced { 1 } else { 2 }) {
         let (audit, xid) = (Arc::clone(log), xid.clone());
@@ -146,6 +148,8 @@ pub(super) async fn list(
     let me = admin.cluster.identity().map(|me| me.node);
     let entries = lines.into_iter().filter_map(|line| serde_json::from_value(line).ok());
     let mut events: Vec<_> = entries.map(|entry| api::AuditEntry { node: me, ..entry }).collect();
+
+    // Ask the other nodes, unless one of them has sent this request.
     let members = admin.cluster.node().filter(|_| forwarded.is_none()).map(|node| node.members());
     let others = members.into_iter().flatten().filter(|member| Some(member.node) != me);
     let of_xid = xid.map(|xid| format!("&xid={xid}")).unwrap_or_default();

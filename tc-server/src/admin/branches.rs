@@ -37,6 +37,7 @@ async fn branch(leader: &LeaderRef, (xid, id): (Xid, BranchId)) -> Result<(Trans
 
 pub(super) const ROWS_QUERY: &[&str] = &["limit", "all"];
 
+/// Has a proxy compare the rows of a branch with its undo record, and returns the result.
 pub(super) async fn rows(
     Shared(admin): Shared<SharedAdmin>,
     Path((text, id)): Path<(String, String)>,
@@ -76,6 +77,7 @@ fn page(xid: Xid, id: BranchId, branch: Branch, inspection: Inspection) -> api::
     }
 }
 
+/// Applies an operator's choice for a blocked branch. The name and the reason are required, and are audited.
 pub(super) async fn resolve(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,

@@ -21,7 +21,8 @@ use std::time::Duration;
 /// How long after its timeout a request waits for a saga's compensations.
 const COMPENSATION_WAIT: Duration = Duration::from_secs(10);
 
-/// A string is sent as its content. Any other value is sent as written, so that its numbers are not rounded.
+/// The body for a service's calls. A string is sent as its content. Any other value is sent as written, so that its numbers are
+/// not rounded.
 fn payload(value: Option<Box<RawValue>>) -> String {
     value.map_or_else(String::new, |raw| {
         serde_json::from_str(raw.get()).unwrap_or_else(|_| raw.get().to_owned())
@@ -36,6 +37,7 @@ fn traced(request: &HeaderMap, mut headers: Headers) -> Headers {
     headers
 }
 
+/// Registers a TCC branch. The reply has the barrier token for the try call, which the client makes itself.
 pub(super) async fn tcc(
     Shared(admin): Shared<SharedAdmin>,
     Path(text): Path<String>,
@@ -59,6 +61,8 @@ pub(super) async fn tcc(
     }
 }
 
+/// Starts a saga, or finds the one with the same id, and waits for its end if asked to. The status is 200 for a committed saga,
+/// 202 for a running one, and 409 for one that rolls back.
 pub(super) async fn saga(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -105,6 +109,8 @@ pub(super) async fn saga(
     if wait {
         leader.settled(xid, Duration::from_millis(timeout_ms) + COMPENSATION_WAIT).await;
     }
+
+    // Of an old saga, only the id and the outcome may be retained.
     let by_id = |state: &State| Some((state.saga_outcome(&tenant, id.as_ref()?)?, String::new()));
     let (status, reason) = leader
         .node()
@@ -137,6 +143,7 @@ pub(super) async fn messages(
     Ok(Json(outbox(&admin.leader()?, request, limit(&parameters, 100)?).await))
 }
 
+/// Sends the messages again that were given up: the one with an id, or those of a target.
 pub(super) async fn retry(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -161,6 +168,7 @@ pub(super) async fn retry(
     Ok(Json(audited(&admin.audit, event, act, count).await?))
 }
 
+/// Passes a request on to the outboxes of the databases, and lists the messages that they name.
 async fn outbox(leader: &LeaderRef, request: OutboxRequest, limit: usize) -> api::Messages {
     let list = leader.outboxes(request).await;
     let line =

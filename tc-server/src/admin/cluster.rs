@@ -84,6 +84,7 @@ pub(super) async fn show(Shared(admin): Shared<SharedAdmin>) -> JsonResult<api::
     Ok(Json(api::Cluster { cluster: me.cluster.to_string(), node_id: me.node, leader, nodes: lines }))
 }
 
+/// One member of the list. `last` is the highest index that any node has applied.
 fn line(me: Identity, member: &Member, description: &Result<Description, PeerError>, last: u64) -> api::Node {
     let (state, there) = match description {
         Ok(description) if description.member_of != Some((me.cluster, member.node)) => {
@@ -213,6 +214,8 @@ pub(super) async fn init(
     let beginning = Arc::clone(&admin.cluster);
     let act = admin.run_detached(async move {
         beginning.found().map_err(|why| ApiError::new(StatusCode::CONFLICT, why))?;
+
+        // Add the nodes one at a time. `again` counts the failures. After one, the node may have been added all the same.
         let (mut left, mut again) = (nodes.as_slice(), 0);
         loop {
             let leader = tokio::time::timeout(LEAD, beginning.wait_for_leadership()).await.ok().flatten();

@@ -1,4 +1,7 @@
 //! The coverage report: the writes of all proxies by table, with and without an xid.
+//!
+//! It shows an operator which writes bypass global transactions. A *tagged* write had an xid, and an *untagged* one had none. The
+//! *gateway* is a proxy's HTTP listener, and its entries count requests in place of statements.
 
 use super::transactions::JsonResult;
 use super::{SharedAdmin, limit, parameters};

@@ -20,7 +20,7 @@ use tower::ServiceExt;
 pub(super) const FORWARD: HeaderName = HeaderName::from_static("atone-forward");
 const MAX_REQUEST: usize = 1 << 20;
 const MAX_RESPONSE: usize = 32 << 20;
-/// Adding a node may take a minute.
+/// The timeout of a request that is passed on. Adding a node may take a minute.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Marks a request that came from another node. It is never passed on again.

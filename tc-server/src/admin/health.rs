@@ -58,6 +58,8 @@ pub(super) async fn health(
             )
         });
     }
+
+    // Only the leader knows the proxies and the problems. A follower copies them from the leader's page.
     body.proxies = Some(Vec::new());
     let leader = admin.cluster.leader();
     match (&leader, leaders_page) {

@@ -1,4 +1,8 @@
 //! The handlers for databases that have lost commits.
+//!
+//! A database loses commits when it goes back in time, by an asynchronous failover or a restore. A *loss* lists the committed
+//! transactions that lack a branch there, and the rolled-back ones whose changes have *returned*. A returned one that cannot be
+//! undone again is shown as an `orphan`.
 
 use super::access::Principal;
 use super::audit::{audited, event};

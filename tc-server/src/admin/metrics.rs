@@ -82,6 +82,7 @@ fn totals(scrape: &mut Scrape, node: &Node) {
     scrape.counter("atone_branches_total", "Branches registered", totals.branches);
 }
 
+/// Adds the gauges that only the leader exports.
 fn transactions(scrape: &mut Scrape, leader: &LeaderRef) {
     let ((known, active), blocked, unfinished, locks) = leader.node().read(|state| {
         let blocked = state.blocked_rollbacks().count();

@@ -20,6 +20,7 @@ pub(super) struct Route {
     /// The `operationId`, from which client generators name their functions.
     id: &'static str,
     handler: MethodRouter<SharedAdmin>,
+    /// The names of its query parameters.
     query: &'static [&'static str],
     body: Option<SchemaFn>,
     /// The JSON reply and its status codes. `None` for plain text.
@@ -133,8 +134,8 @@ pub(super) fn document(leader_routes: &[Route], node_routes: &[Route]) -> Value 
     })
 }
 
-/// A reply's defaults serve only to read other releases. schemars records a default unless `skip_serializing_if`
-/// omits it, so each field that has one is always written.
+/// Marks the fields that a reply always has as required. A reply's defaults serve only to read other releases. schemars records a
+/// default unless `skip_serializing_if` omits it, so each field that has one is always written.
 fn require_written_fields(schema: &mut Schema) {
     let Schema::Object(SchemaObject { object: Some(object), .. }) = schema else { return };
     for (name, field) in &mut object.properties {

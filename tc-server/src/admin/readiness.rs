@@ -19,7 +19,8 @@ pub(super) struct Readiness {
 }
 
 impl Readiness {
-    /// `caller` is missing if another node has passed the request on. Only a leader is ready for that.
+    /// Finds out whether this node is ready. `caller` is missing if another node has passed the request on. Only a leader is
+    /// ready for that.
     pub(super) async fn of(admin: &AdminState, caller: Option<Caller<'_>>) -> Self {
         let Some(me) = admin.cluster.identity().map(|me| me.node) else {
             return Self::without_leader(
@@ -56,6 +57,8 @@ impl Readiness {
                 return Self { leader: Some(id), leaders_page, obstacle };
             }
         }
+
+        // No leader serves. Tell an election from a lost majority.
         match node.count_voters(None).await {
             voters if is_majority(voters) => no_leader(),
             (there, all) => {

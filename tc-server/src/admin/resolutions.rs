@@ -1,4 +1,8 @@
 //! Handlers of `/v1/resolutions`: the preview of a resolution, its confirmation, and the lasting record.
+//!
+//! A rollback is *blocked* when a row has changed outside its global transaction, so that the undo would overwrite that change. A
+//! *resolution* is an operator's way out, and its *remedy* says what happens to the rows. It takes two requests. The first
+//! returns a preview and a *code*, which is a hash of that preview. The second repeats the request with the code.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -26,6 +30,7 @@ pub(super) const LIST_QUERY: &[&str] = &["xid", "limit"];
 /// Which blocked branches a request means.
 enum Scope {
     Transaction(Xid, Option<BranchId>),
+    /// Those with rows in this table, named with or without its schema.
     Table(String),
     All,
 }
@@ -66,6 +71,7 @@ struct Planned {
     previews: Vec<Previewed>,
 }
 
+/// Returns the preview of a resolution, and applies it if the request confirms that preview's code.
 pub(super) async fn resolve(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -115,6 +121,7 @@ pub(super) async fn resolve(
     Ok(Json(page(plan, code, true)))
 }
 
+/// Previews the remedy for each blocked branch in the scope.
 async fn preview(leader: &LeaderRef, scope: &Scope, remedy: Remedy) -> Result<Vec<Planned>, ApiError> {
     let unavailable = |why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why);
     leader.node().linearize().await.map_err(unavailable)?;
@@ -136,6 +143,7 @@ async fn preview(leader: &LeaderRef, scope: &Scope, remedy: Remedy) -> Result<Ve
     Ok(plan)
 }
 
+/// The code of a preview: a short hash of each step's branch, remedy and digest.
 fn code_of(plan: &[Planned]) -> String {
     let mut hash = Sha256::new();
     for Planned { undo, previews } in plan {
@@ -171,6 +179,7 @@ fn page(plan: Vec<Planned>, code: String, applied: bool) -> api::ResolutionPlan 
     api::ResolutionPlan { code, applied, branches }
 }
 
+/// Lists the resolutions that the databases have recorded, newest first.
 pub(super) async fn list(
     Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,

@@ -1,4 +1,6 @@
 //! Converts transactions, locks and waits to their API types.
+//!
+//! A `Record` has what only the leader's memory knows of a transaction, such as its sessions, its past waits and its calls.
 
 use atone_protocol::activity::Origin;
 use atone_protocol::dependencies::Dependency;
@@ -12,6 +14,7 @@ use std::collections::BTreeSet;
 #[derive(Clone, Copy)]
 pub(super) struct Now {
     pub at: Millis,
+    /// By how many milliseconds the cluster's clock is ahead of the wall clock.
     skew: i64,
 }
 

@@ -29,6 +29,7 @@ const DEFAULT_LOCKS: usize = 1_000;
 
 pub(super) type JsonResult<T> = Result<Json<T>, ApiError>;
 
+/// Parses a JSON body. An empty one gives the defaults.
 pub(super) fn body<T: DeserializeOwned + Default>(bytes: &[u8]) -> Result<T, ApiError> {
     if bytes.trim_ascii().is_empty() {
         return Ok(T::default());
@@ -91,6 +92,7 @@ fn outcome(xid: Xid, status: TxStatus) -> api::Outcome {
     api::Outcome { xid: xid.to_string(), status: status.as_str().to_owned(), reason: None }
 }
 
+/// Lists the transactions that match the filters, newest first.
 pub(super) async fn list(
     Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,
@@ -185,6 +187,8 @@ pub(super) async fn show(
     Ok(Json(page))
 }
 
+/// Commits a transaction. If its own client asks without a `by`, that is logged as an application's request. Any other commit is
+/// audited as an operator's action.
 pub(super) async fn commit(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -212,6 +216,7 @@ pub(super) async fn commit(
     Ok(Json(page))
 }
 
+/// Rolls a transaction back, and waits briefly for its branches. It is logged as a commit is.
 pub(super) async fn rollback(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -247,6 +252,7 @@ pub(super) async fn rollback(
 
 pub(super) const LOCKS_QUERY: &[&str] = &["database", "table", "key", "xid", "limit"];
 
+/// Lists the held locks that match the filters, each with its waiters.
 pub(super) async fn locks(
     Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,
@@ -281,6 +287,7 @@ pub(super) async fn locks(
     Ok(Json(api::Locks { locks: rows }))
 }
 
+/// Applies an operator's decision on a transaction that is in doubt, because it was undecided when the cluster was rebuilt.
 pub(super) async fn decide(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,

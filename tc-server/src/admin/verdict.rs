@@ -23,7 +23,7 @@ fn reason(kind: &str, message: String) -> Problem {
     Problem { kind: kind.to_owned(), message, ..Problem::default() }
 }
 
-/// Every node answers, also while there is no leader.
+/// Returns the verdict. Every node answers, also while there is no leader. A follower asks the leader.
 pub(super) async fn show(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -50,6 +50,7 @@ pub(super) async fn show(
     Json(HealthVerdict { verdict: verdict.to_owned(), reasons: vec![reason("no_leader", why)] })
 }
 
+/// Collects all that is wrong. The deployment is down if a database is not served, and degraded for any other reason.
 pub(super) async fn of_leader(admin: &AdminState, leader: &LeaderRef) -> HealthVerdict {
     let missing_nodes = missing_nodes(admin, leader).await;
     let mut reasons = leader.unserved_databases();
@@ -87,6 +88,7 @@ pub(super) async fn of_leader(admin: &AdminState, leader: &LeaderRef) -> HealthV
     HealthVerdict { verdict: verdict.to_owned(), reasons }
 }
 
+/// A problem for each other member that does not answer, or answers under another identity.
 async fn missing_nodes(admin: &AdminState, leader: &LeaderRef) -> Vec<Problem> {
     let Some(me) = admin.cluster.identity() else { return Vec::new() };
     let ask = async |Member { node, address, .. }| {

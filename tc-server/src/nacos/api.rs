@@ -7,6 +7,9 @@
 //! | register | `POST /v1/ns/instance` | `POST /v3/client/ns/instance` |
 //! | heartbeat | `PUT /v1/ns/instance/beat` | the same as to register, with `heartBeat=true` |
 //! | remove | `DELETE /v1/ns/instance` | `DELETE /v3/client/ns/instance` |
+//!
+//! Nacos is a service registry. An *instance* is one registered address of a service, here one coordinator node. Nacos keeps it
+//! only while *heartbeats* renew it.
 
 use hyper::Method;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -19,6 +22,7 @@ const CLUSTER_ID_KEY: &str = "atone.cluster";
 /// By default, Nacos lists a silent instance as unhealthy from 15 s on, and drops it after 30 s. Seata's client ignores an empty
 /// list, but has no coordinator if all are unhealthy. So a node that is cut off from Nacos asks to be dropped at once.
 const DELETE_TIMEOUT: (&str, &str) = ("preserved.ip.delete.timeout", "15000");
+/// The `code` values in replies. Nacos 2 serves the `/v1` API.
 const V1_OK: i64 = 10_200;
 const V1_NOT_FOUND: i64 = 20_404;
 const V3_OK: i64 = 0;
@@ -76,7 +80,7 @@ pub(super) enum Operation<'a> {
     Register {
         cluster_id: &'a str,
     },
-    /// It never registers an instance, because it does not describe one.
+    /// Renews the instance. It never registers one, because it does not describe one.
     Heartbeat,
     Remove,
 }
@@ -102,7 +106,7 @@ fn encode(pairs: &[(&str, String)]) -> String {
     Vec::from_iter(pairs.iter().map(pair)).join("&")
 }
 
-/// The password is in the body, because servers log URLs.
+/// The request for a token. The password is in the body, because servers log URLs.
 pub(super) fn login_request(version: Version, username: &str, password: &str) -> Request {
     let path = match version {
         Version::Two => "/v1/auth/login",
@@ -189,7 +193,7 @@ struct Listed {
     metadata: Value,
 }
 
-/// `None` unless this is a list, and all of it can be read.
+/// The instances that are healthy and enabled. `None` unless this is a list, and all of it can be read.
 fn live_instances(list: &Value) -> Option<Vec<Instance>> {
     let listed = Vec::<Listed>::deserialize(list).ok()?;
     let live = listed.into_iter().filter(|one| one.healthy != Some(false) && one.enabled != Some(false));

@@ -16,6 +16,7 @@ enum Failure {
     Denied(String),
     /// The server has answered with another error.
     Refused(String),
+    /// The server is unreachable, or the password cannot be read. The other version's API is not tried.
     Other(String),
 }
 
@@ -85,6 +86,7 @@ impl Client {
         Err(reasons.join("; "))
     }
 
+    /// Runs an operation on one server, with each version's API in turn unless the version is configured.
     async fn run_on(&mut self, server: &str, operation: Operation<'_>) -> Result<Reply, String> {
         // The older API comes first each time. From Nacos 3.0 to 3.2.1, only its requests reach the server that is responsible for an
         // instance (https://github.com/alibaba/nacos/issues/14992). The releases of Nacos 3 differ in how they refuse it.
@@ -121,6 +123,7 @@ impl Client {
         })
     }
 
+    /// Runs an operation with one version's API, after a login if there is no token.
     async fn attempt(
         &mut self,
         server: &str,
@@ -149,6 +152,8 @@ impl Client {
             self.is_login_ignored = failed_login.is_some();
             return Ok(reply);
         }
+
+        // The operation has failed. The kind of failure tells the caller what to try next.
         if lacks_api(&response) {
             return Err(Failure::NoSuchApi);
         }
@@ -170,7 +175,7 @@ impl Client {
         }))
     }
 
-    /// Returns the token. No error shows the response, which may repeat the password.
+    /// Logs in, and returns the token. No error shows the response, which may repeat the password.
     async fn log_in(&self, server: &str, version: Version, login: &Login) -> Result<String, Failure> {
         let request = api::login_request(version, &login.username, &login.password()?);
         let response = self.http.send(server, request, None).await?;

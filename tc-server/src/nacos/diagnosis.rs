@@ -26,6 +26,8 @@ pub(crate) async fn diagnose(settings: &Settings, node: Node<'_>) -> Vec<Finding
     let mut findings = Vec::new();
     let mut listed: Option<Vec<Instance>> = None;
     let mut counts = Vec::new();
+
+    // Ask each server by itself, and merge their lists.
     let results = join_all(settings.servers.iter().map(|server| list_at(settings, server))).await;
     for (server, result) in settings.servers.iter().zip(results) {
         match result {
@@ -55,6 +57,7 @@ pub(crate) async fn diagnose(settings: &Settings, node: Node<'_>) -> Vec<Finding
     findings
 }
 
+/// Lists the instances at one server. Also returns a message that says how it has answered.
 async fn list_at(settings: &Settings, server: &str) -> Result<(String, Vec<Instance>), String> {
     let mut client = Client::new(Settings { servers: vec![server.to_owned()], ..settings.clone() });
     let instances = client.list().await?;
@@ -64,6 +67,7 @@ async fn list_at(settings: &Settings, server: &str) -> Result<(String, Vec<Insta
     Ok((format!("{server} answers{}{}", api.unwrap_or_default(), user.unwrap_or_default()), instances))
 }
 
+/// Fails if Nacos lists a coordinator of another cluster, or lacks this node although it is running.
 fn check_instances(settings: &Settings, listed: &[Instance], node: Node<'_>) -> Finding {
     let Settings { service, address, .. } = settings;
     let cluster_id = match node {

@@ -12,7 +12,7 @@ use std::error::Error;
 use std::time::Duration;
 use tokio_rustls::rustls::ClientConfig;
 
-/// As in Nacos's own clients.
+/// The limit for one request, as in Nacos's own clients.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_RESPONSE: usize = 1 << 20;
 

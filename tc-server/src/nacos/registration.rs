@@ -9,6 +9,9 @@
 //! | The list cannot be read. | It renews the instance if that exists, and never registers one. |
 //! | The list lacks this node. | It registers. |
 //! | The list has this node. | It renews the instance. |
+//!
+//! Nacos is the registry in which Seata's clients find their coordinator. An *instance* is this node's entry there, and its
+//! metadata has the id of the Atone cluster.
 
 use super::api::{Instance, Operation, Reply, describe_foreign};
 use super::client::Client;
@@ -98,7 +101,7 @@ impl Registrar {
         }
     }
 
-    /// An error continues a sentence whose subject is this node.
+    /// Runs one round, as the table at the top describes. An error continues a sentence whose subject is this node.
     async fn round(&mut self) -> Result<(), String> {
         let cluster_id = match self.seata.check_leader().await {
             Ok(id) => id.to_string(),
@@ -156,6 +159,7 @@ impl Registrar {
         Ok(())
     }
 
+    /// Removes the instance at shutdown, and waits until Nacos has told its clients.
     async fn leave(&mut self) {
         if !self.may_be_listed {
             return;

@@ -19,6 +19,7 @@ const INTERVAL_MS: RangeInclusive<u64> = 50..=5_000;
 pub(crate) struct Settings {
     /// The URL of each server's API, without a slash at the end.
     pub(super) servers: Vec<String>,
+    /// `None` if the version is detected.
     pub(super) version: Option<Version>,
     pub(super) service: Service,
     /// Where clients reach this node.
@@ -153,6 +154,7 @@ fn context_path(text: &str) -> Result<String, String> {
     Ok(path.trim_end_matches('/').to_owned())
 }
 
+/// Parses `advertise`. Without a port, it has that of the listener.
 fn advertised(text: &str, listening_port: u16) -> Result<Address, String> {
     let parts = host_and_port(text).filter(|(host, _)| !ip(host).is_some_and(|ip| ip.is_unspecified()));
     let (host, port) =

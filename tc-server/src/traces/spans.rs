@@ -8,6 +8,7 @@ use atone_tc_server_raft::state::{Decision, Event, EventKind, Millis};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+/// OTLP's numbers for the kind of a span and for its status.
 const KIND_INTERNAL: u8 = 1;
 const STATUS_ERROR: u8 = 2;
 
@@ -19,6 +20,7 @@ struct Spans {
 }
 
 impl Spans {
+    /// The id of the span with this number, from 1. Number 0 gives the id of a new trace.
     fn id(&self, number: usize) -> u128 {
         let hash = Sha256::digest([self.seed.to_be_bytes(), (number as u128).to_be_bytes()].concat());
         u128::from_be_bytes(std::array::from_fn(|at| hash[at]))
@@ -61,9 +63,11 @@ pub(super) fn attributes(pairs: &[(&str, &str)]) -> Value {
     pairs.map(|(key, value)| json!({ "key": key, "value": { "stringValue": value } })).collect()
 }
 
-/// None if the transaction is not sampled. The application's `traceparent` decides that, and otherwise `ratio`.
+/// The spans of a transaction, or none if it is not sampled. The application's `traceparent` decides that, and otherwise `ratio`.
 pub(super) fn of(Finished { xid, transaction: tx, record }: &Finished, ratio: f64) -> Vec<Value> {
     let mut spans = Spans { seed: xid.as_u128(), all: Vec::new() };
+
+    // Join the trace of the first session that has a `traceparent`, or begin a new trace.
     let parent_of = |origin: &Origin| TraceParent::parse(&origin.traceparent);
     let sampled = |parent: &TraceParent| parent.flags & TraceParent::SAMPLED != 0;
     let parent = record.origins(tx).find_map(parent_of).unwrap_or_else(|| {
@@ -82,6 +86,8 @@ pub(super) fn of(Finished { xid, transaction: tx, record }: &Finished, ratio: f6
     ];
     let root = spans.add(parent, "global transaction", (tx.begun_at, end), &pairs, tx.reason());
 
+    // Each branch is a child of the application's span if it has one, and otherwise of the transaction's. An undo gets its own
+    // span.
     let unknown = Origin::default();
     for (id, branch) in tx.branches.iter().filter(|(_, branch)| !branch.resource.is_empty()) {
         let origin = record.origin(*id, branch).unwrap_or(&unknown);

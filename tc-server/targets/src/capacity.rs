@@ -1,10 +1,16 @@
 //! The limit on concurrent calls to one target, which its messages, saga steps and TCC branches share.
+//!
+//! A *target* is a service or a broker that the coordinator calls. Repeated attempts have a limit of their own within that one,
+//! so that they cannot use all of it.
 
 use atone_protocol::targets::Policy;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+/// The permits for the calls to one target.
 pub struct Capacity {
+    /// Every call holds one of these.
     all: Semaphore,
+    /// A repeated attempt holds one of these too.
     retries: Semaphore,
     /// Saga steps and TCC branches queue here first, so that a message never waits behind a burst of them.
     callbacks: Semaphore,
@@ -22,10 +28,12 @@ impl Capacity {
         Self { all, retries, callbacks }
     }
 
+    /// Waits for the right to deliver a message.
     pub async fn for_message(&self, is_retry: bool) -> Slot<'_> {
         Slot { _permits: [self.for_retry(is_retry).await, None, self.all.acquire().await.ok()] }
     }
 
+    /// Waits for the right to make a call of a saga step or a TCC branch.
     pub async fn for_callback(&self, is_retry: bool) -> Slot<'_> {
         Slot {
             _permits: [

@@ -1,4 +1,7 @@
 //! Calls a target with HTTP POST, over a pool of connections. Redirects are not followed.
+//!
+//! A *target* is a service that the coordinator's configuration names. The header `atone-barrier` has a token that is the same
+//! for each attempt of a call, so that the service can ignore a duplicate.
 
 use super::{Call, Failure, Receipt, Transport, settings};
 use crate::config::TargetConfig;
@@ -37,6 +40,7 @@ pub(super) struct Http {
     url: Uri,
     /// The `Authorization` for a user and password in the URL.
     basic: Option<String>,
+    /// Signs each call, if the target has a secret.
     signer: Option<Hmac<Sha256>>,
 }
 
@@ -69,6 +73,7 @@ impl Http {
         })
     }
 
+    /// Builds the request for a call. Of two headers with one name, the first stays.
     fn request(&self, call: &Call) -> hyper::http::Result<Request<Full<Bytes>>> {
         let mut request = match call.path.trim_start_matches('/') {
             "" => Request::post(&self.url),

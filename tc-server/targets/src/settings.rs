@@ -82,6 +82,7 @@ fn variable(name: &str) -> Result<String, String> {
     std::env::var(name).map_err(|_| format!("the environment variable {name} is not set to UTF-8 text"))
 }
 
+/// Reads the target's secret from its file or its environment variable, if it has one.
 pub(super) fn secret(config: &TargetConfig) -> Result<Option<String>, String> {
     let secret = match (&config.secret_file, &config.secret_env) {
         (None, None) => return Ok(None),
@@ -96,6 +97,7 @@ pub(super) fn secret(config: &TargetConfig) -> Result<Option<String>, String> {
     }
 }
 
+/// The headers for every call. A value may come from an environment variable.
 pub(super) fn headers(config: &TargetConfig) -> Result<Headers, String> {
     const FORM: &str = r#"headers: expected { Name = "value", Other = { env = "VARIABLE" } }"#;
     let Some(table) = &config.headers else { return Ok(Headers::default()) };

@@ -1,4 +1,6 @@
 //! Puts the feed's events into frames.
+//!
+//! The *feed* is the stream of lock events that the leader sends to each proxy.
 
 use crate::leader::SharedEvent;
 use atone_protocol::wire::{CoordinatorMessage, PackedEvents, coordinator_message::Body};

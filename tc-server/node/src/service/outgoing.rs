@@ -6,6 +6,10 @@
 //!
 //! A proxy that only listens, with neither a lease nor requests of its own, has hardly any session that could be waiting. While its
 //! databases are busy, it gets all changes in batches. Its checks ask the leader, so the delay changes no result.
+//!
+//! An *event* is one change of the global locks, with which a proxy updates its *view*, its copy of those locks. A *pushed*
+//! message is one that the leader initiates, such as a task. A proxy with a *lease* on its view must acknowledge each new branch
+//! before that is registered.
 
 use crate::leader::SharedEvent;
 use atone_protocol::TaskKind;
@@ -37,7 +41,9 @@ const LEASE_BOUND: Duration = Duration::from_secs(3);
 pub(super) struct Outgoing {
     events: Vec<SharedEvent>,
     pushed: Vec<ToProxy>,
+    /// Something here is awaited, so a frame must be sent at once.
     is_awaited: bool,
+    /// When the oldest waiting event or message must be sent.
     due: Option<Instant>,
     /// The frames with nothing but changes, less those that were earned until `earned_until`.
     unasked: u32,
@@ -91,6 +97,7 @@ impl Outgoing {
         }
     }
 
+    /// Notes that something was added, and sets the time of the next frame.
     fn note(&mut self, is_awaited: bool) {
         self.is_awaited |= is_awaited || self.events.len() + self.pushed.len() >= MAX_DEFERRED;
         let delay = if self.only_listens() { BATCH_DELAY } else { MAX_DELAY };

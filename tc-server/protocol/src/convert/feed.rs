@@ -96,7 +96,7 @@ pub(super) fn unpack_events(packed: &wire::PackedEvents) -> Result<Vec<Event>, W
     Ok(events)
 }
 
-/// An event of an unknown kind is an error, because a view that skipped it would be wrong.
+/// Decodes an event. One of an unknown kind is an error, because a view that skipped it would be wrong.
 fn event(event: wire::FeedEvent) -> Result<Event, WireError> {
     let wire::FeedEvent { number, resource, body } = event;
     let changed = |change| EventKind::Changed(resource.as_str().into(), change);

@@ -34,8 +34,11 @@ pub(super) struct Loaded {
     pub(super) holder: Holder,
     /// The earlier expiry of the certificate and the CA certificate.
     pub(super) expires: i64,
+    /// The server configuration for the gRPC port.
     pub(super) peers: Arc<ServerConfig>,
+    /// The server configuration for the HTTP port.
     pub(super) operators: Arc<ServerConfig>,
+    /// The client configuration for connecting to a node.
     pub(super) nodes: Arc<ClientConfig>,
 }
 

@@ -2,6 +2,9 @@
 //!
 //! In a cluster a few commands are in flight, so that a proposal need not wait for an earlier one's round trip. Entries reach the log
 //! in the order of their proposals. Effects reach the leader in that order too, and before any caller gets its reply.
+//!
+//! An *entry* is one change of the state. A *proposal* is the entries of one caller. A *command* is one Raft log record with many
+//! entries. *Effects* are what applied entries have changed, such as decided transactions and freed locks.
 
 use super::node::{has_others, leadership_lost};
 use super::{Raft, TypeConfig};
@@ -181,6 +184,8 @@ impl Batcher {
         let mut previous_size = 0;
         while let Some(first) = queue.recv().await {
             let mut batch = vec![first];
+
+            // While the batch has only deferred proposals, wait for another one with which to share the write.
             while let Some(due) = batch.last().and_then(|last| last.due).and(batch[0].due)
                 && batch.len() < BATCH
                 && let Ok(Some(next)) = timeout_at(due, queue.recv()).await
@@ -207,6 +212,7 @@ impl Batcher {
         }
     }
 
+    /// Adds the waiting proposals to a batch, up to the limits on entries and keys.
     fn gather(queue: &mut mpsc::Receiver<Proposal>, mut batch: Vec<Proposal>) -> Vec<Proposal> {
         let weigh = |proposal: &Proposal| -> (usize, usize) {
             let keys = |entry: &Entry| match entry {
@@ -242,8 +248,8 @@ impl Batcher {
         batch
     }
 
-    /// A command belongs to one term: that of its latest proposal. Proposals of older terms come from a
-    /// deposed leader and are refused.
+    /// Appends a batch to the log as one command. A command belongs to one term: that of its latest proposal. Proposals of older
+    /// terms come from a deposed leader and are refused.
     async fn submit(&self, batch: Vec<Proposal>, permit: OwnedSemaphorePermit) -> InFlight {
         let term = batch.iter().map(|proposal| proposal.term).max().unwrap_or_default();
         let mut entries = vec![Entry::Led { term }];
@@ -314,6 +320,7 @@ impl Batcher {
         };
         match replies {
             Ok((index, replies)) => {
+                // The first reply belongs to the entry `Led`.
                 let mut replies = replies.into_iter().skip(1);
                 for (count, caller) in callers {
                     let _ = caller.send(Ok((index, replies.by_ref().take(count).collect())));

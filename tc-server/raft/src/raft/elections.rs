@@ -24,13 +24,14 @@ pub(super) const LEASE: Duration = Duration::from_millis(700);
 const STEP: Duration = Duration::from_millis(50);
 /// The lease, in steps.
 const LEASE_STEPS: u64 = LEASE.as_millis() as u64 / STEP.as_millis() as u64;
-/// In steps. The other nodes' leases must have expired, and one heartbeat may be lost.
+/// The steps of silence before an election. The other nodes' leases must have expired, and one heartbeat may be lost.
 const ELECTION_TIMEOUT: RangeInclusive<u64> = LEASE_STEPS + 4..=LEASE_STEPS + 11;
 /// Steps after an election without a winner. Doubled each time, because disks may be slower than this.
 const RETRY_TIMEOUT: RangeInclusive<u64> = 4..=8;
 /// The same for a node that rejected a candidate with a shorter log. To win, it needs a later term than that
 /// candidate, and it learns that term only by losing once.
 const QUICK_RETRY_TIMEOUT: RangeInclusive<u64> = 1..=2;
+/// How often the retry timeout is doubled at most.
 const MAX_DOUBLINGS: u32 = 3;
 /// Unapplied entries that do not count as lag, because they may just be in flight.
 const MAX_IN_FLIGHT: u64 = 64;
@@ -57,7 +58,8 @@ impl Signals {
         self.record_pre_vote(candidate, reply);
     }
 
-    /// A granted pre-vote does not reset the timer, because that election may never begin.
+    /// Records this node's reply to a pre-vote request. A granted pre-vote does not reset the timer, because that election may
+    /// never begin.
     fn record_pre_vote(&self, candidate: &VoteRequest, reply: &VoteReply) {
         if !reply.vote_granted && reply.last_log_id > candidate.last_log_id {
             self.shorter_log.store(true, Ordering::Relaxed);
@@ -76,7 +78,8 @@ pub(super) fn lags(metrics: &Metrics) -> bool {
     metrics.last_log_index.unwrap_or_default() > applied + MAX_IN_FLIGHT
 }
 
-/// A leader must apply its whole log before it serves, which takes seconds after a restart with a long log.
+/// The extra steps that a lagging node waits. A leader must apply its whole log before it serves, which takes seconds after a
+/// restart with a long log.
 fn lag_penalty(metrics: &Metrics) -> u64 {
     if lags(metrics) { LAG_PENALTY } else { 0 }
 }
@@ -96,6 +99,9 @@ impl Node {
     #[dyn_future]
     pub async fn run_election_timer(&self, rng: &(dyn Fn() -> u64 + Send + Sync)) {
         let random = |range: RangeInclusive<u64>| range.start() + rng() % (range.end() - range.start() + 1);
+
+        // `silent` counts the steps without a leader, and the next election starts when it reaches `due`. `lost` counts the
+        // elections that this node has started since it last had a leader, up to `MAX_DOUBLINGS`.
         let (mut silent, mut due, mut lost, mut has_longer_log) = (0, random(ELECTION_TIMEOUT), 0, false);
         loop {
             tokio::time::sleep(if self.leads_alone() { SOLE_LEADER_PAUSE } else { STEP }).await;
@@ -111,6 +117,8 @@ impl Node {
                 Observation::NoLeader => silent += 1,
                 Observation::SoleVoter => silent = if lost == 0 { due } else { silent + 1 },
             }
+
+            // A candidate with a shorter log cannot get this node's vote. So this node stands at once, if the lease has expired.
             if take(&self.signals.shorter_log) && silent > LEASE_STEPS && !has_longer_log {
                 (due, has_longer_log) = (silent, true);
             }

@@ -42,10 +42,12 @@ struct Frame<'a> {
     length: usize,
 }
 
+/// The little-endian number at an offset.
 fn word(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
+/// The frame at the start of `bytes`. `None` if it is incomplete or corrupt.
 fn decode(bytes: &[u8]) -> Option<Frame<'_>> {
     let length = word(bytes, 4)? as usize;
     if bytes.get(..4)? != MAGIC || length > MAX {

@@ -79,6 +79,7 @@ impl Node {
                 continue;
             }
 
+            // A leader that is stuck falls silent, so that the followers elect another.
             if !lacks_quorum(&now) {
                 last_progress = Instant::now();
             }

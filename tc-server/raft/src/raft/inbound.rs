@@ -65,6 +65,7 @@ impl Node {
         self.raft.stream_append(requests.map(Into::into)).map(append_reply).boxed()
     }
 
+    /// Resets the election timer, and notes the first commit index that this node learns from a current leader.
     fn observe_append(&self, request: &AppendRequest) {
         if self.observe_leader(request.vote)
             && let Some(committed) = request.leader_commit
@@ -73,6 +74,7 @@ impl Node {
         }
     }
 
+    /// Stores one chunk of a snapshot, and installs the snapshot after its last chunk.
     async fn answer_chunk(&self, chunk: SnapshotChunk) -> PeerReply {
         let leader = chunk.vote;
         let own_vote = self.metrics().borrow_watched().vote;

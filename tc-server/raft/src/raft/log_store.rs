@@ -23,8 +23,10 @@ const USUAL_RECORD: usize = 2 << 10;
 /// An entry of this many bytes is slow to decode, and far quicker to clone.
 const LARGE_RECORD: usize = 256 << 10;
 
+/// The part of the log that is kept in memory.
 struct Memory {
     vote: Option<Vote>,
+    /// The last entry that was dropped because a snapshot covers it.
     purged: Option<LogId>,
     entries: BTreeMap<u64, StoredEntry>,
     /// The entry that was appended last, as it came. Its first reader takes it, and need not decode it.
@@ -54,6 +56,7 @@ impl StoredEntry {
 #[derive(Clone)]
 pub(super) struct LogStore {
     memory: Arc<Mutex<Memory>>,
+    /// The queue of the writer thread.
     jobs: mpsc::Sender<Job>,
     /// Bytes of entries that no snapshot covers: roughly what a restart must apply.
     pub written: Arc<AtomicU64>,
@@ -109,6 +112,7 @@ impl LogStore {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Decodes an entry. A large one is taken from the cache, or put into it.
     fn decode(&self, stored: &StoredEntry) -> io::Result<LogEntry> {
         if stored.record.len() < LARGE_RECORD {
             return stored.entry();
@@ -122,11 +126,13 @@ impl LogStore {
         Ok(entry)
     }
 
+    /// Hands a job to the writer, and does not wait for the write.
     async fn queue(&self, job: Job) -> io::Result<()> {
         self.written.fetch_add(job.records.len() as u64, Ordering::Relaxed);
         self.jobs.send(job).await.map_err(|_| io::Error::other("the log writer has stopped"))
     }
 
+    /// Writes one record, and waits until it is durable.
     async fn durable(&self, record: Record) -> io::Result<()> {
         let (job, durable) = Job::of(&record)?;
         self.queue(job).await?;

@@ -79,6 +79,7 @@ impl Machine {
         Arc::clone(&self.building)
     }
 
+    /// A copy of the state for a snapshot, with the last applied entry and the membership.
     fn image(&self) -> Image {
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         Image { meta, state: self.state.read().unwrap_or_else(PoisonError::into_inner).image() }

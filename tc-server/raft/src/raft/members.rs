@@ -187,6 +187,7 @@ impl Node {
         }
     }
 
+    /// Commits a membership change, or fails when this node stops leading. With `retain`, a removed voter stays as a learner.
     async fn change(&self, change: ChangeMembers<u64, BasicNode>, retain: bool) -> Result<(), ChangeError> {
         let term = self.metrics().borrow_watched().current_term;
         tokio::select! {
@@ -222,6 +223,8 @@ impl Node {
     #[dyn_future]
     pub async fn add(&self, proposer: &Proposer, address: &str) -> Result<u64, ChangeError> {
         let _adding = self.adding.lock().await;
+
+        // Check the node's release, and find or assign its id.
         let there = self.describe(address).await?;
         let release = env!("CARGO_PKG_VERSION");
         if there.release != release {
@@ -354,6 +357,7 @@ impl Node {
         (all.iter().filter(|answers| **answers).count(), all.len())
     }
 
+    /// Fails unless a majority of the voters other than `node` answers.
     async fn majority_without(&self, node: u64) -> Result<(), ChangeError> {
         let (there, all) = self.count_voters(Some(node)).await;
         match all {
@@ -380,6 +384,8 @@ impl Node {
         }
         let term = self.metrics().borrow_watched().current_term;
         self.describe(&successor.address).await?;
+
+        // Wait for the commands in flight, and admit no new ones until the transfer has ended.
         let Ok(Ok(_quiet)) =
             tokio::time::timeout(TRANSFER_TIMEOUT, self.proposal_gate.acquire_many(MAX_IN_FLIGHT)).await
         else {

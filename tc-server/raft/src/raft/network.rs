@@ -42,6 +42,7 @@ impl Peer {
         self.check_reachable(self.peers.ask(&self.address, &self.message(request), limit).await)
     }
 
+    /// Logs a change of the node's reachability, and converts a failure to openraft's error.
     pub(crate) fn check_reachable<T>(&self, reply: Result<T, PeerError>) -> Result<T, NoReply> {
         self.peers.log_reachability(self.node, &self.address, reply.as_ref().err().map(ToString::to_string));
         reply.map_err(|error| Unreachable::new(&error))

@@ -2,7 +2,7 @@
 //!
 //! `cluster` reacts to changes of leader, and `members` changes the membership.
 //!
-//! Each node takes its own snapshots, after 16 MiB of log or a quarter of the last snapshot's size, whichever is more.
+//! Each node takes its own snapshots, after 16 MiB of log or half of the last snapshot's size, whichever is more.
 //! That bounds the replay at startup. 64 MiB of older log are kept for lagging followers.
 
 use super::batcher::{Batcher, Proposal, Proposer};
@@ -39,10 +39,12 @@ use tokio::time::Instant;
 
 /// A leader that has not heard from a majority for this long may have been replaced.
 pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_millis(900);
+/// How long a leader may lack its majority before it counts as deposed.
 const QUORUM_GRACE: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the only voter looks whether it has got others. Until then it can neither lose a quorum nor need an election.
 pub(super) const SOLE_LEADER_PAUSE: Duration = Duration::from_millis(500);
+/// The shortest time between two attempts to confirm the leadership.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// The settings of a node.
@@ -118,7 +120,7 @@ const KEPT: usize = 64 << 20;
 /// The same on a single-node cluster.
 const KEPT_SINGLE_NODE: usize = 1 << 20;
 
-/// Elections are timed by `elections`.
+/// openraft's settings. Its own election timer is off, because `elections` times them.
 fn config(is_sole_voter: bool) -> openraft::Config {
     let lease = LEASE.as_millis() as u64;
     openraft::Config {
@@ -156,6 +158,8 @@ impl Node {
         let path = directory.path().to_owned();
         let raft_error = |error: &dyn std::fmt::Display| NodeError::Raft(error.to_string());
         let is_sole_voter = loaded.voters().len() == 1;
+
+        // Start the log's writer, and build openraft's log store and state machine from the loaded data.
         let (writer, jobs) = Writer::new(loaded.segments);
         let write_deadline = Arc::clone(&writer.deadline);
         let failed = |source| DirectoryError::Io { path: path.clone(), source };
@@ -167,6 +171,8 @@ impl Node {
         let (machine, state) =
             Machine::new(loaded.image, path, Arc::clone(&log.applied), Arc::clone(&environment.disk));
         let (building, changed) = (machine.building(), machine.changed.clone());
+
+        // Start Raft, and the batcher that feeds it.
         let config = Arc::new(config(is_sole_voter).validate().map_err(|error| raft_error(&error))?);
         let network = Network { identity, peers: Arc::clone(&peers) };
         let raft = Raft::new(identity.node, config, network, log.clone(), machine)
@@ -384,6 +390,8 @@ impl Node {
                 tracing::error!("cannot start a snapshot: {error}");
             }
         }
+
+        // Purge what the snapshot covers, except for the newest bytes. More are kept if there are other voters.
         let (covered, kept) = {
             let metrics = self.raft.metrics();
             let now = metrics.borrow_watched();
@@ -418,6 +426,7 @@ pub(super) fn lacks_quorum(metrics: &Metrics) -> bool {
     has_others(metrics) && heard.is_none_or(|heard| heard > QUORUM_TIMEOUT)
 }
 
+/// Whether the cluster has a voter other than this node.
 pub(super) fn has_others(metrics: &Metrics) -> bool {
     metrics.membership_config.membership().voter_ids().any(|id| id != metrics.id)
 }

@@ -36,7 +36,7 @@ pub struct Rebuild {
     pub state: State,
 }
 
-/// It does not advance the clock.
+/// The first command of the new cluster. It does not advance the clock.
 fn command() -> Command {
     Command { at: 0, entries: vec![Entry::Upgrade { format: FORMAT }, Entry::Rebuilt] }
 }
@@ -52,6 +52,8 @@ impl Rebuild {
         let voters = Some(loaded.voters())
             .filter(|voters| voters.contains_key(&identity.node))
             .ok_or_else(no_member)?;
+
+        // Compute the new cluster's state: the snapshot, every later entry of the log, and the rebuild's own command.
         let image = loaded.image.clone().unwrap_or_default();
         let mut state = image.state;
         for entry in
@@ -78,6 +80,8 @@ impl Rebuild {
             fs::remove_file(path.join(name))
                 .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
         }
+
+        // In a new term, append a membership with only this node, and the rebuild's command.
         let (last, term) =
             (self.loaded.last(), self.loaded.recovered.vote.map_or(0, |vote| vote.leader_id.term) + 1);
         let members = Membership::new(
@@ -97,6 +101,8 @@ impl Rebuild {
             records = encode_record(&Record::Append(openraft::Entry { log_id, payload }), records)?;
         }
         self.loaded.segments.append(&records, last + 2)?;
+
+        // The identity changes last.
         self.directory.become_node(&me)?;
         Ok(me.cluster)
     }

@@ -1,6 +1,10 @@
 //! Log recovery at startup: reads the segments, and tells a torn tail from corruption.
 //!
 //! The last frame is rewritten at startup. After a failed fsync, Linux still returns pages that never reached the disk.
+//!
+//! The log is a series of files, its *segments*. A segment is a header followed by *frames*. A frame is one checksummed write,
+//! which holds *records* such as entries and votes. A crash can leave the last frame incomplete, or *torn*. That write was never
+//! acknowledged, so it is discarded.
 
 use super::frame::{self, Damage};
 use super::{LogEntry, LogId, Record, Vote};
@@ -13,6 +17,7 @@ use std::path::{Path, PathBuf};
 /// The version of new segments. An older one has a subset of the same records.
 const VERSION: u8 = crate::state::FORMAT;
 const MAGIC: &[u8; 7] = b"ATONELG";
+/// The size of a segment's header.
 const HEAD: usize = 20;
 
 /// Advice for a damaged data directory. A copy of another node's directory would make two processes vote as
@@ -71,6 +76,7 @@ pub struct Recovered {
 #[derive(Debug)]
 pub(super) struct Old {
     pub path: PathBuf,
+    /// The largest index of an entry in it.
     pub max_index: u64,
     /// It has the current format version.
     pub current: bool,
@@ -80,6 +86,7 @@ pub(super) fn io_at(path: &Path) -> impl FnOnce(io::Error) -> LogError + '_ {
     move |source| LogError::Io { path: path.to_owned(), source }
 }
 
+/// The header of a new segment whose first frame has the sequence number `first`.
 pub(super) fn head(first: u64) -> [u8; HEAD] {
     head_of(VERSION, first)
 }
@@ -95,6 +102,7 @@ fn head_of(version: u8, first: u64) -> [u8; HEAD] {
 }
 
 impl Recovered {
+    /// Replays one record. Returns the index of an appended entry, and 0 for any other record.
     fn add(&mut self, record: Record) -> Result<u64, &'static str> {
         match record {
             Record::Vote(vote) => self.vote = Some(vote),
@@ -134,6 +142,8 @@ pub(super) fn recover(
         if next.is_some_and(|next| next != *first) {
             return Err(damaged(0, "the previous segment is missing or truncated"));
         }
+
+        // Check the header.
         let bytes = fs::read(path).map_err(io_at(path))?;
         let version = bytes.first().copied().filter(|version| (1..=VERSION).contains(version));
         let read = version.is_some_and(|version| bytes.get(..HEAD) == Some(&head_of(version, *first)[..]));
@@ -151,6 +161,8 @@ pub(super) fn recover(
                 Some(_) | None => return Err(damaged(0, "invalid segment header")),
             }
         }
+
+        // Read the frames. Only the newest segment may end in a torn one.
         let frames = frame::read(&bytes[HEAD..], *first).map_err(|damage| match damage {
             Damage::Middle(at) => damaged((HEAD + at) as u64, "a corrupt frame is followed by intact ones"),
             Damage::Unreadable(at) => damaged((HEAD + at) as u64, "unknown record type"),
@@ -165,6 +177,8 @@ pub(super) fn recover(
         if frames.torn {
             tracing::warn!(path = %path.display(), end, "discarded a torn, unacknowledged write at the end of the log");
         }
+
+        // Replay the records.
         let mut max_index = 0;
         for record in frames.records {
             max_index = max_index.max(recovered.add(record).map_err(|what| damaged(end, what))?);
@@ -189,6 +203,7 @@ fn is_head(bytes: &[u8]) -> bool {
         && bytes[16..HEAD] == crc32fast::hash(&bytes[..16]).to_le_bytes()
 }
 
+/// The segment files in order, each with the sequence number of its first frame.
 fn list(directory: &Path) -> Result<Vec<(u64, PathBuf)>, LogError> {
     let mut files = Vec::new();
     for file in fs::read_dir(directory).map_err(io_at(directory))? {

@@ -50,8 +50,9 @@ pub(super) fn append_reply(result: Result<Outcome, impl Display>) -> PeerReply {
     }))
 }
 
-/// A request without a reply.
+/// A request that has no reply yet.
 struct Sent {
+    /// The entry before the request's entries.
     previous: Option<LogId>,
     last: Option<LogId>,
     timeout: Duration,
@@ -126,6 +127,7 @@ impl<'p> Pipeline<'p> {
         Ok(None)
     }
 
+    /// Sends a request. The second one opens the stream.
     async fn send(&mut self, request: Request) -> Result<(), NoReply> {
         if self.requests_sent == 1 {
             self.open_stream().await?;

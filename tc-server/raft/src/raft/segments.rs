@@ -5,6 +5,9 @@
 //! frame repeats the vote and the purge point, so that older segments can be deleted whole. At startup a torn
 //! tail of the newest segment is cut off. Any other damage stops the node, because acknowledged entries may
 //! be missing.
+//!
+//! A *frame* is one checksummed write (see `frame`). It is *torn* if a crash has left it incomplete. The *purge point* is the
+//! last entry that may be dropped because a snapshot covers it.
 
 use super::recover::{LogError, Old, Recovered, head, io_at, recover};
 use super::{LogId, Record, Vote, frame};
@@ -28,11 +31,16 @@ static ZEROS: [u8; 32 << 10] = [0; 32 << 10];
 #[derive(Debug)]
 pub struct Segments {
     directory: PathBuf,
+    /// The closed segments, oldest first.
     old: Vec<Old>,
+    /// The open segment.
     path: PathBuf,
     file: File,
+    /// The offset for the next frame.
     end: u64,
+    /// The offset up to which the file is written, with frames or zeros.
     allocated: u64,
+    /// The sequence number of the next frame.
     next: u64,
     /// The largest index in the open segment.
     max_index: u64,
@@ -86,6 +94,7 @@ impl Segments {
         Ok((segments, recovered))
     }
 
+    /// Creates a segment whose first frame has the sequence number `first`, and makes it durable.
     fn create(
         directory: &Path,
         old: Vec<Old>,
@@ -158,6 +167,7 @@ impl Segments {
         if gone > 0 { File::open(&self.directory)?.sync_all() } else { Ok(()) }
     }
 
+    /// Closes the open segment, and starts a new one.
     fn rotate(&mut self) -> io::Result<()> {
         self.file.set_len(self.end)?;
         self.file.sync_all()?;

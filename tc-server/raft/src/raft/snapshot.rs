@@ -89,7 +89,7 @@ fn body(bytes: &[u8]) -> Result<&[u8], SnapshotError> {
     Ok(body)
 }
 
-/// Covers the version, so that a corrupted version byte does not select another format.
+/// The checksum of a snapshot. It covers the version, so that a corrupted version byte does not select another format.
 fn checksum(version: u8, body: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     if checksum_covers_version(version) {

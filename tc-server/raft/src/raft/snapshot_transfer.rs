@@ -60,6 +60,7 @@ impl NetSnapshot<TypeConfig> for Peer {
 #[derive(Default)]
 pub(super) struct IncomingSnapshot(Mutex<Option<Prefix>>);
 
+/// The chunks that have arrived so far.
 struct Prefix {
     leader: Vote,
     snapshot_id: String,

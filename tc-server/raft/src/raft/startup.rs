@@ -32,6 +32,8 @@ impl LoadedNode {
         let path = directory.path();
         let image = snapshot::load(path)?;
         let (segments, recovered) = Segments::open(&path.join("log"))?;
+
+        // The snapshot must cover all purged entries, and the log must begin right after them.
         let covered = image.as_ref().and_then(|image| image.meta.last_log_id);
         if let Some(purged) = recovered.purged
             && covered.is_none_or(|covered| covered.index < purged.index)
@@ -75,6 +77,7 @@ impl LoadedNode {
         peers: &Peers,
         acknowledged: &Acknowledged,
     ) -> Result<(), NodeError> {
+        // `here` is the end of this node's log. Each peer reports how far it knows this node to have acknowledged.
         let (here, mut others) = (self.last(), self.voters());
         let majority = others.len() / 2 + 1;
         others.remove(&me.node);

@@ -37,24 +37,31 @@ impl WriteDeadline {
     }
 }
 
+/// Who is notified when a job has been written.
 pub(super) enum Done {
+    /// openraft's callback for appended entries.
     Entries(IOFlushed<TypeConfig>),
+    /// The caller that waits for a vote, a truncation or a purge.
     Other(oneshot::Sender<io::Result<()>>),
     /// Stops the writer and closes the files.
     Stop(oneshot::Sender<()>),
 }
 
+/// Records to write, and who waits for them.
 pub(super) struct Job {
     /// The encoded records.
     pub records: Vec<u8>,
     /// The largest index among them, 0 for none.
     pub max_index: u64,
+    /// The vote among the records, which each new segment repeats.
     pub vote: Option<Vote>,
+    /// The purge point among the records. Once it is durable, the segments before it are deleted.
     pub purge: Option<LogId>,
     pub done: Done,
 }
 
 impl Job {
+    /// The job for a record that is not an entry, and the receiver of its result.
     pub(super) fn of(record: &Record) -> io::Result<(Self, oneshot::Receiver<io::Result<()>>)> {
         let records = frame::encode_record(record, Vec::new()).map_err(io::Error::other)?;
         let (done, durable) = oneshot::channel();
@@ -137,6 +144,7 @@ impl Writer {
         Some(self.gather(first))
     }
 
+    /// Adds the waiting jobs to the first, and sets the deadline of their write.
     fn gather(&mut self, mut first: Job) -> Batch {
         let mut records = std::mem::take(&mut first.records);
         let mut jobs = vec![first];
@@ -173,6 +181,7 @@ impl Writer {
         self.failure = Some((error.kind(), error.to_string()));
     }
 
+    /// Gives each job its result. Returns false if one of them has stopped the writer.
     fn notify(&mut self, batch: Batch) -> bool {
         self.deadline.set(None);
         let mut stopped = None;

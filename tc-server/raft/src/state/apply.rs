@@ -1,5 +1,8 @@
 //! Applying log entries, and the time-driven transitions: begin, timeout and retention. The match arms follow
 //! a transaction's life cycle.
+//!
+//! An *entry* is one change of the state, and a *command* is one record of the Raft log with many entries. Each entry yields a
+//! reply for its proposer, and *effects*, which tell the leader what has changed.
 
 use super::{
     AHEAD_MS, Command, Effects, Entry, EventKind, HORIZON_MS, KEEP_MS, MAX_TIMEOUT_MS, Millis, Reply, State,
@@ -13,6 +16,8 @@ impl State {
     /// Applies a command that the leader of `term` appended to the log.
     pub fn command(&mut self, term: u64, command: Command) -> Vec<(Reply, Effects)> {
         let Command { at, entries } = command;
+
+        // A command that was proposed in one term and appended in another is refused whole.
         let deposed = matches!(entries.first(), Some(Entry::Led { term: other }) if *other != term);
         if deposed {
             return entries.iter().map(|_| (Reply::Deposed, Effects::default())).collect();
@@ -25,6 +30,8 @@ impl State {
         self.clock = self.clock.max(at);
         let mut effects = Effects::default();
         let only_finishes_branches = matches!(entry, Entry::Done { .. });
+
+        // A transaction is *in doubt* if it was undecided when the cluster was rebuilt. Only an operator's `Decide` may end it.
         let reply = match entry {
             Entry::Commit { xid, .. }
             | Entry::CommitBy { xid, .. }
@@ -156,6 +163,8 @@ impl State {
                 self.resolve(xid, branch, how, &by, &reason, &mut effects)
             }
         };
+
+        // The cached undo order of a changed transaction is dropped. It stays valid if branches have only finished.
         for xid in effects.moved.iter().filter(|_| !only_finishes_branches) {
             if let Some(tx) = self.transactions.get_mut(xid).filter(|tx| tx.undo_order().is_some()) {
                 Arc::make_mut(tx).undo_order = Default::default();
@@ -165,6 +174,7 @@ impl State {
         (reply, effects)
     }
 
+    /// Begins a transaction. A repeated request for an undecided one succeeds and changes nothing.
     pub(super) fn begin(&mut self, xid: Xid, name: String, timeout_ms: u64, tenant: String) -> Reply {
         if let Some(tx) = self.transactions.get(&xid) {
             return match tx.decision {
@@ -209,6 +219,7 @@ impl State {
         Reply::Done
     }
 
+    /// Times out the transactions that are past their deadline, and forgets what need not be retained.
     fn tick(&mut self, effects: &mut Effects) -> Reply {
         while let Some((deadline, xid)) = self.deadlines.first().copied().filter(|(at, _)| *at <= self.clock)
         {
@@ -234,6 +245,7 @@ impl State {
         }
     }
 
+    /// Marks a decided transaction as finished once it has no open branch, and schedules the end of its retention.
     pub(super) fn finish_if_done(&mut self, xid: Xid) {
         let Some(tx) = self.transactions.get_mut(&xid) else { return };
         let open = tx.branches.values().any(|b| b.status.is_open());
@@ -257,6 +269,7 @@ impl State {
     }
 }
 
+/// The refusal of a request for a transaction that is already decided.
 pub(super) fn finished(tx: &Transaction) -> Reply {
     Reply::Refused(Refusal::Finished { status: tx.status(), reason: tx.reason().to_owned() })
 }

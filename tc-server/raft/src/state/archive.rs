@@ -97,6 +97,7 @@ pub(super) struct Archive {
     bytes: u64,
 }
 
+/// The key of a transaction's group.
 fn second(xid: Xid) -> u64 {
     xid.begun_ms() / 1000
 }

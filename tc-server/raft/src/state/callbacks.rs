@@ -1,4 +1,8 @@
 //! Branches without an undo record: TCC branches, saga steps, messages and XA branches.
+//!
+//! A *TCC* branch (try, confirm, cancel) is finished by a call to a service. A *saga* is a list of steps, each with an *action*
+//! and usually a *compensation* that reverses it. A *target* is such a service, named in the coordinator's configuration. An *AT*
+//! branch is the ordinary kind: a local transaction with an undo record.
 
 use super::apply::invalid;
 use super::saga_ids::EndedSagas;
@@ -141,12 +145,14 @@ impl Kind {
         }
     }
 
+    /// Whether this is a saga step whose action has not succeeded yet.
     pub(super) fn needs_action(&self) -> bool {
         matches!(self, Self::Saga { acted: false, .. })
     }
 }
 
 impl Transaction {
+    /// Whether a payload of this many bytes stays within the transaction's limit.
     pub(super) fn has_room_for(&self, payload: usize) -> bool {
         self.branches.values().map(|b| b.kind.bytes()).sum::<usize>() + payload <= MAX_PAYLOADS
     }
@@ -167,6 +173,7 @@ impl Transaction {
         };
         match self.decision {
             None if self.is_in_doubt() => Vec::new(),
+            // Only a rollback of nothing but AT branches has this index.
             Some(_) if self.undo_order().is_some() => Vec::new(),
             None => match self.saga_steps().find(|(_, b)| b.kind.needs_action()) {
                 Some((_, step)) if step.status == BranchStatus::Blocked => Vec::new(),
@@ -217,6 +224,7 @@ impl State {
         Some(if ended.committed { TxStatus::Committed } else { TxStatus::RolledBack })
     }
 
+    /// Moves the id of a finished saga to the compact list of ended ones.
     pub(super) fn forget_saga(&mut self, xid: Xid, tx: &Transaction) {
         let Some(saga) = &tx.saga else { return };
         self.sagas.remove(&(tx.tenant.clone(), saga.id.clone()));
@@ -237,6 +245,7 @@ impl State {
         reply
     }
 
+    /// Registers a branch of this kind, without locks.
     pub(super) fn add_branch(
         &mut self,
         (xid, id): (Xid, BranchId),
@@ -286,6 +295,7 @@ impl State {
         reply
     }
 
+    /// Records that the action of a saga step has succeeded, which also unblocks the step.
     pub(super) fn acted(&mut self, xid: Xid, id: BranchId, effects: &mut Effects) -> Reply {
         let undecided = self.transactions.get_mut(&xid).filter(|tx| tx.decision.is_none());
         let Some(tx) = undecided.map(Arc::make_mut) else { return Reply::Done };

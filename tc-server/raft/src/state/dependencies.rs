@@ -1,6 +1,10 @@
 //! The commit dependencies of global transactions. See [`atone_protocol::dependencies`].
 //!
 //! Nothing is updated when a writer is decided. A reader's Register and commit look up the status of its writers instead.
+//!
+//! A *dependency* says that a transaction, the *reader*, has read rows of an undecided one, the *writer*. If the writer rolls
+//! back, the reader cannot commit a write. The reader's commit also waits for the writers of its *firm* dependencies. Only
+//! proxies of release 0.7.0 make dependencies.
 
 use super::{Decision, Effects, Reply, State};
 use atone_protocol::dependencies::{Dependencies, Dependency, MAX_DEPENDENCIES};
@@ -16,7 +20,7 @@ pub struct FirmDependencies {
     pub wait_ms: u64,
 }
 
-/// By reader. No list is empty, and none has a writer twice.
+/// The dependencies of each reader. No list is empty, and none has a writer twice.
 pub type AllDependencies = BTreeMap<Xid, Vec<Dependency>>;
 
 /// What has become of a transaction whose rows were read.
@@ -97,6 +101,7 @@ impl State {
         Reply::Refused(Refusal::ReadUndone { reason })
     }
 
+    /// Adds dependencies as `depend` does, and marks the accepted ones as firm.
     pub(super) fn depend_firmly(&mut self, new: Dependencies, wait_ms: u64) -> Reply {
         let xid = new.xid;
         let mut firm = self.firm_dependencies.remove(&xid).unwrap_or_default();
@@ -111,6 +116,8 @@ impl State {
         reply
     }
 
+    /// Adds dependencies, except those on committed writers. Beyond the limit a read gets an unknown writer, which counts as
+    /// rolled back.
     pub(super) fn depend(&mut self, Dependencies { xid, reads }: Dependencies) -> Reply {
         let Some(tx) = self.transaction(xid) else { return self.ended(xid) };
         // A saga commits by itself, and its steps are repeated under the same xid.

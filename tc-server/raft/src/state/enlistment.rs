@@ -2,13 +2,16 @@
 //!
 //! While there are holders, a new table is pending until the leader logs that all have acknowledged it. A pending table
 //! cannot be locked.
+//!
+//! A table is *enlisted* while global transactions use it. A proxy with a *lease* on the set may skip the lock check for a table
+//! that is not in it. So each *holder* of a lease must learn of a new table before its first lock is granted.
 
 use super::{Key, Keys, Locks, Millis, Reply, State};
 use atone_protocol::enlistment::{RETIRE_AFTER, enlisted_name};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// By resource. A resource appears with its first [`EnlistmentChange`]; until then no proxy skips checks on it.
+/// The set of each resource. A resource appears with its first [`EnlistmentChange`]; until then no proxy skips checks on it.
 pub type Enlistments = BTreeMap<String, Enlistment>;
 
 /// One resource's set.
@@ -63,6 +66,7 @@ impl Enlistment {
         self.tables.get(name).is_some_and(|table| table.pending.is_none())
     }
 
+    /// Adds a table, or notes that it was used again.
     fn add(&mut self, name: String, now: Millis) {
         let table = self.tables.entry(name).or_insert_with(|| {
             self.version += 1;
@@ -83,6 +87,7 @@ impl Enlistment {
     }
 }
 
+/// The names under which the tables of these keys are enlisted.
 fn names_of<'k>(keys: impl Iterator<Item = &'k Key>) -> BTreeSet<String> {
     keys.map(Key::table).collect::<BTreeSet<_>>().into_iter().map(enlisted_name).collect()
 }
@@ -99,6 +104,8 @@ impl State {
 
     pub(super) fn change_enlistment(&mut self, resource: String, change: EnlistmentChange) -> Reply {
         let (now, locks) = (self.clock, &self.locks);
+
+        // A new set begins with the tables that have locks already.
         let set = self.enlistments.entry(resource.clone()).or_insert_with(|| {
             let mut set = Enlistment { version: 1, tables: BTreeMap::new(), holders: BTreeSet::new() };
             locked_tables(locks, &resource).into_iter().for_each(|name| set.add(name, now));

@@ -1,4 +1,8 @@
 //! The failed writes of transactions. While one has not been repeated, a commit rolls back.
+//!
+//! A *failed write* is a statement that got an error which only Atone gives, such as the timeout of a wait for a global lock. An
+//! application may swallow that error and commit the rest of its work. The write is *repeated* once the same statement has
+//! committed on the same database. `atone_protocol::failed_writes` says which failures are recorded.
 
 use super::{Branch, Effects, EventKind, Key, Kind, Reply, State};
 use atone_protocol::failed_writes::{Cause, FailedWrite, MAX_WRITES, WritesCommitted, WritesFailed};
@@ -6,7 +10,7 @@ use atone_protocol::{TxStatus, Xid};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// By transaction, each with the sequence number of the first branch that can repeat it. No list is empty.
+/// The failed writes by transaction, each with the sequence number of the first branch that can repeat it. No list is empty.
 pub type FailedWrites = BTreeMap<Xid, Vec<(FailedWrite, u64)>>;
 
 fn describe(FailedWrite { resource, statement, cause, .. }: &FailedWrite) -> String {
@@ -32,6 +36,7 @@ impl State {
         self.failed_writes(xid).next().map(describe)
     }
 
+    /// Records failed writes, and marks their branch as failed if they had one.
     pub(super) fn writes_failed(&mut self, failed: WritesFailed, effects: &mut Effects) -> Reply {
         let WritesFailed { xid, branch, writes } = failed;
         let Some(tx) = self.transaction(xid) else { return self.ended(xid) };
@@ -44,6 +49,8 @@ impl State {
                 return reply;
             }
         }
+
+        // Only the first new write gets a timeline event. A write that has failed again needs a later branch to repeat it.
         let mut is_first = true;
         for write in writes.into_iter().filter(|_| is_tracked) {
             let known = self.failed_writes.entry(xid).or_default();
@@ -64,6 +71,8 @@ impl State {
         Reply::Done
     }
 
+    /// Removes the failed writes that these committed ones repeat. If a failed write names a key, the transaction must have
+    /// locked it.
     pub(super) fn writes_repeated(&mut self, committed: &WritesCommitted) -> Reply {
         let WritesCommitted { xid, branch, resource, writes } = committed;
         let (Some(tx), Some(failed)) = (self.transactions.get(xid), self.failed_writes.get_mut(xid)) else {

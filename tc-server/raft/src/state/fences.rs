@@ -2,6 +2,9 @@
 //!
 //! A transaction that already holds a key inside the fence may continue, so that it can finish. The fence's
 //! holder waits for that with a Check. Once a Check finds no holder inside, none can enter.
+//!
+//! A *fence* is a special lock key that covers a whole table or database, as DDL needs. A *Check* is a request that waits until
+//! locks are free, and takes none.
 
 use super::{Key, Keys, Locks, Transaction};
 use atone_protocol::{EXISTENCE, FENCE, Xid};
@@ -26,6 +29,8 @@ impl Locks {
         fences.into_iter().find(|(_, holder)| !within.contains(holder))
     }
 
+    /// The held fences that cover any of these keys, each with its holder. A fence covers the database, one table, or only the
+    /// exclusive existence locks of one table.
     fn fences_around(&self, resource: &str, exclusive: &Keys, shared: &Keys) -> Vec<(&Key, Xid)> {
         let mut found = Vec::new();
         for (keys, exclusive) in [(exclusive, true), (shared, false)] {

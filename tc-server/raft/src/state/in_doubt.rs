@@ -1,5 +1,8 @@
 //! Transactions that are undecided in the log of a rebuilt cluster. The lost nodes may have decided them, so they keep
 //! their locks, have no deadline, and wait for an operator.
+//!
+//! Such a transaction is *in doubt*. A cluster is *rebuilt* from one surviving node after the majority is lost for good (see
+//! `raft::rebuild`).
 
 use super::apply::invalid;
 use super::{Effects, Key, MAX_TIMEOUT_MS, Millis, Reply, State, Transaction};
@@ -21,7 +24,8 @@ impl State {
         self.transaction(xid).is_some_and(Transaction::is_in_doubt)
     }
 
-    /// A fence or a rollback-only transaction cannot have committed, so it still times out.
+    /// Puts the undecided transactions in doubt. A fence or a rollback-only transaction cannot have committed, so it still times
+    /// out.
     pub(super) fn doubt_undecided(&mut self) -> Reply {
         let is_fence =
             |tx: &Transaction| tx.branches.values().any(|branch| branch.shared.iter().any(Key::is_fence));
@@ -34,6 +38,7 @@ impl State {
         Reply::Done
     }
 
+    /// Applies an operator's decision on a transaction that is in doubt.
     pub(super) fn decide(
         &mut self,
         xid: Xid,
@@ -51,6 +56,8 @@ impl State {
         if !commit {
             return self.rollback(xid, reason, by, effects);
         }
+
+        // A saga with steps left cannot commit yet. It gets a deadline again, and continues.
         if tx.branches.values().any(|branch| branch.kind.needs_action()) {
             self.extend_deadline(xid, MAX_TIMEOUT_MS);
             effects.moved.push(xid);

@@ -75,6 +75,7 @@ impl Key {
         atone_protocol::is_fence(self.index(), self.halves().0)
     }
 
+    /// The value and its display form.
     fn halves(&self) -> (&[u8], &[u8]) {
         let Some((length, rest)) = self.body.split_first_chunk::<4>() else { return (&[], &[]) };
         rest.split_at_checked(u32::from_le_bytes(*length) as usize).unwrap_or((rest, &[]))
@@ -94,6 +95,7 @@ impl Key {
         &self.space
     }
 
+    /// Replaces the names with an equal copy that other keys share.
     pub(super) fn move_to(&mut self, space: Arc<Space>) {
         self.space = space;
     }

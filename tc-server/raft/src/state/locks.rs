@@ -1,5 +1,7 @@
-//! The global lock table. A key is held exclusively by one transaction or shared by several. Waiters are not
-//! replicated.
+//! The global lock table. A key is held exclusively by one transaction or shared by several. Waiters are not replicated.
+//!
+//! An *existence lock* protects a value that foreign keys reference. A *fence* is a key that covers a whole table or database
+//! (see `fences`).
 
 use super::key::{Identity, Key, Keys, Space};
 use atone_protocol::feed::Outcome;
@@ -83,7 +85,7 @@ pub struct Locks {
     pub(super) counts: BTreeMap<Xid, usize>,
     /// Interned table and index names.
     spaces: BTreeSet<Arc<Space>>,
-    /// These alone are stored.
+    /// How many branches have released their locks. These counts alone are stored.
     pub(super) releases: super::ReleaseCounts,
 }
 
@@ -117,7 +119,7 @@ impl Locks {
         self.resources.get(resource)?.get_key_value(key)
     }
 
-    /// The first key in a table that another transaction holds, ignoring fences.
+    /// The first key in a table that a transaction other than `but` holds, ignoring fences.
     pub fn held_in(&self, resource: &str, table: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
         self.of_table(resource, table)
             .find_map(|(key, hold)| Some((key, hold.conflicting(but, false).next()?)))
@@ -168,7 +170,7 @@ impl Locks {
         exclusive.find_map(|key| Some((key, self.hold_of(resource, key)?.conflicting(but, true).next()?)))
     }
 
-    /// The first key of a resource that another transaction holds.
+    /// The first key of a resource that a transaction other than `but` holds, ignoring fences.
     pub fn held_at(&self, resource: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
         let mut all = self.resources.get(resource)?.iter().filter(|(key, _)| !key.is_fence());
         all.find_map(|(key, hold)| Some((key, hold.conflicting(but, false).next()?)))
@@ -230,6 +232,9 @@ impl Locks {
                 }
                 Entry::Vacant(_) => *count += 1,
             }
+
+            // A key that is held exclusively is already this transaction's. Otherwise join the sharers, or take the key, which
+            // may upgrade a shared lock.
             match (entry, shared) {
                 (Entry::Occupied(held), _) if !held.get().is_shared() => continue,
                 (Entry::Occupied(mut held), true) => {

@@ -6,6 +6,10 @@
 //!
 //! That comparison is made for each new primary. A restore from a dump needs no restart, so the state also has the newest time that
 //! each database is known to hold. A proxy that finds an older one there asks for the comparison.
+//!
+//! A *loss* records what such a database lacks: the branches of committed transactions that are gone, and the rolled-back
+//! transactions whose changes have *returned*. A server's *contents* are the time in its `atone.progress` and the branches that
+//! still have an undo record there.
 
 use super::archive::CommittedRows;
 use super::{BranchStatus, Decision, Effects, EventKind, Key, Kind, Millis, Reply, State, Transaction};
@@ -40,6 +44,7 @@ pub struct Losses {
     repairs: BTreeSet<Xid>,
 }
 
+/// The past of one database.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct History {
     /// Each former primary on another machine than its successor, and when it was replaced.
@@ -159,6 +164,9 @@ impl State {
         // A loss covers everything up to its own time.
         let covered =
             earlier().filter(|one| one.since <= since).map(|one| one.noticed_at).fold(since, Millis::max);
+
+        // Examine each transaction that has committed since. `is_proven` is set once an undo record or a prepared branch is
+        // missing.
         let (kept, mut is_proven) = (BTreeSet::from_iter(&contents.branches), false);
         let archived =
             self.retention.archive.iter().filter(|(_, record)| record.header().committed_at > Some(covered));
@@ -220,6 +228,8 @@ impl State {
         effects: &mut Effects,
     ) -> Reply {
         let mut loss = self.compare(lineage, contents);
+
+        // A record whose branch is already done has come back, so its phase two must run again.
         for (xid, branch) in &contents.branches {
             self.unarchive(*xid);
             let was_undone = match self.transaction(*xid) {
@@ -236,6 +246,8 @@ impl State {
         self.restores
             .progress
             .insert((contents.resource.clone(), lineage), contents.progress.unwrap_or_default());
+
+        // Keep the loss only if it has something to report.
         if loss.is_incomplete || !loss.transactions.is_empty() || !loss.returned.is_empty() {
             let number = self.losses.all.keys().next_back().map_or(1, |last| last + 1);
             self.keep_lost_rows(number, &loss);
@@ -275,6 +287,7 @@ impl State {
         true
     }
 
+    /// Records who has acknowledged a loss, and drops the oldest acknowledged one beyond the limit.
     pub(super) fn acknowledge_loss(&mut self, number: u64, by: String) -> Reply {
         let Some(loss) = self.losses.all.get_mut(&number) else {
             return super::apply::invalid("no such loss");
@@ -288,7 +301,7 @@ impl State {
         Reply::Done
     }
 
-    /// Called when a transaction's retention ends.
+    /// Notes the commit time of a transaction whose retention ends, so that a later loss knows whether its list is incomplete.
     pub(super) fn forget_commit(&mut self, xid: Xid, tx: &Transaction) {
         self.losses.repairs.remove(&xid);
         let Some(at) = tx.committed_at() else { return };

@@ -9,6 +9,8 @@ use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid
 use std::sync::Arc;
 
 impl State {
+    /// Registers a branch and takes all its locks, `keys` exclusively and `shared` in shared mode, or does neither. A repeated
+    /// request gets the same reply.
     pub(super) fn register(
         &mut self,
         xid: Xid,
@@ -17,6 +19,7 @@ impl State {
         keys: Vec<LockKey>,
         shared: Vec<LockKey>,
     ) -> Reply {
+        // Check that the transaction can take this branch.
         let read_undone = self.read_undone(xid);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         if tx.decision.is_some() {
@@ -53,6 +56,9 @@ impl State {
         if tx.branches.len() >= MAX_BRANCHES {
             return invalid("the global transaction has reached the limit of 10000 branches");
         }
+
+        // Check the keys against the locks and fences of other transactions. A key that is wanted in both modes is locked
+        // exclusively.
         let mut keys = Keys::new(Key::all(keys).collect());
         let shared = Key::all(shared).filter(|key| !keys.has(key));
         let mut shared = Keys::new(shared.collect());
@@ -70,11 +76,15 @@ impl State {
                 blocked: Box::default(),
             });
         }
+
+        // A table cannot be locked before the proxies that skip checks on it have learnt that it is in use (see `enlistment`).
         let pending =
             self.enlistments.get_mut(&resource).map(|set| set.require([&keys, &shared], self.clock));
         if let Some(tables) = pending.filter(|tables| !tables.is_empty()) {
             return Reply::Unenlisted(resource, tables);
         }
+
+        // Nothing can fail from here on.
         self.locks.take(&resource, &mut keys, false, xid);
         self.locks.take(&resource, &mut shared, true, xid);
         let tx = Arc::make_mut(tx);
@@ -103,7 +113,7 @@ impl State {
         Reply::Registered(sequence)
     }
 
-    /// A saga is decided by its steps alone.
+    /// Forbids the commit of an undecided transaction. A saga is left alone, because it is decided by its steps alone.
     pub(super) fn set_rollback_only(&mut self, xid: Xid, reason: String) -> Reply {
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         let is_saga = tx.branches.values().any(|branch| matches!(branch.kind, super::Kind::Saga { .. }));
@@ -115,7 +125,8 @@ impl State {
         Reply::Done
     }
 
-    /// Unless its writes are `tracked` as failed ones, the transaction becomes rollback-only.
+    /// Records that a branch will never commit locally, and releases its locks. Unless its writes are `tracked` as failed ones,
+    /// the transaction becomes rollback-only.
     pub(super) fn failed(
         &mut self,
         xid: Xid,

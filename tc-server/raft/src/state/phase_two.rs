@@ -9,6 +9,8 @@ use atone_protocol::{BranchId, Refusal, TxStatus, Xid};
 use std::sync::Arc;
 
 impl State {
+    /// Decides to commit, and releases all locks. `branches` are those that the leader knows to be locally committed, and `by` is
+    /// who decides. A transaction that must not commit is rolled back instead.
     pub(super) fn commit(
         &mut self,
         xid: Xid,
@@ -40,6 +42,8 @@ impl State {
         if tx.branches.values().any(|b| b.kind.needs_action()) {
             return invalid("the saga has steps left; it commits by itself after the last one");
         }
+
+        // A branch may have registered or failed since the leader has checked them.
         if !tx.registered().map(|(id, _)| id).eq(branches.iter().copied()) {
             return Reply::BranchesChanged;
         }
@@ -69,6 +73,7 @@ impl State {
         Reply::Status(TxStatus::Committed, String::new())
     }
 
+    /// Decides to roll back. A repeated request gets the current status.
     pub(super) fn rollback(&mut self, xid: Xid, reason: String, by: &str, effects: &mut Effects) -> Reply {
         if self.past_outcome(xid) == Some(false) {
             return self.status_reply(xid);
@@ -87,6 +92,7 @@ impl State {
         self.status_reply(xid)
     }
 
+    /// Records that phase two of these branches is done, and releases their locks.
     pub(super) fn done(&mut self, xid: Xid, branches: &[BranchId], effects: &mut Effects) -> Reply {
         let Some(tx) = self.transactions.get_mut(&xid) else { return Reply::Done };
         let open = |tx: &Transaction, id: &BranchId| tx.branches.get(id).is_some_and(|b| b.status.is_open());
@@ -108,6 +114,8 @@ impl State {
                 tx.branches.entry(*id).and_modify(|branch| branch.undo_key = key);
             }
         }
+
+        // A large rollback gets an index, so that its further steps need not search all branches.
         if tx.undo_order().is_none() {
             tx.undo_order.0 = super::UndoOrder::of(tx).map(Box::new);
         }
@@ -116,6 +124,8 @@ impl State {
         Reply::Done
     }
 
+    /// Marks a branch as waiting for an operator. That applies to a branch that is being undone, a confirm or a commit by Seata's
+    /// client that is due, and an action of a saga that can only go forward.
     pub(super) fn blocked(
         &mut self,
         xid: Xid,
@@ -144,6 +154,7 @@ impl State {
         Reply::Done
     }
 
+    /// Unblocks all branches of a blocked rollback, so that their undo is tried again.
     pub(super) fn retry(&mut self, xid: Xid, effects: &mut Effects) -> Reply {
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         if tx.status() == TxStatus::Blocked {
@@ -158,6 +169,7 @@ impl State {
         self.status_reply(xid)
     }
 
+    /// Records the decision to roll back. Each branch keeps its locks until it is undone.
     pub(super) fn decide_rollback(&mut self, xid: Xid, reason: String, by: &str, effects: &mut Effects) {
         let Some(tx) = self.transactions.get_mut(&xid) else { return };
         let tx = Arc::make_mut(tx);

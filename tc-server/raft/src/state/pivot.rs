@@ -16,6 +16,7 @@ impl Transaction {
         last.last().map(|(id, _)| id)
     }
 
+    /// The first step whose action has not succeeded.
     fn next_action(&self) -> Option<BranchId> {
         self.saga_steps().find(|(_, step)| step.kind.needs_action()).map(|(id, _)| id)
     }
@@ -35,6 +36,8 @@ impl State {
         self.is_forward_only(xid) && self.transaction(xid).and_then(Transaction::next_action) == Some(step)
     }
 
+    /// Handles an action that its service has refused. The pivot's refusal rolls the saga back, and that of a later step blocks
+    /// it.
     pub(super) fn declined(
         &mut self,
         xid: Xid,
@@ -52,7 +55,8 @@ impl State {
         Reply::Done
     }
 
-    /// Every undecided transaction has a deadline, so one that must not time out gets a new one.
+    /// Sets the deadline to `timeout_ms` from now. Every undecided transaction has a deadline, so one that must not time out gets
+    /// a new one.
     pub(super) fn extend_deadline(&mut self, xid: Xid, timeout_ms: u64) {
         let Some(tx) = self.transactions.get_mut(&xid).map(Arc::make_mut) else { return };
         self.deadlines.remove(&(tx.deadline_at, xid));

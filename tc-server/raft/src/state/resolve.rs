@@ -7,6 +7,7 @@ use atone_protocol::{BranchId, Refusal, Xid};
 use std::sync::Arc;
 
 impl State {
+    /// Applies an operator's choice for a branch. The new status tells phase two what to do. A repeated request succeeds.
     pub(super) fn resolve(
         &mut self,
         xid: Xid,
@@ -53,6 +54,8 @@ impl State {
     fn gone(&mut self, xid: Xid, branch: BranchId, by: &str, reason: &str, effects: &mut Effects) -> Reply {
         let (how, must_act) = (Resolution::Gone, self.must_act(xid, branch));
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
+
+        // A saga that can only go forward continues as if the step's action had succeeded.
         if must_act {
             Arc::make_mut(tx).record_event(
                 self.clock,

@@ -21,6 +21,7 @@ const MAX_ROWS: usize = 16;
 /// What is retained of finished transactions beyond [`State::transaction`].
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Retention {
+    /// The most memory for the archive. `None` means the default.
     pub(super) budget_mib: Option<u32>,
     pub(super) archive: Archive,
     /// The rows of the committed transactions that are not archived yet.
@@ -160,6 +161,7 @@ impl State {
         })
     }
 
+    /// Keeps only whether a transaction has committed, or nothing if it is past the horizon.
     fn reduce_to_outcome(&mut self, xid: Xid, tx: &Transaction) {
         self.forget_commit(xid, tx);
         if is_past_horizon(xid, self.clock) {
@@ -169,6 +171,7 @@ impl State {
         }
     }
 
+    /// The next transaction outside the archive whose time has run out, or for which there is no room.
     fn next_to_forget(&self, now: Millis) -> Option<(Millis, Xid)> {
         let (at, xid) = self.expiries.first().copied()?;
         (at <= now || self.expiries.len() > MAX_FINISHED).then_some((at, xid))

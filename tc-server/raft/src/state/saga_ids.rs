@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const RETENTION_MS: u64 = 86_400_000;
+/// The sagas that end within one such period expire together.
 const GROUP_MS: u64 = 15 * 60_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -21,6 +22,7 @@ pub(super) struct EndedSaga {
     pub committed: bool,
 }
 
+/// The ended sagas by the time when they expire, and then by the hash of their tenant and id.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct EndedSagas(BTreeMap<Millis, Arc<BTreeMap<[u8; 16], EndedSaga>>>);
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 /// With this many finished transactions, further commits of Seata's clients are retained only briefly.
 const MANY_FINISHED: usize = 5_000;
+/// How long such a commit is retained in full.
 pub(super) const BRIEF_RETENTION_MS: u64 = 5_000;
 
 /// The branch types that Atone serves.
@@ -95,6 +96,7 @@ impl Transaction {
     /// Whether no newer AT branch of the other origin, Seata's client or a proxy, is still to be undone. The two name
     /// their resources differently, so they may share a database, and the newer branch may refer to rows of the older.
     pub fn is_next_to_undo(&self, branch: &Branch) -> bool {
+        // `None` for a branch that is not AT.
         let is_of_seata = |branch: &Branch| match branch.seata() {
             Some(seata) => (seata.mode == SeataMode::At).then_some(true),
             None => (branch.kind == Kind::At).then_some(false),

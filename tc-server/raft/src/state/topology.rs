@@ -1,4 +1,7 @@
 //! What a new leader must know of proxies and database servers before they connect to it.
+//!
+//! An *open branch* is a local transaction that has written for a global one, and is not registered yet. A *reporter* is a proxy
+//! that tells the leader of its open branches. A *lineage* tells apart databases that have the same resource name.
 
 use super::{Reply, State};
 use atone_protocol::Lineage;

@@ -31,7 +31,7 @@ pub struct Transaction {
     pub timeline: Vec<Event>,
     /// The owning tenant, or empty. Other tenants cannot see the transaction.
     pub tenant: String,
-    /// The id of its saga. Snapshots store it in [`super::StoredKinds`].
+    /// The id of its saga. Snapshots store it in `StoredKinds`.
     #[serde(skip)]
     pub saga: Option<Arc<SagaId>>,
     #[serde(skip)]
@@ -54,10 +54,10 @@ pub struct Branch {
     pub resource: String,
     /// The identity of the database; `None` for a branch from an older log version.
     pub lineage: Option<Lineage>,
-    /// The key of its undo record, until it is finished. Snapshots store it in [`super::Additions`].
+    /// The key of its undo record, until it is finished. Snapshots store it in `Sections`.
     #[serde(skip)]
     pub undo_key: Option<UndoKey>,
-    /// The session that ran it, if its transaction was slow or blocked. Snapshots store it in [`super::LoggedOrigins`].
+    /// The session that ran it, if its transaction was slow or blocked. Snapshots store it in `Sections`.
     #[serde(skip)]
     pub origin: Option<Arc<Origin>>,
     /// How it is finished. Snapshots store it in [`super::StoredKinds`].

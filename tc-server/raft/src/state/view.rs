@@ -109,6 +109,7 @@ impl State {
 
     /// Checks the invariants and names the first violation. For tests and restored snapshots.
     pub fn check(&self) -> Result<(), String> {
+        // Each lock belongs to a transaction that has not committed, and one of its branches needs it.
         let mut counts = BTreeMap::new();
         for (resource, key, hold) in self.locks.iter() {
             for xid in hold.holders() {
@@ -130,6 +131,8 @@ impl State {
         if counts != self.locks.counts {
             return Err("the counts of the transactions' locks are wrong".to_owned());
         }
+
+        // Each branch holds its locks, and the indexes agree with each transaction.
         for (xid, tx) in self.transactions() {
             for (id, branch) in &tx.branches {
                 let hold = |key: &Key| self.locks.hold_of(&branch.resource, key);

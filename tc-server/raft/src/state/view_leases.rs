@@ -1,14 +1,17 @@
 //! What a new leader must know of the proxies' views of the global locks: the streams that may hold a lease, which it must honour
 //! too, and the counts by which a view continues from one leader to the next.
+//!
+//! A *view* is a proxy's copy of the global locks. While a proxy has a *lease* on its view, no branch is registered before that
+//! proxy has seen its locks. The proxy can then check locks without asking the leader.
 
 use super::{Reply, State};
 use atone_protocol::feed::{Releases, Subscription};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The holders. How long each lease lasts is known only to the leader that has granted it.
+/// The streams that hold a lease. How long each lease lasts is known only to the leader that has granted it.
 pub type ViewLeases = BTreeSet<Subscription>;
 
-/// By resource.
+/// How many branches have released their locks, by resource.
 pub type ReleaseCounts = BTreeMap<String, Releases>;
 
 impl State {

@@ -120,6 +120,7 @@ struct TransactionOf<B> {
 }
 
 impl<B> TransactionOf<B> {
+    /// Converts the transaction to today's form, and each branch with this function.
     fn with(self, branch: impl Fn(BranchId, B) -> Branch) -> Arc<Transaction> {
         Arc::new(Transaction {
             name: self.name,
@@ -217,6 +218,7 @@ struct BranchV1 {
 
 impl From<StateV1> for Core {
     fn from(stored: StateV1) -> Self {
+        // Version 1 stored a time with each lock, not with the branch. A branch gets that of its oldest lock.
         let held = stored.locks.resources.into_values().flat_map(BTreeMap::into_values);
         let mut since: BTreeMap<(Xid, BranchId), Millis> = BTreeMap::new();
         for (xid, branch, at) in held {
