@@ -1,10 +1,11 @@
 //! Interrupts the victim of a deadlock in which every participant waits inside a database.
 //!
-//! It uses KILL QUERY or a cancel request. The session and the interrupter share a gate, so that no other
-//! statement is ever hit.
+//! It uses `KILL QUERY` or a cancel request, which hits whatever the connection runs just then. So the session and the interrupter share a
+//! gate. The interrupter holds the gate while it checks that the wait still exists and sends the interrupt. The session closes the gate
+//! before it sends another statement.
 //!
-//! Interrupting a statement is confirmed first. The proxy checks that the wait still exists, and holds the session so
-//! that the `KILL QUERY` or cancel request hits nothing else. Only its own cancellations count as deadlocks.
+//! A client can cancel its statement too. The gate has the deadlock's cycle only if the proxy has sent the interrupt, so only then is the
+//! error reported as a deadlock.
 
 use std::{future::Future, pin::Pin};
 use tokio::sync::Mutex;
@@ -78,8 +79,8 @@ impl InterruptGate {
         self.state.lock().await.cycle.clone()
     }
 
-    /// Closes the gate. Returns true if an interrupt was sent, which may have arrived too late for the
-    /// statement.
+    /// Closes the gate. Returns true if an interrupt was sent, or abandoned midway. It may then have arrived too late for the statement.
+    /// An attempt that ended with an error does not count.
     pub async fn close(&self) -> bool {
         let mut state = self.state.lock().await;
         state.closed = true;

@@ -10,6 +10,10 @@
 //! | Is unknown to the view | Fails. The record may be committed or forged, so its images are never shown. |
 //!
 //! The *view* is the proxy's copy of the global locks, and a `Moment` is a time on its clock.
+//!
+//! A `Question` describes one read. Its `window` says when the read took its snapshot: after `since`, and before `until`. If the view was
+//! not current at any time after the snapshot, `until` is `Moment::FUTURE`. A `Suspect` is a branch whose changes the read may have seen.
+//! `Unknown::Gap` means that nobody watched during a part of the window, so the read may have seen any change.
 
 use crate::{
     examine::{Question, Suspect, Unknown},
@@ -101,6 +105,7 @@ impl UndecidedRows {
         lists.records.retain(|id, known| listed.contains_key(id) || known.undone_at.is_some());
         for (id @ (xid, branch), is_undone) in listed {
             let known = lists.records.entry(id).or_insert_with(|| {
+                // Only the coordinator has the keys of the signatures. With `Lost`, the record is decoded without that check.
                 let signer = Signer { xid, branch, resource: backend.name(), key: SigningKey::Lost };
                 Listed {
                     record: stored.remove(&id).and_then(|(_, parts)| signer.decode(parts).ok()).map(Arc::new),
@@ -112,13 +117,14 @@ impl UndecidedRows {
         Ok(())
     }
 
-    /// The branches that a read may have seen, when the leader has failed with this `error`. Only those of the first kind have the state
-    /// [`BranchState::Undecided`].
+    /// The branches that a read may have seen, when the leader has failed with this `error`. Only a branch that the view had as
+    /// undecided, and that still is, has the state [`BranchState::Undecided`]. A read that any other concerns must fail.
     pub(crate) async fn suspects_without_leader(
         &self,
         question: &Question<'_>,
         error: CallError,
     ) -> Result<Vec<Suspect>, Unknown> {
+        // A deliberate bug for the tests, which no published build has.
         if planted(Bug::UncheckedOutage) {
             return Ok(Vec::new());
         }
@@ -135,7 +141,8 @@ impl UndecidedRows {
         }
         let Some(lists) = &*lists else { return Err(Unknown::NoLeader(error)) };
 
-        // The view has every branch of a snapshot that was taken while it was current.
+        // Find out who has watched during the window. If the view was current after the snapshot, it has every branch of that
+        // snapshot. Otherwise the lists must have begun before the snapshot, and they add the branches that the view lacks.
         let is_in_view = window.until != Moment::FUTURE;
         let seen = self
             .view()
@@ -154,10 +161,15 @@ impl UndecidedRows {
         let images = self.images(&Vec::from_iter(known.iter().map(|seen| seen.branch.clone()))).await;
         for (mut seen, images) in known.into_iter().zip(images) {
             match lists.records.get(&id(&seen)).map(|listed| listed.undone_at) {
+                // The view has seen it end.
                 _ if seen.state != BranchState::Undecided => {}
+                // Its record is still there, so it is undecided.
                 Some(None) => {}
+                // It was undone before the snapshot, which therefore lacks its changes.
                 Some(Some(undone_at)) if undone_at <= window.since => continue,
+                // It has no record, and the lists would have noticed an undo since the snapshot.
                 None if window.since >= lists.since => continue,
+                // It was undone after the snapshot may have been taken, or may have been undone and deleted before the first list.
                 Some(Some(_)) | None => seen.state = BranchState::Undone,
             }
             let record = match images {

@@ -65,7 +65,7 @@ pub(crate) struct Turn {
 /// How the rows of a branch are restored.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Method {
-    /// In one round trip if the branch allows that, and otherwise step by step.
+    /// In a few batches of statements if the branch allows that, and otherwise step by step.
     BatchedIfPossible,
     Stepwise,
 }

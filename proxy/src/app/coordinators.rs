@@ -54,6 +54,7 @@ impl Coordinators {
         // The tenant has no connection yet. Create its client, and the handlers for the coordinator's requests.
         let (client, mut phase_two, mut deadlock_requests, mut driver) =
             Client::with_driver(self.options(tenant, announced(&backends)));
+        // `served` publishes the tenant's databases, and the handlers read them through clones of its receiver, `now`.
         let ((served, now), (watched, known)) =
             (watch::channel(backends), watch::channel(MonitoredDatabases::new()));
         self.embedded.iter().for_each(|embedded| client.set_embedded(embedded.clone()));

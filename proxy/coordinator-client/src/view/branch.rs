@@ -10,6 +10,7 @@ pub(super) struct Branch {
     pub xid: Xid,
     pub(super) id: BranchId,
     pub(super) status: TxStatus,
+    /// The secret with which its undo record is signed.
     pub(super) undo_key: Option<UndoKey>,
     /// The keys that it has locked exclusively.
     pub(super) keys: Vec<LockKey>,
@@ -41,6 +42,8 @@ impl Branch {
 /// The keys of one table, out of sorted ones.
 pub(super) fn keys_in<'k>(keys: &'k [LockKey], table: &str) -> &'k [LockKey] {
     let table = table.as_bytes();
+
+    // The first part of a key's identity is its table.
     let start = keys.partition_point(|key| key.identity().0 < table);
     let length = keys[start..].partition_point(|key| key.identity().0 == table);
     &keys[start..start + length]

@@ -6,6 +6,13 @@
 //!
 //! The *environment* is stored in the undo record. It has that zone, and digests of the expressions' results for the old rows,
 //! with which the undo compares its own. The *writer* is the client's session.
+//!
+//! An entry's *zoned* expressions are the generated columns, indexes, CHECKs and triggers that may depend on the session, such as
+//! `DATE(paid)` of a TIMESTAMP. An expression's `Role` says what the server does with its result: it stores it, indexes it, checks it, or
+//! a trigger copies it to another table. `Converts` says which times it converts: those of its TIMESTAMP columns, or any time at all.
+//!
+//! Two further checks can refuse the write. Each indexed value must be the same in the undo's session as in the writer's, which may have
+//! another `sql_mode`. And on MariaDB, it must be the same in the zone of the server's purge threads.
 
 use super::index_values::{cast_type, digest};
 use super::{MySql, time_zone, tx::Tx};
@@ -63,7 +70,8 @@ impl WrittenTable<'_> {
 }
 
 impl MySql {
-    /// The environment for the undo of these writes, or a table's name and the reason why there is none.
+    /// The environment for the undo of these writes. The inner error is a refusal, as a table's name and the reason why there is no
+    /// environment. The outer error means that the server could not be asked.
     ///
     /// The caller has written the rows and has not committed, so their committed versions are the rows that the undo must restore.
     #[dyn_future]
@@ -138,6 +146,8 @@ async fn is_indexed_as_by_purge(conn: &mut Conn, table: &WrittenTable<'_>) -> Re
         table.entry.as_mysql().zoned.iter().filter(|expression| expression.role == Role::Indexed)
     {
         instants.extend(table.instants(|name| expression.inputs.contains(name)));
+
+        // The images do not show which times it converts. So the zones are compared now and in half a year, in summer and in winter.
         if expression.converts == Converts::AnyTime {
             instants.extend([now(), now() + HALF_A_YEAR]);
         }
@@ -216,8 +226,11 @@ async fn results_for(
     Ok(results)
 }
 
-/// For each stored row with the key of one of `rows`: the digests of [`Environment::computed`], and the index of the first expression
-/// that does not fit the row in this session.
+/// Evaluates the zoned expressions for each stored row with the key of one of `rows`. Each result has three parts:
+///
+/// 1. A digest of the expressions and their input values, which is a key of [`Environment::computed`].
+/// 2. A digest of their results, which is its value.
+/// 3. The index of the first expression that does not fit the row in this session.
 async fn evaluate(
     conn: &mut Conn,
     entry: &Entry,

@@ -11,6 +11,7 @@ use mysql_async::{Row, Value, prelude::Queryable};
 const VALUES_PER_QUERY: usize = 200;
 
 impl Tx {
+    /// The status of a branch's undo record, and its rows, each with the number of parts and the bytes of one part.
     pub(crate) async fn read_record(
         &mut self,
         xid: Xid,

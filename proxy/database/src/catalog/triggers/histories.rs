@@ -5,6 +5,16 @@
 //!
 //! A *history* is an excluded table to which a MySQL trigger only appends, such as an audit log. An *obstacle* is the reason for
 //! refusing a write, as a text that can follow "it".
+//!
+//! These are the listed forms, which `Computation` names:
+//!
+//! | form | example | the history's column must hold |
+//! |---|---|---|
+//! | `Chosen` | `IFNULL(OLD.note, '')` | every value of each column that it may choose |
+//! | `Joined` | `CONCAT('was ', OLD.note)` | the longest text of all its columns, plus the other characters |
+//! | `Difference` | `NEW.n - OLD.n` | every difference of two values, which may be negative |
+//!
+//! A *copy* is an excluded table whose rows triggers also update or delete. It has rules of its own (`super::copies`).
 
 use super::{Fired, other_tables};
 use crate::Entry;
@@ -19,7 +29,8 @@ const NEVER_NULL: [&str; 6] = ["ifnull", "coalesce", "json_object", "json_array"
 /// The most characters that JSON or QUOTE writes for one.
 const ESCAPED: u64 = 6;
 
-/// The obstacle, if a history may reject the row that the undo appends.
+/// The obstacle, if a history may reject the row that the undo appends. `fired` has the trigger, the written table, and in its
+/// `context` the catalog entries of the tables that the trigger writes.
 pub(super) fn rejected_value(fired: &Fired<'_>) -> Option<String> {
     let Fired { trigger, entry, table, context, .. } = fired;
     trigger.row_changes().iter().find_map(|insert| {
@@ -34,6 +45,8 @@ pub(super) fn rejected_value(fired: &Fired<'_>) -> Option<String> {
                 "inserts a query's result or several rows into {name}, which may reject them in the undo"
             ));
         }
+
+        // The `guard` has the IF conditions around the INSERT. Choosing and joining values cannot fail, but arithmetic can overflow.
         if !matches!(insert.guard.computation(), Computation::Chosen(_) | Computation::Joined(..)) {
             return Some(format!("inserts into {name} under a condition that may fail in the undo"));
         }
@@ -72,6 +85,7 @@ fn accepts(history: &Entry, column: &str, value: &Term, source: &Entry) -> bool 
         Computation::Chosen(_) => sources.iter().all(|one| target.holds_values_of(one)),
         Computation::Difference(_) => sources.iter().all(|one| target.holds_differences_of(one)),
         Computation::Joined(..) if target.is_json() => value.calls(&["json_object", "json_array"]),
+        // `others` is the number of characters that do not come from columns.
         Computation::Joined(_, others) => {
             let values: u64 = sources.iter().map(|one| one.text_length().unwrap_or(u32::MAX.into())).sum();
             let growth = if value.uses(&["quote", "json_object", "json_array"]) { ESCAPED } else { 1 };

@@ -2,6 +2,12 @@
 //!
 //! The proxy looks up each row of the upsert in the table, by its unique values (`super::probes`). If the server has counted more
 //! writes than those table rows can explain, the upsert has written a row that the proxy has not captured.
+//!
+//! For example, an `ON DUPLICATE KEY UPDATE` of three rows reports 4 affected rows. The proxy finds two new rows and one changed row.
+//! Those explain 1 + 1 + 2, so nothing is left. If the server had reported 6, it would have updated one row more than the proxy has seen.
+//!
+//! A row is *watched* if it existed before the upsert and the proxy has its before image. A `Difference` sorts the table rows afterwards:
+//! watched ones are `gone`, `changed` or `kept` as they were, and the others are `new`.
 
 use super::{
     probes::{Hit, Probes},
@@ -17,7 +23,7 @@ use std::collections::HashSet;
 pub(crate) struct Tally {
     /// All rows of the statement.
     pub rows: u64,
-    /// The upsert's rows that were found in no table row. They must have got generated numbers.
+    /// The upsert's rows that were found in no table row. They must have got their keys from AUTO_INCREMENT.
     pub missing: u64,
     /// The upsert's rows that were found in the same table row as an earlier one, or that a later one replaces.
     pub repeated: u64,
@@ -46,6 +52,8 @@ impl Tally {
             tally
                 .revisited
                 .extend(rows.iter().map(|row| &row.key.bytes).filter(|key| seen.contains(key)).cloned());
+
+            // A row that was found in a watched row for the first time counts as none of the three.
             if rows.is_empty() {
                 tally.missing += 1;
             } else if rows.iter().any(|row| seen.contains(&row.key.bytes)) {
@@ -58,10 +66,11 @@ impl Tally {
         tally
     }
 
-    /// How many existing rows the server says it wrote, beyond those that differ. None if the numbers do not fit.
+    /// How many writes to existing rows the server has counted, beyond the rows that are gone or changed. `None` if the numbers do
+    /// not fit. Without the server's count `affected`, the result is 1, so that the caller makes its further checks.
     ///
-    /// It counts 1 for an insert and 2 for an update. An unchanged row is 0, or 1 with CLIENT_FOUND_ROWS. REPLACE
-    /// counts each row that it inserts or deletes.
+    /// The server counts 1 for an insert and 2 for an update. An unchanged row is 0, or 1 if the client has set CLIENT_FOUND_ROWS,
+    /// which `found_rows` says. REPLACE counts each row that it inserts or deletes.
     pub(crate) fn unexplained(
         &self,
         conflict: Conflict,
@@ -72,20 +81,30 @@ impl Tally {
         let [gone, changed, kept, new] =
             [&found.gone, &found.changed, &found.kept, &found.new].map(|r| r.len() as u64);
         let replaces = conflict == Conflict::Replace;
-        // An update of the key leaves one row gone and one new.
+
+        // Count the inserts. An update of the key leaves one row gone and one new, and is no insert. There must be enough for the
+        // rows that can only have been inserted.
         let inserted = new
             .checked_sub(if replaces { 0 } else { gone })
             .filter(|new| *new >= self.fresh + self.missing)?;
+
+        // Some writes leave no difference: a second write to one row, a write that changes it back, and a REPLACE with equal values.
         let changed_back =
             found.kept.iter().filter(|row| self.revisited.contains(&row.key.bytes)).count() as u64;
         let explicable = self.repeated + if replaces { kept } else { changed_back };
+
         // RETURNING hides the count.
         let Some(affected) = affected else { return Some(1) };
+
+        // Derive the writes to existing rows from the count. In the first arm each of the statement's rows counts 1, and each such
+        // write 1 more. In the second, what the inserts and the visible updates leave over are further updates, at 2 each.
         let written = match replaces || found_rows {
             true => affected.checked_sub(self.rows)?,
             // MariaDB may count 1 for a row that it writes again unchanged.
             false => affected.checked_sub(inserted + 2 * (gone + changed))?.div_ceil(2) + gone + changed,
         };
+
+        // The writes beyond the visible ones must all be of the kinds that leave no difference.
         written.checked_sub(gone + changed).filter(|more| *more <= explicable)
     }
 }

@@ -1,6 +1,11 @@
 //! Makes `SELECT … FOR UPDATE` wait for the undecided changes of its rows' children.
 //!
-//! A child is a row whose foreign key refers to the locked row. [`atone_proxy_branch::guards`] says why the read waits.
+//! A child is a row whose foreign key refers to the locked row. For example, an application locks a room, counts its bookings, and
+//! adds one if there is space. In one database, that lock waits for every open transaction that has added or removed a booking. A
+//! branch gives up its row locks at its local commit, so the proxy must make the read wait for the global decision.
+//!
+//! The application *guards* its check with that lock. This is unrelated to the guard row of an undo. [`atone_proxy_branch::guards`] has
+//! the part that both dialects share.
 
 use crate::{
     link::Link,
@@ -13,7 +18,8 @@ use atone_proxy_config::Isolation;
 use atone_proxy_isolation::writer_wait::RowLocks;
 use std::collections::BTreeSet;
 
-/// Waits for the undecided children of the rows that a read has reserved, and is about to lock FOR UPDATE.
+/// Waits for the undecided children of the rows that a read has reserved, and is about to lock FOR UPDATE. A session at
+/// `read_uncommitted` does not wait.
 pub(super) async fn await_children(
     link: &mut Link,
     tx: &mut Transaction,
@@ -29,13 +35,17 @@ pub(super) async fn await_children(
         return Ok(());
     }
 
-    // An account without a right on the tables gets the server's error, and no wait.
+    // `timeouts` also checks that the account may read the tables. If it may not, it gets the server's error, and no wait.
     let Some(timeouts) = Box::pin(timeouts(link, tables)).await? else { return Ok(()) };
+
+    // The first statement of a transaction holds no row lock yet, so its wait cannot hold up an undo.
     let is_at_start = link.transaction_start.is_first(link.state.in_transaction());
     let locks = RowLocks::held_if(!is_at_start);
     let waited =
         Box::pin(await_holders(&mut link.lock_check(xid), CHILD_ROW, writers, locks, timeouts.shortest()))
             .await;
+
+    // Such a transaction also takes its snapshot only after the wait. `snapshot_mark` is the moment before that snapshot.
     if is_at_start {
         tx.snapshot_mark = link.resource.undecided.mark();
     }

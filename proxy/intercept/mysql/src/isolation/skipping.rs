@@ -81,7 +81,7 @@ impl Skipped {
         self.tables.is_empty()
     }
 
-    /// The write with the rows excluded, as a query. `None` if there are none, or it must stay as it is.
+    /// The write with the rows of one table excluded, as a query. `None` if there are none, or it must stay as it is.
     pub(crate) fn exclude(&self, link: &Link, command: &Command, write: &WriteInput) -> Option<Statement> {
         let WriteInput { sql, settings, values } = write;
         if self.tables.is_empty() || link.state.is_tracked() || link.has_long_data(command) {

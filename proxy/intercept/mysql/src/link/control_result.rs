@@ -1,7 +1,7 @@
 //! Sends the one-row result of a control statement, such as `SELECT atone_create()`, which the proxy answers itself.
 //!
 //! The server renders the first result, so that it has the client's character set, flags and format. Later results of the same
-//! *shape* (column name, length of the value and status flags) reuse those packets, and cost no round trip.
+//! *shape* (column name, length of the value and status flags) reuse those packets, and usually cost no round trip.
 
 use super::{
     command::{Command, End},

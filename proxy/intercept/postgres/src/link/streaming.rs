@@ -1,6 +1,8 @@
 //! Lets a long result of a checked read reach the client before its end.
 //!
 //! A *checked read* has its reply buffered until it is known that no undecided change concerns it (`isolation::checked_read`).
+//!
+//! When the buffer has grown large, the session checks the read early. If the check passes, the client gets the rows so far.
 
 use crate::statement::Execution;
 use atone_protocol::Xid;
@@ -25,7 +27,8 @@ pub(crate) struct StreamCheck {
     pub uses: Option<Arc<TableUses>>,
     /// The server has confirmed what its names mean.
     pub are_names_confirmed: bool,
-    /// No routine reads rows for it, so its first row shows that it has taken its only snapshot.
+    /// No routine reads rows for it, so its first row shows that it has taken its only snapshot. One passed check then lets all further
+    /// rows pass too. Otherwise each further part needs its own check.
     pub has_one_snapshot: bool,
 }
 
@@ -33,9 +36,13 @@ impl StreamCheck {
     /// Whether no undecided change concerns the read so far.
     pub(super) async fn lets_rows_pass(&self) -> bool {
         let undecided = &self.resource.undecided;
+
+        // The quick check: no table with one of its names has had an undecided change since its start.
         if undecided.was_quiet(self.since, self.xid, &self.names).await {
             return true;
         }
+
+        // Otherwise check the rows that it reads. `restricted` has each table of the read, with the read's conditions on it.
         let Some(uses) = &self.uses else { return false };
         let is_known = |table: &str| uses.restricted().any(|rows| rows.entry.name == table);
         let finding = Finding::of_read(
@@ -47,6 +54,9 @@ impl StreamCheck {
             RowLocks::None,
         )
         .await;
+
+        // Until the server has confirmed the names, `stock` may mean a *namesake* in another schema, and not the table that was
+        // checked. So no namesake may have changed either. `peek` gives `None` without a current lock view, and the finding then decides.
         finding.lets_rows_pass(undecided, self.xid)
             && (self.are_names_confirmed
                 || undecided.view().peek(|view| view.has_changed_namesake(self.since, &self.names, is_known))

@@ -5,6 +5,13 @@
 //! - A *resolution* is the server's recent answer to this session.
 //! - A *prediction* is another session's resolution. A query that precedes the write confirms it.
 //! - A *guess* is never confirmed. It serves where a wrong table does no harm, as for reservations.
+//!
+//! This prediction saves a lookup before the write. It is separate from the one in `results::prediction`, which takes the table from the
+//! session's own last write (`written`), and confirms it after the write.
+//!
+//! The *context* is what decides the meaning of a name: mainly the session's role and `search_path`. Sessions with equal contexts share
+//! their resolutions (`super::name_cache`). A lookup also reports whether `atone.lock_wait` is set, since a write that skips the lookup
+//! must still know whether to read that setting.
 
 use super::{
     name_cache::{NameCache, NameContext, Resolution},
@@ -40,7 +47,8 @@ const NON_PLAIN_TTL: Duration = Duration::from_secs(600);
 /// How long a name without a table gets no reservations.
 const NO_TABLE_TTL: Duration = Duration::from_secs(5);
 
-/// SQL condition: the client may read the table's rows through RETURNING, and no rule intervenes.
+/// SQL condition: the client may read the table's rows through RETURNING, and no rule intervenes. The rows come in the binary format,
+/// which a type with `typsend = 0` lacks.
 macro_rules! readable {
     () => {
         "c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND NOT c.relhasrules \
@@ -80,6 +88,13 @@ pub(crate) struct Prediction {
 }
 
 /// One session's resolved names.
+///
+/// It has two caches of its own, `known` and `written`. A statement that may change the meaning of names clears them, by `forget` or
+/// `expire`. That change may be local to its transaction, so those methods also set `moved` and `written_expires`. These flags make
+/// `reverted` clear the caches again when the transaction ends. `failed` tells the context that the server may have taken a change back.
+///
+/// The last three flags follow the session's DDL. When its transaction has `ended`, the proxy's catalog is stale, and the other
+/// proxies must be told.
 pub(crate) struct Targets {
     /// Shared with the other sessions of the database.
     shared: Arc<NameCache>,
@@ -140,7 +155,7 @@ impl Targets {
         }
     }
 
-    /// Whether the name is a plain table, if that is known.
+    /// Whether the name is a plain table. `None` if the session has no fresh resolution of it.
     pub(crate) fn get(&self, name: &str) -> Option<bool> {
         self.known
             .get(name)
@@ -148,7 +163,7 @@ impl Targets {
             .map(|(target, _)| matches!(target, Target::Plain(_)))
     }
 
-    /// The OID of a table that is plain, apart from any policies.
+    /// The OID to which the name was last resolved, if that is a table that is plain apart from any policies.
     pub(crate) fn number(&self, name: &str) -> Option<u32> {
         match self.known.get(name)?.0 {
             Target::Plain(oid) | Target::WithPolicies(oid) => Some(oid),
@@ -336,6 +351,8 @@ impl Targets {
         let text = statement.text.as_bytes();
         self.known.clear();
         self.moved = true;
+
+        // Client packages set `atone.xid` in each transaction. That alone changes no name, so `written` then stays.
         if !mentions(text, b"atone.xid") || mentions(text, b"search_path") || mentions(text, b"role") {
             self.written.clear();
             self.written_expires = true;
@@ -349,7 +366,7 @@ impl Targets {
         self.shared.guesses.remove(&self.key(name));
     }
 
-    /// Clears all of the session's own names. The shared ones stay.
+    /// Clears all of the session's own names, now and again when the transaction ends. The shared ones stay.
     pub(crate) fn expire(&mut self) {
         self.known.clear();
         self.written.clear();
@@ -397,10 +414,12 @@ impl Targets {
         }
     }
 
+    /// The key of a name among the shared guesses.
     fn key(&self, name: &str) -> (u64, String) {
         (self.context.key(), name.to_owned())
     }
 
+    /// The key of a name among the shared resolutions, which also depends on `atone.lock_wait`.
     fn resolution_key(&self, name: &str) -> (u64, String) {
         (self.context.resolution_key(), name.to_owned())
     }

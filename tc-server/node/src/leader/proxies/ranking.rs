@@ -1,4 +1,8 @@
 //! Compares the [health](super::health) of the proxies that serve the same databases.
+//!
+//! An unhealthy proxy is *passed over* while a healthier one serves the same database: it gets no undo or other task. It also loses its
+//! *lease*, which lets it answer lock checks from its own copy of the locks. Each commit waits for all proxies with a lease, so one slow
+//! proxy would delay everybody. A proxy's *stream* is its connection to the leader.
 
 use super::health::{Fitness, Health, MAX_RECOVERY, Symptom};
 use super::{Proxies, Session, SessionId};
@@ -21,7 +25,7 @@ impl Departed {
     }
 }
 
-/// Why a proxy is passed over.
+/// A proxy that is passed over, with the reason.
 pub(in crate::leader) struct Unhealthy<'a> {
     pub proxy: &'a str,
     /// The database, if the cause concerns only one.
@@ -41,11 +45,14 @@ impl Proxies {
         self.departed.0.retain(|_, health| now - health.judged_at() < MAX_RECOVERY);
         let delays =
             Vec::from_iter(self.sessions.values().map(|session| (session, session.health.delay(now))));
+
+        // A proxy's group has the delays of the pings of all proxies that share a database with it, including its own.
         let groups = Vec::from_iter(self.sessions.values().map(|session| {
             let group = delays.iter().filter(|(other, _)| session.shares_a_database_with(other));
             Vec::from_iter(group.map(|(_, delay)| *delay))
         }));
         for (session, group) in self.sessions.values_mut().zip(groups) {
+            // A proxy without peers is not judged, because no other could take over its work.
             if group.len() < 2 {
                 if let Some(number) = session.health.ping_alone(now) {
                     let _ = session.outbox.try_send(ToProxy::Ping(number));
@@ -62,7 +69,7 @@ impl Proxies {
         }
     }
 
-    /// Whether a healthier proxy serves this database's primary.
+    /// Whether a healthier proxy serves this database's primary. A smaller `Fitness` is a healthier one.
     fn is_outranked(&self, session: &Session, resource: &str) -> bool {
         let own = session.health.fitness(resource);
         own != Fitness::Healthy
@@ -73,7 +80,10 @@ impl Proxies {
             })
     }
 
-    /// Whether a proxy may have a lease on its view. One lease covers all its databases, so it keeps that if it only lacks some of them.
+    /// Whether a proxy may have a lease. One lease covers all its databases.
+    ///
+    /// If its stream is healthy, it delays no commit, and it keeps the lease unless it is passed over in every database. If its stream is
+    /// unhealthy, being passed over in one database is enough to lose the lease.
     pub(crate) fn may_lease(&self, id: SessionId) -> bool {
         let Some(session) = self.sessions.get(&id) else { return false };
         let mut is_preferred = session.resources.keys().map(|name| !self.is_outranked(session, name));

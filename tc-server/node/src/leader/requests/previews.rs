@@ -1,7 +1,8 @@
 //! An operator's resolution of blocked rollbacks with a preview, and the lasting record of resolutions.
 //!
-//! A proxy changes the rows first, while the branch is still blocked, and only then is the resolution logged. A logged order would
-//! outlive the rows that the operator has seen. After a crash in between, the branch keeps its locks, and the same command frees them.
+//! A proxy changes the rows first, while the branch is still blocked, and only then is the resolution logged. If it were logged
+//! first, it could be carried out much later, on rows that have changed since the operator saw them. After a crash in between,
+//! the branch keeps its locks, and the same command frees them.
 
 use super::rollback::truncate_reason;
 use crate::leader::{Leader, proxies::TaskTarget};

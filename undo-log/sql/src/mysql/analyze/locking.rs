@@ -1,5 +1,12 @@
 //! Analysis of locking reads: SELECT … FOR UPDATE, FOR SHARE and LOCK IN SHARE MODE. If the SQL shows which
 //! tables are locked and how rows are selected, their keys can be queried first.
+//!
+//! The proxy needs the keys of the locked rows, to take or check their global locks. So it usually runs the read in two steps. The *key
+//! query* has the read's FROM, WHERE and locking clause, and selects the keys. The *second run* is the client's own read, which must
+//! return the same rows. If it might not, as with `SKIP LOCKED` or `LIMIT`, the proxy restricts it to the keys that it has found.
+//!
+//! For `SELECT name FROM job WHERE state = 'new' LIMIT 1 FOR UPDATE`, the key query may find the id 7, and the second run then asks
+//! only for that row. This module says whether that scheme works for a read, and where in its text the parts for both queries are.
 
 mod nested;
 mod order;
@@ -50,6 +57,7 @@ pub struct Locking {
     /// It has an outer join.
     pub outer: bool,
     /// A join whose rows can be found again only by the keys of all tables together. It locks all of them.
+    /// For example, `a JOIN b … LIMIT 2 OFFSET 1` may return the pairs (1, 2) and (2, 1), whose keys also match the pair (1, 1).
     pub by_matches: bool,
     /// The offset of FROM.
     pub from: usize,
@@ -157,12 +165,13 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
     }
     let single = block.sources.len() == 1;
     let calls_unknown = calls_unknown_function(outline.part(&block.span), known)?;
-    // The conditions of a join are evaluated twice.
+
+    // The second run of a join evaluates its conditions again, and such a function may then give another result.
     if calls_unknown && !single {
         return None;
     }
 
-    // Find the locked tables.
+    // Describe all tables of the FROM clause as `items`, and those that the clause locks as `tables`. `FOR UPDATE OF` may name only some.
     let items =
         block.sources.iter().map(|source| locked(outline, block, source)).collect::<Option<Vec<_>>>()?;
     let tables = outline.locked_sources(block)?.into_iter().map(|source| locked(outline, block, source));
@@ -180,14 +189,17 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
     let limit = outline.part(&(limit..clause.span.start));
     let positions = if block.has_limit() { order::positions(outline, block, outer)? } else { Vec::new() };
 
-    // A skipped row of a LEFT JOIN yields NULLs. The second run must reproduce that through its ON.
+    // A skipped row of a LEFT JOIN yields NULLs. The second run must reproduce that through its ON. That needs no ON if only the
+    // first table is locked, since no row of the right side is skipped then.
     let skips = clause.wait == LockWait::SkipLocked;
     let has_plain_on =
         block.sources.iter().zip(&items).all(|(source, item)| source.join != Join::Left || item.on.is_some());
     if skips && (has_join(Join::Right) || !has_plain_on && tables != items[..1]) {
         return None;
     }
+
     // Per-table keys cannot exclude the join rows that an offset skipped, because other matches share those keys.
+    // `LIMIT offset, count` has two items.
     let passes_rows = offset.is_some() || limit.items().len() > 1;
     let by_matches = passes_rows && !single || skips && tables.iter().any(|table| table.on.is_some());
     if by_matches && !items.iter().all(|item| tables.contains(item)) {
@@ -237,13 +249,17 @@ fn has_aggregate(expression: Cursor<'_>) -> bool {
     expression.indexes().any(|at| calls(expression, at, AGGREGATES))
 }
 
-/// Whether a read calls one of [`KnownFunctions::others`]. `None` if it calls a function that is not known, or if two runs may certainly find
-/// different rows for a reason other than the time or a subquery.
+/// Sorts a read by the functions that it calls. `Some(false)`: all are built in and deterministic. `Some(true)`: it calls one of
+/// [`KnownFunctions::others`], which is harmless, but whose result is unknown.
+///
+/// `None` if it calls any other function, or if two runs may find different rows because of a variable or a function such as `RAND()`.
 fn calls_unknown_function(read: Cursor<'_>, known: KnownFunctions<'_>) -> Option<bool> {
     if read.indexes().any(|at| read.kind(at) == Some(Kind::Variable) || is_volatile(read, at)) {
         return None;
     }
     let mut is_unknown = false;
+
+    // The parenthesis in a hint such as `FORCE INDEX (a)` is no call.
     for at in unknown_calls(read, "INDEX") {
         // After a schema or in quotes, the name of a built-in function may mean a stored one.
         if !read.is(at, known.builtins.names()) {

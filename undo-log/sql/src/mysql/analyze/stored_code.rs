@@ -40,6 +40,7 @@ pub fn body_of_definition(definition: &str, mode: SqlMode) -> Option<&str> {
     let all = list.cursor();
     let kind = all.find("PROCEDURE FUNCTION PACKAGE TRIGGER")?;
     let first = if all.is(kind, "TRIGGER") {
+        // The body follows `FOR EACH ROW`.
         all.find("EACH")? + 2
     } else {
         let after_name = all.end_of_name(kind + 1 + usize::from(all.is_phrase(kind, "PACKAGE BODY"))) + 1;
@@ -49,7 +50,7 @@ pub fn body_of_definition(definition: &str, mode: SqlMode) -> Option<&str> {
     definition.get(all.before(first).bytes().end..)
 }
 
-/// The effects of these tokens, without their names.
+/// The effects of these tokens, without their names. A test such as `is(at, "A B")` accepts any of those words.
 pub(super) fn effects(body: Cursor<'_>) -> Result<CodeEffects, &'static str> {
     let mut effects = CodeEffects::default();
     for at in body.indexes() {

@@ -181,6 +181,7 @@ impl<'a> Walk<'a> {
         } else if statement.is(0, "SET") && !statement.is(1, "STATEMENT") {
             for item in statement.skip(1).items() {
                 if let Some(column) = column_of(item, "new", 0) {
+                    // The value follows the tokens `NEW . column =`, or `NEW . column : =`.
                     let value = item.skip(if item.is_punct(3, b':') { 5 } else { 4 });
                     self.assign(column, value);
                 }
