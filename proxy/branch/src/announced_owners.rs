@@ -12,7 +12,8 @@ use std::collections::VecDeque;
 /// Behind a pooler, many processes announce themselves on one session. Beyond this many, it forgets the one that was silent longest.
 const MAX_OWNERS: usize = 1_024;
 
-/// Dropping it withdraws the owners without saying that they are gone.
+/// The owners that one session stands for. Dropping this withdraws them with `Presence::Unknown`, which says that they may well
+/// be alive. Only `Presence::ClientEnded` says that the client has left.
 pub struct AnnouncedOwners {
     coordinator: Client,
     /// The most recently announced one is last.
@@ -55,7 +56,10 @@ impl AnnouncedOwners {
         self.withdraw(Presence::ClientEnded);
     }
 
-    /// Call it when the session is over, before its connections are closed. A client that has followed the server is not gone.
+    /// Reports the owners as gone if the client has closed its connection while the server's is still open. If the server has
+    /// closed its side too, the client may only have reacted to that, and may be alive.
+    ///
+    /// Call it when the session is over, before its connections are closed.
     pub async fn session_ended(&mut self, client: &mut Packets, server: &mut Packets) {
         if !self.ids.is_empty() && client.is_closed_by_peer().await && !server.is_closed_by_peer().await {
             self.withdraw(Presence::ClientEnded);

@@ -31,6 +31,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Which global transaction a session is in, if any.
+///
+/// The session is in one of three states. It has joined nothing, it has only recorded a `tag`, or it is `bound`. `bind` clears
+/// the tag, and `unbind` clears both. `inherited` and `is_presumed_active` describe the current binding, and `bind` resets them.
+/// `committed` and `tag_history` outlast bindings.
 pub struct Binding {
     resource: Arc<Resource>,
     /// The database's id of the session's connection.
@@ -41,11 +45,13 @@ pub struct Binding {
     tag: Option<Tag>,
     /// The binding comes only from a trace. If its transaction commits first, its writes are local ones.
     pub inherited: bool,
-    /// The coordinator was not asked whether that transaction has committed already.
+    /// The session has bound an inherited xid without asking the coordinator whether its transaction has committed already.
+    /// `has_refused_late_write` asks later, if the write fails.
     pub(crate) is_presumed_active: bool,
     /// The last inherited xid that was found committed.
     committed: Option<Xid>,
-    /// The targets and lanes of the messages that the open local transaction has published.
+    /// The target and the lane of each message that the open local transaction has published. A *lane* is a sequence of messages
+    /// that are delivered in order.
     published: Mutex<Vec<(String, Lane)>>,
     /// The session's server is no longer the primary. The session is closed once it is idle, so that its pool replaces it.
     pub is_stranded: bool,
@@ -108,7 +114,8 @@ impl Binding {
         &self.activity
     }
 
-    /// Has the outbox task woken when the local transaction ends.
+    /// Remembers a published message, so that `show` wakes the outbox task for it when the local transaction has ended. A message
+    /// beyond the limit is left to that task's scan.
     pub(crate) fn note_published(&mut self, target: String, lane: Lane) {
         let published = self.published.get_mut().unwrap_or_else(PoisonError::into_inner);
         if published.len() < MAX_SIGNALLED {
@@ -116,7 +123,8 @@ impl Binding {
         }
     }
 
-    /// Shows operators, and the outbox task, what the session does next.
+    /// Shows operators what the session does next. Once the session is idle outside a transaction, this also tells the outbox
+    /// task about the messages that it has published.
     pub fn show(&self, phase: Phase) {
         let mut published = self.published.lock().unwrap_or_else(PoisonError::into_inner);
         if !published.is_empty() && phase == Phase::idle(false) {
@@ -184,7 +192,7 @@ impl Binding {
         )))
     }
 
-    /// Records the tag of a statement that only reads.
+    /// Records the tag of a statement that only reads. Once a statement has given the xid explicitly, it stays explicit.
     pub fn record_tag(&mut self, tag: Tag) {
         self.tag =
             Some(Tag { inherited: tag.inherited && self.tag.is_none_or(|earlier| earlier.inherited), ..tag });
@@ -263,6 +271,8 @@ impl Binding {
         let poll = async {
             loop {
                 self.poll_timer.sleep(POLL_INTERVAL).await;
+
+                // Keep waiting while the transaction has one of these statuses, and while the coordinator cannot be asked.
                 let open = [TxStatus::Active, TxStatus::Committed];
                 let status = Box::pin(self.resource.coordinator.status(bound.xid)).await;
                 if status.is_ok_and(|status| status.is_none_or(|(status, _)| !open.contains(&status))) {
@@ -298,8 +308,8 @@ impl Binding {
         Some(ClientError::rolling_back(bound.xid))
     }
 
-    /// Says whether the statement is past its waits for row locks. The deadlock monitor queries the database for any
-    /// other that takes long.
+    /// Pauses or resumes deadlock monitoring for the running statement. The monitor queries the database for the blockers of a
+    /// slow statement. That is of no use while the statement waits for something else, such as the coordinator.
     pub fn set_paused(&self, paused: bool) {
         self.resource.monitor.set_paused(self.connection, paused);
     }

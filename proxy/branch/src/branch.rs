@@ -5,6 +5,10 @@
 //!
 //! A row is identified by its table's index in `Branch::tables` and its *canonical key*. That is a form of the row key in which
 //! values that the server treats as equal have the same bytes.
+//!
+//! A `Captured` is a row as it was read: its image, its canonical key, and its unique and foreign-key values. An `Entry` is the
+//! catalog's description of a table. A *counter update* only adds to a declared counter column: see `crate::counter_updates`. An
+//! *XA branch* has no undo record, because the database keeps it prepared until the decision.
 
 use atone_protocol::{BranchId, LockKey};
 use atone_proxy_database::Entry;
@@ -275,8 +279,10 @@ impl<D: DialectBranch> Branch<D> {
         })
     }
 
-    /// Gives a table its current definition, to which its images have been converted. If a later statement has used that one,
-    /// the changes move to its index.
+    /// Gives the table at the index `old` its current definition. The caller has converted its images to that definition already.
+    ///
+    /// A later statement may have added the current definition under another index. The changes then move to that index, so that
+    /// each row has only one identity.
     pub fn redefine(&mut self, old: usize, entry: Arc<Entry>) {
         let is_same = |other: &Arc<Entry>| other.name == entry.name && other.table == entry.table;
         let new = (0..self.tables.len()).find(|at| *at != old && is_same(&self.tables[*at])).unwrap_or(old);
@@ -309,6 +315,9 @@ impl<D: DialectBranch> Branch<D> {
         if dropped.is_empty() {
             return;
         }
+
+        // `counted` refers to changes by index. Drop the statements that lose their changes, and shift each of the others by the
+        // number of dropped changes before it.
         self.counted.retain(|write| dropped.binary_search(&write.changes.start).is_err());
         for CountedWrite { changes, .. } in &mut self.counted {
             let earlier = dropped.partition_point(|at| *at < changes.start);
@@ -328,9 +337,14 @@ impl<D: DialectBranch> Branch<D> {
         self.changes.iter().map(count).sum()
     }
 
-    /// For each change: the row that it has left, if it has updated or deleted one and a row has that key afterwards.
+    /// The row that each change has produced, with one element for each element of `changes`. The element is `None` if no row has
+    /// that key afterwards, and for a change that is not `Updated`, `Deleted` or `Moved`.
+    ///
+    /// For example, two updates take `n` from 1 to 2 to 3. The result of the first is the before image of the second (2). The
+    /// result of the second is the after image (3).
     pub fn results_of_changes<'b>(&'b self, after: &'b AfterImages) -> Vec<Option<&'b Captured>> {
-        // Walk back through the changes. The result of one is the next before image of its row, or else its after image.
+        // Walk back through the changes. The result of one is the next before image of its row, or else its after image. `later`
+        // has that next before image for each row. It is `None` if the next change creates the row.
         let mut later = HashMap::<_, _, foldhash::fast::RandomState>::default();
         let mut results = vec![None; self.changes.len()];
         for (change, result) in self.changes.iter().zip(&mut results).rev() {
@@ -403,8 +417,11 @@ impl<D: DialectBranch> Branch<D> {
         exists
     }
 
-    /// The before images whose foreign keys the undo will write, each with its table index.
+    /// The before images whose foreign keys the undo will write, each with its table index. Those are the rows that referenced a
+    /// parent before the branch, and that it has deleted or given other parents.
     pub fn relinked_rows<'b>(&'b self, after: &AfterImages) -> Vec<(usize, &'b Captured)> {
+        // Only the first image of a row counts. A row that the branch has inserted is marked as seen, because the undo deletes
+        // it.
         let mut seen = BTreeSet::new();
         let mut rows = Vec::new();
         for change in &self.changes {
@@ -431,7 +448,7 @@ impl<D: DialectBranch> Branch<D> {
         rows
     }
 
-    /// The inserts that have not been read yet: change index, table index and keys.
+    /// The inserts that have not been read yet, in this table or else in all: change index, table index and key literals.
     pub fn unread(&self, table: Option<usize>) -> impl Iterator<Item = (usize, usize, &[Vec<String>])> {
         self.changes.iter().enumerate().filter_map(move |(at, change)| match change {
             Change::Inserted(t, keys) if table.is_none_or(|wanted| wanted == *t) => Some((at, *t, &keys[..])),
@@ -445,7 +462,8 @@ impl<D: DialectBranch> Branch<D> {
         })
     }
 
-    /// Stores the images of inserted rows, in statement order as far as their keys show it.
+    /// Stores the images of the rows that the `Inserted` change at the index `at` has inserted. They are sorted into the order of
+    /// the statement's key literals. A row whose key is not spelled like any literal goes last.
     pub fn resolve(&mut self, at: usize, mut rows: Vec<Captured>) {
         let Some(Change::Inserted(table, keys)) = self.changes.get(at) else { return };
         let table = *table;

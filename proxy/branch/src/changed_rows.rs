@@ -15,6 +15,8 @@ pub(crate) fn confirm(branch: &Branch<impl DialectBranch>, after: &AfterImages) 
         return Ok(());
     }
     let results = branch.results_of_changes(after);
+
+    // Whether the change at this index has really altered its row: an update has left other values, or a deleted row is gone.
     let differs = |at: &usize| match (&branch.changes[*at], results[*at]) {
         (Change::Updated(_, old) | Change::Moved(_, old, _), Some(new)) => old.row != new.row,
         (Change::Deleted(..), None) => true,

@@ -89,6 +89,8 @@ pub struct ServerError {
 impl ServerError {
     /// The message text of a MySQL error.
     pub fn message(&self) -> String {
+        // An ERR packet starts with `0xFF` and the two bytes of the code. A `#` and the five characters of the SQLSTATE may
+        // follow.
         let text = self.payload.get(3..).unwrap_or_default();
         let text = if text.first() == Some(&b'#') { text.get(6..).unwrap_or_default() } else { text };
         String::from_utf8_lossy(text).into_owned()

@@ -2,6 +2,10 @@
 //!
 //! An application calls them as SQL functions, such as `SELECT atone_commit('XID')`. The proxy answers those itself, with
 //! requests to the coordinator. `execute` also passes `atone_tcc`, `atone_barrier` and `atone_publish` on to `crate::messaging`.
+//!
+//! `atone_create` only begins a global transaction. `atone_begin` also *binds* the session to it, so that each of the session's
+//! local transactions is a branch. `atone_join` binds the session to an existing one. A session has *joined* a transaction if it
+//! is bound to it, or if a read of its open local transaction has carried its xid in a comment (a *tag*). See `crate::binding`.
 
 use crate::control_session::{ControlError, ControlSession};
 use crate::{Binding, ClientError, ErrorKind, Scope, binding::Tag, messaging};
@@ -37,7 +41,8 @@ pub enum Value {
 }
 
 impl Value {
-    /// The value of a text argument. `None` is NULL.
+    /// The value of a text argument. `None` is NULL. Invalid UTF-8 is an error where the function carries the application's data,
+    /// and is otherwise replaced.
     pub fn text(function: Function, bytes: Option<Vec<u8>>) -> Result<Self, ClientError> {
         match bytes.map(String::from_utf8) {
             None => Ok(Self::Null),
@@ -96,6 +101,8 @@ pub async fn execute<S: ControlSession>(
                 Some(Value::Bytes(bytes)) => Payload::Binary(bytes.clone()),
                 Some(Value::Null) | None => Payload::Null,
             };
+
+            // The other arguments are the target, the key and the delay.
             return Box::pin(messaging::publish(session, [0, 1, 3].map(argument), payload)).await.map(Some);
         }
         Function::Leave => leave(session)?,
@@ -107,7 +114,8 @@ pub async fn execute<S: ControlSession>(
     Ok(xid.map(|xid| xid.to_string()))
 }
 
-/// Checks that the session's `server` is the primary, and takes global transactions. Register would refuse a copy again.
+/// Checks that the session's `server` is the primary, and takes global transactions. This gives an early error. The coordinator
+/// would also refuse a branch from a server that is not the primary.
 pub async fn confirm_primary(binding: &mut Binding, server: &str) -> Result<(), ClientError> {
     let is_primary = binding.resource().backend.is_primary(server).await;
     if !is_primary.map_err(|error| ClientError::backend(&error))? {

@@ -32,6 +32,8 @@ impl<D: DialectBranch> Branch<D> {
     /// Sets [`Self::counter_rows`]. Call it after the last statement, before the changes are rearranged.
     pub fn find_counter_rows(&mut self) {
         let marked = std::mem::take(&mut self.counter_changes);
+
+        // Start with the rows of all counter updates, by table index and canonical key.
         let id = |change: &Change| Some((change.table(), change.updated_row()?.key.bytes.clone()));
         let mut rows: BTreeSet<_> = marked.iter().filter_map(|at| id(self.changes.get(*at)?)).collect();
         if rows.is_empty() {

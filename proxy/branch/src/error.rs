@@ -205,6 +205,7 @@ impl ClientError {
 
     /// The proxy interrupted a statement that waited in this cycle.
     pub fn deadlock(cycle: &[String]) -> Self {
+        // Repeat the first member at the end, as in "A waits for B waits for A".
         let waits: Vec<&str> = cycle.iter().chain(cycle.first()).map(String::as_str).collect();
         let message = format!(
             "deadlock: {}; the statement was waiting for a row lock and was interrupted; {RETRY_GLOBAL}",
@@ -242,14 +243,15 @@ impl ClientError {
         }
     }
 
-    /// A statement did not get its reservation, which is its place in the queue for a global lock.
+    /// A statement did not get its reservation, which is its place in the queue for a global lock. A lock timeout says only that
+    /// the statement was not executed. Any other refusal has its usual message.
     pub fn reservation(xid: Option<Xid>, refusal: &Refusal) -> Self {
         let timeout = Self::conflict(refusal, "the statement was not executed")
             .filter(|error| error.kind == ErrorKind::LockTimeout);
         timeout.unwrap_or_else(|| Self::refused(xid, refusal))
     }
 
-    /// The check for rows that a statement has missed has failed.
+    /// The check after a statement has failed. It looks for rows that the statement has missed because of an undecided change.
     pub fn miss(xid: Option<Xid>, error: &MissError) -> Self {
         match error {
             MissError::Undone => Self::missed_row(),
@@ -532,6 +534,8 @@ impl ClientError {
         {
             *quoted = LockKey::new(key.table(), key.index(), &[], "a row");
         }
+
+        // A holder that is blocked or rolling back is reported as such. Only an ordinary holder makes this a lock timeout.
         let error = if !deadlock.is_empty() {
             Self::new(ErrorKind::Deadlock, format!("{refusal}; {advice}"))
         } else if *holder_status == TxStatus::Blocked {

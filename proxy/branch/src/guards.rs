@@ -7,6 +7,8 @@
 //! commit, so the next holder must wait for the decision here. Like any lock wait, that can end in a deadlock or a timeout.
 //!
 //! The manual calls the statements that wait here *check-then-write statements*.
+//!
+//! This file calls either lock a *guard*. That is unrelated to the guard row of the undo log.
 
 use crate::ClientError;
 use atone_protocol::reservations::MAX_WAIT;
@@ -69,6 +71,9 @@ pub fn child_writers<'k>(
     if table.referenced.is_empty() || !undecided.has_holders(&parent.name, xid) {
         return BTreeSet::new();
     }
+
+    // A branch that adds or removes a child takes a shared global lock on the *existence key* of its parent, which stands for the
+    // referenced value. Derive those keys from the row keys, and look their holders up in the lock view.
     let mut keys = Vec::new();
     for row in rows.filter(|key| key.table() == parent.name && key.index() == table.key.name) {
         for (index, value) in existence_keys(table, row.value()) {
@@ -78,7 +83,9 @@ pub fn child_writers<'k>(
     undecided.view().peek(|view| view.holders_of_keys(&keys, xid)).unwrap_or_default()
 }
 
-/// Waits up to `limit` for the decisions of the transactions that hold `what`. Returns the client's error if one stays undecided.
+/// Waits up to `limit` for the decisions of `holders`. Returns the client's error if one stays undecided, in which `what` names
+/// the guard. `locks` says whether the session holds row locks. An undo may need those, so such a session waits only briefly for
+/// one.
 ///
 /// A holder that is rolling back no longer counts, because reads do not see its changes.
 pub async fn await_holders(

@@ -6,6 +6,12 @@
 //!
 //! An unchanged reference needs no lock: the row itself is locked, and the database keeps its parent while it
 //! exists.
+//!
+//! For example, `UPDATE orders SET customer = 2 WHERE id = 7` changes the customer from 1. It locks order 7 exclusively, and the
+//! existence of customers 1 and 2 in shared mode. So no other transaction can delete customer 1, which the undo would need.
+//!
+//! A row that got only counter updates takes counter locks instead, which conflict only with locks of other kinds. See
+//! `crate::counter_updates`.
 
 use crate::branch::DialectBranch;
 use crate::{
@@ -26,7 +32,9 @@ pub fn locks_of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>
     // Each row before the branch, if it existed.
     let mut before: HashMap<(usize, &[u8]), Option<&Captured>, _> =
         HashMap::with_capacity_and_hasher(branch.changes.len(), RandomState::default());
-    // Intermediate states. The undo passes through them, and the server checks foreign keys at each step.
+
+    // Intermediate states, each as the table index, the row before the branch, and the row in between. The undo passes through
+    // them, and the server checks foreign keys at each step.
     let mut between = Vec::new();
     let name = |table: usize| branch.tables[table].name.as_str();
 
@@ -37,7 +45,8 @@ pub fn locks_of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>
             continue;
         }
 
-        // `was` is false if the change has created the row. A later change of the same row gives an intermediate state.
+        // Notes a state of a row. `was` is false if the change has created the row. A later change of the same row gives an
+        // intermediate state, which needs no locks if the undo checks foreign keys only at its end.
         let mut first = |table: usize, row, was: bool| match before.entry((table, key_of(row))) {
             Entry::Vacant(place) => drop(place.insert(was.then_some(row))),
             Entry::Occupied(first) if !branch.tables[table].undo_defers_foreign_keys() => {
@@ -105,6 +114,7 @@ pub fn locks_since(branch: &Branch<impl DialectBranch>, first: usize) -> Locks {
 ///
 /// `unread` means that there are no after images to compare with. All references of an added or removed row are then locked.
 fn add_change<'b>(locks: &mut Locks, name: impl Fn(usize) -> &'b str, change: &Change, unread: bool) {
+    // Locks the keys and unique values of some rows. With `linked`, it also locks all their references.
     let mut rows = |table: usize, rows: &[&Captured], linked: bool| {
         for row in rows {
             locks.row(name(table), row);
@@ -118,6 +128,8 @@ fn add_change<'b>(locks: &mut Locks, name: impl Fn(usize) -> &'b str, change: &C
         Change::Deleted(table, row) => rows(*table, &[row], unread),
         Change::Moved(table, from, to) => rows(*table, &[from, to], unread),
         Change::Resolved(table, made) => made.iter().for_each(|row| rows(*table, &[row], unread)),
+        // PostgreSQL: `linked` says that references may have changed. If the old row is known, only those that differ are locked.
+        // Otherwise all of the returned row's are.
         Change::Returned { table, row, old, linked, .. } => {
             let expected = old.row();
             rows(*table, &[row], *linked && expected.is_none());
@@ -126,6 +138,7 @@ fn add_change<'b>(locks: &mut Locks, name: impl Fn(usize) -> &'b str, change: &C
                 locks.changed(name(*table), Some(old), Some(row));
             }
         }
+        // Its lock keys are not known before the rows are read.
         Change::Inserted(..) => {}
         Change::Locked { table, key, shared } => {
             let to = if *shared { &mut locks.shared } else { &mut locks.exclusive };

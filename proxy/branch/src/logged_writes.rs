@@ -25,7 +25,7 @@ pub(crate) fn exact_id(shape: &Shape, values: impl Hash) -> WriteId {
     FixedState::default().hash_one((shape.id, values)) as WriteId
 }
 
-/// Each list has at most [`MAX_WRITES`] entries, with distinct ids.
+/// The statements of one local transaction. Each list has at most [`MAX_WRITES`] entries, with distinct ids.
 #[derive(Default)]
 pub(crate) struct LoggedWrites {
     /// The writes and locking reads, by their shapes.
@@ -66,6 +66,8 @@ impl LoggedWrites {
 
     /// The distinct ids of the statements whose shape passes this test. Those of the shapes come first.
     pub(crate) fn ids(&self, is_wanted: impl Fn(&Shape) -> bool) -> Vec<WriteId> {
+        // A published message is only in `effective`. A statement whose values are unknown is in `exact` under its shape's id,
+        // and must not be listed twice.
         let messages = self.effective.iter().filter(|write| !self.has(&write.shape));
         let with_values = self.exact.iter().filter(|write| write.id != write.shape.id);
         let all = self.shapes.iter().chain(messages).chain(with_values);

@@ -5,6 +5,9 @@
 //! * It copies `traceparent`, but not `tracestate`. If a gateway has started that trace, the trace id names the transaction.
 //! * The application prepares a statement once, with the comment of its first request. Once that request has committed, later
 //!   executions would run as background work. The evidence is that the connection's latest text has another xid, which is active.
+//!
+//! A *gateway* is the proxy's HTTP listener, which runs each request in a global transaction. Its trace id holds only a prefix of
+//! the xid, so the coordinator must look the transaction up.
 
 use crate::{Binding, ClientError, ErrorKind};
 use atone_protocol::{TxStatus, Xid, XidPrefix, activity::TraceParent};
@@ -31,7 +34,8 @@ pub async fn check_untagged_write(binding: &mut Binding, prefix: XidPrefix) -> R
     )))
 }
 
-/// Checks a write whose trace has the xid of a transaction that has `committed`.
+/// Checks a write whose trace has the xid of a transaction that has `committed`. It is refused if the connection's latest
+/// statement text had another xid, and that transaction is active.
 pub(crate) async fn check_late_write(binding: &mut Binding, committed: Xid) -> Result<(), ClientError> {
     let Some(latest) = binding.tag_history.later_than(committed) else {
         return Ok(());

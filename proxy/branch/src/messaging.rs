@@ -34,6 +34,7 @@ fn required<'a>(argument: Option<&'a str>, name: &str) -> Result<&'a str, Client
     argument.ok_or_else(|| invalid(format!("the {name} is NULL")))
 }
 
+/// The client's error for a failed request to the coordinator. If the coordinator calls it invalid, an argument was wrong.
 fn failed(xid: Option<Xid>, error: &CallError) -> ClientError {
     match (error, xid) {
         (CallError::Refused(Refusal::Invalid(why)), _) => invalid(why),
@@ -90,7 +91,9 @@ pub(crate) async fn barrier<S: ControlSession>(
     if let Some(why) = misuse {
         return Err(ClientError::misuse(why).into());
     }
-    // If the try or action has not run, this takes its place: there is nothing to reverse, and it is skipped later.
+
+    // The token of a cancel or a compensation first inserts that of the try or action which it reverses. If that insert succeeds,
+    // the try or action has not run. Then there is nothing to reverse, and a try that arrives later is skipped.
     let nothing_to_reverse = match reversed_token(token) {
         Some(reversed) => session.insert("atone.barrier", &backend.barrier_insert(&reversed)).await?,
         None => false,
@@ -99,7 +102,7 @@ pub(crate) async fn barrier<S: ControlSession>(
     Ok(if first && !nothing_to_reverse { "run" } else { "skip" }.to_owned())
 }
 
-/// Inserts a message into the outbox, and returns its id.
+/// Inserts a message into the outbox, and returns its id. Messages with the same target and `key` are delivered in order.
 pub(crate) async fn publish<S: ControlSession>(
     session: &mut S,
     [target, key, delay]: [Option<&str>; 3],
@@ -163,6 +166,9 @@ pub(crate) async fn publish<S: ControlSession>(
         traceparent: session.binding().activity().traceparent(),
         is_retry: false,
     };
+
+    // Insert the message. It waits in the outbox for the decision of `awaited`. `planted` is true only in a build that tests
+    // whether the test suite notices a bug.
     let awaited = xid.filter(|_| !planted(Bug::DeliverBeforeDecision));
     session.insert("atone.outbox", &backend.outbox_insert(&message, awaited, delay)).await?;
     if xid.is_some() {

@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 /// How long the reply to a rollback waits for the coordinator.
 const CLOSE_WAIT: Duration = Duration::from_secs(1);
 
-/// Opens the gate of [`Packets::gate`].
+/// Opens the gate of [`Packets::gate`]. `Ok` releases the held reply. `Err` has the encoded error that the client gets instead.
 type Gate = oneshot::Sender<Result<(), Vec<u8>>>;
 
 /// How the end of an open branch is reported.
@@ -102,6 +102,9 @@ impl OpenBranch {
             // A commit has been reported by now.
             self.write_log.rolled_back();
         }
+
+        // A branch without writes is closed at once, so that no global commit waits for it. One that has written and has ended
+        // must have rolled back, because a commit would have closed it already.
         if !self.has_written && !self.has_published {
             self.complete();
         } else if !continues {

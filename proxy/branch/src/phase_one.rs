@@ -11,6 +11,10 @@
 //!
 //! A *guard insert* puts a row under the undo record's key. It fails if the branch has committed, and otherwise keeps the branch
 //! from ever committing. A rollback uses it, and so does a session that has lost the reply to its `COMMIT`.
+//!
+//! There are two other ways to end. A branch whose writes cannot be captured may become an *XA branch*, which the database keeps
+//! prepared until the decision: see `crate::xa`. A *late write* has its xid only from a trace, and that transaction has committed
+//! already. It commits as a local write, without an undo record.
 
 use crate::branch::DialectBranch;
 use crate::changed_rows;
@@ -236,6 +240,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             }
         }
         let locks = locks_of(&branch, after.as_ref());
+
+        // Keep the locks for `commit_late`, in case Register answers that the transaction has committed.
         let late_locks = self.inherited.then(|| locks.clone());
 
         // Register the branch, and commit it with its undo record.
@@ -260,6 +266,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         branch: Branch<L::Specific>,
         failure: Failure,
     ) -> Result<CommitOutcome, CommitError> {
+        // XA helps if the coordinator does not know the branch yet, only the capture has failed, and the server can still prepare
+        // the local transaction.
         if failure.registration == Registration::Absent
             && failure.error.is_uncapturable()
             && self.local.can_prepare()
@@ -295,6 +303,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             self.lock_wait,
         );
         let checked = self.local.waiter().wait_unless_brief(self.coordinator.check(check)).await;
+
+        // The outer error means that the session has stopped waiting. The inner one comes from the coordinator.
         let error = match checked {
             Err(stopped) => stopped.into(),
             Ok(Err(error)) => CommitError::Call(Box::new(error)),
@@ -320,7 +330,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         Box::pin(self.write_log.branch_failed(self.xid, id))
     }
 
-    /// Registers the branch with these locks, and builds its undo record. Unless `after` has the after images, they are read meanwhile.
+    /// Registers the branch with these locks, and builds its undo record. Unless `after` has the after images, they are read
+    /// meanwhile. `key` is the secret that will sign the record, and the coordinator keeps it for the undo.
     async fn register(
         &mut self,
         branch: &mut Branch<L::Specific>,
@@ -328,6 +339,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         locks: Locks,
         after: Option<AfterImages>,
     ) -> Result<UndoRecord, Failure> {
+        // List the tables in `atone.enlisted` first. Without a coordinator, a local write learns there that a table may have
+        // global locks.
         for table in locks.tables() {
             let recorded = self.backend.record_enlisted(table, self.primary).await;
             recorded.map_err(|error| Failure::unregistered(CommitError::Backend(error)))?;
@@ -384,6 +397,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
     ) -> Result<UndoRecord, CommitError> {
         let after = match changed_table.map_err(CommitError::Backend)? {
             None => after?,
+            // The changed definition probably explains why the images could not be read.
             Some(table) if after.is_err() => return Err(CommitError::Changed(table)),
             Some(table) => {
                 Box::pin(self.local.recapture(branch)).await?.ok_or(CommitError::Changed(table))?
@@ -507,6 +521,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
                     self.report_committed(id, &primary);
                     return Ok(CommitOutcome::CommittedWithoutReply);
                 }
+                // A guard row is in place, or the branch has been undone. Either way its changes are not in the database.
                 Ok(Ok((Probe::Guarded | Probe::Undone, primary))) => {
                     // The global transaction may have committed meanwhile, which deletes the undo record.
                     match self.coordinator.status(xid).await {

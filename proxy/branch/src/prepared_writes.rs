@@ -12,6 +12,7 @@ use atone_proxy_coordinator_client::view::Database;
 
 /// Whether a statement of this transaction must be compared with its prepared writes, as far as is known without a request.
 pub(crate) fn may_exist(resource: &Resource, xid: Xid) -> bool {
+    // `read_leased` gives `None` without a lease. Only a leased view that shows no XA branch rules them out.
     resource.checks_own_writes()
         && resource.undecided.view().read_leased(|view| view.xa_writes(xid).next().is_none()) != Some(true)
 }

@@ -35,12 +35,15 @@ pub struct Resource {
     /// The tables that global transactions use. Only local writes to those need a lock check.
     pub enlistment: Arc<Enlistment>,
     pub failed_reads: FailedReads,
+    /// The tables for which DDL is queued or running.
     pub ddl: DdlWatch,
+    /// Finds out whom a slow statement waits for in the database, so that deadlocks through global locks are detected.
     pub monitor: Arc<DeadlockMonitor>,
 }
 
 impl Resource {
-    /// Lock checks for the session on `connection`, in the global transaction `xid` if any.
+    /// Lock checks for the session on `connection`, in the global transaction `xid` if any. A wait watches `client` and `server`,
+    /// so that it ends with them. `turn` counts the session's failed runs, to keep its statement from starving.
     pub fn lock_check<'a>(
         &'a self,
         xid: Option<Xid>,
@@ -59,7 +62,7 @@ impl Resource {
         }
     }
 
-    /// The reservations of the session on `connection`.
+    /// The reservations of the session on `connection`. A reservation is a place in the queue for a global lock.
     pub fn reservations(&self, connection: u64) -> Reservations {
         Reservations::new(self.coordinator.clone(), self.monitor.clone(), &self.backend, connection)
     }
@@ -76,7 +79,8 @@ impl Resource {
         }
     }
 
-    /// Enlists a table before a global transaction locks rows in it.
+    /// Adds a table to the *enlisted* ones, which are those that can have global locks. Call it before a global transaction locks
+    /// rows in the table.
     pub async fn enlist(&self, table: &str) {
         self.enlistment.enlist(&self.coordinator, self.backend.name(), table).await;
     }
@@ -92,7 +96,8 @@ impl Resource {
         self.backend.mode().may_prepare() && self.rules.checks_own_writes && !self.backend.is_read_only()
     }
 
-    /// Holds a lease on the enlisted tables whenever there are local writes, forever.
+    /// Holds a lease on the set of enlisted tables whenever there are local writes, forever. With the lease, a local write to any
+    /// other table needs no lock check.
     #[dyn_future]
     pub async fn keep_lease(self: Arc<Self>) {
         if !self.backend.is_read_only() {

@@ -35,6 +35,8 @@ impl Retry {
     pub fn note_call(&mut self, error: &CallError) {
         if let CallError::Refused(Refusal::Conflict { key, holder_status, .. }) = error {
             let locks = || Locks { exclusive: [key.clone()].into_iter().collect(), ..Locks::default() };
+
+            // A blocked holder keeps its lock until an operator acts, so another attempt would be in vain.
             self.awaited = (*holder_status != TxStatus::Blocked).then(locks);
         }
     }
@@ -42,6 +44,7 @@ impl Retry {
     /// Records why the check for missed rows has failed.
     pub fn note_miss(&mut self, error: &MissError) {
         match error {
+            // The undo is over, so there is no key to wait for.
             MissError::Undone => self.awaited = Some(Locks::default()),
             MissError::Lock(CheckError::Call(error)) => self.note_call(error),
             MissError::Lock(CheckError::Unskippable(_) | CheckError::Stopped(_)) => {}

@@ -13,8 +13,11 @@ use atone_proxy_isolation::{
 };
 use std::time::{Duration, Instant};
 
-/// Waits up to `limit` for the transactions whose hidden changes a write may overwrite. Returns the client's error unless all have rolled
-/// back. Without its `saved` rows, the write may save any row.
+/// Waits up to `limit` for the transactions whose hidden changes a write may overwrite. Returns the client's error unless all
+/// have rolled back.
+///
+/// `saved` describes the rows that the write may save. `None` means any row. `constants` converts the values in its conditions,
+/// so that they can be compared with the rows that were read.
 pub async fn check_save(
     check: &mut LockCheck<'_>,
     saved: Option<&TableUses>,

@@ -9,6 +9,9 @@
 //!
 //! A *tag* is an xid in a statement's comment or attributes, such as `/*atone_xid='XID'*/`. It is *inherited* if it came only
 //! with a trace. A write under an inherited xid that has committed is a *late write*.
+//!
+//! *Register* is the request by which a branch takes its global locks at the local commit. To *enter* a transaction is to bind
+//! the local transaction to it. `Carried` is what the lexer has found in one SQL text: its xids, settings and trace.
 
 use crate::binding::Tag;
 use crate::lost_tags::check_late_write;
@@ -106,7 +109,8 @@ pub async fn follow<S: ControlSession>(
         && !binding.resource().rules.refuses_late_writes
         && recorded.is_none_or(|recorded| recorded.inherited || recorded.xid != tag.xid);
 
-    // A write that can run again presumes that the transaction is active, which saves a request to the coordinator.
+    // A write that can run again presumes that the transaction is active, which saves a request to the coordinator. It does not
+    // if the session has joined a transaction, knows of the commit, or has seen another xid since, which suggests a stale tag.
     if tag.inherited
         && access == Access::RepeatableWrite
         && joined.is_none()
@@ -138,6 +142,7 @@ pub async fn follow<S: ControlSession>(
     let is_decisive =
         checked.as_ref().map_or_else(|error| matches!(error, ControlError::Refused(_)), |()| enters);
     if tag.inherited && is_decisive && session.binding().has_committed(tag.xid).await {
+        // The session has joined another transaction, so the statement belongs to that one.
         if joined.is_some_and(|joined| joined != tag.xid) {
             return Box::pin(follow(session, None, access, requires_xid)).await;
         }

@@ -87,6 +87,9 @@ pub(crate) fn record(
 }
 
 /// For each row of a table without a key: the copies that the branch added, less those that it removed.
+///
+/// The map's key is the table index and the row's canonical key. For example, a branch that inserts a row three times and deletes
+/// it once has a surplus of 2, so its undo deletes two copies.
 type Surplus = BTreeMap<(usize, Datum), i64>;
 
 /// The copies that a change adds (1) or removes (-1).
@@ -114,6 +117,7 @@ fn surplus(branch: &Branch<impl DialectBranch>) -> Surplus {
     surplus
 }
 
+/// The undo record while it is being built. The branch and the record number their tables differently.
 struct Builder<'a, D> {
     branch: &'a Branch<D>,
     /// The after images that are not in the record yet.
@@ -153,6 +157,8 @@ impl<D: DialectBranch> Builder<'_, D> {
         }
         for row in rows {
             let left = surplus.entry((table, row.key.bytes.clone())).or_default();
+
+            // Record the copy only while a surplus in its direction is left. The other copies cancel each other.
             if left.signum() == sign {
                 *left -= sign;
                 let image = Some(row.row.clone());
@@ -164,7 +170,8 @@ impl<D: DialectBranch> Builder<'_, D> {
         Ok(())
     }
 
-    /// Returns the row's index in the record. `stays`: the row exists after this change.
+    /// Returns the row's index in the record. The row is added with its after image when it is first seen. `stays`: the row
+    /// exists after this change.
     fn place(&mut self, table: usize, key: Canonical, image: &Row, stays: bool) -> Result<u32, CommitError> {
         let id = (table, key.bytes);
         if let Some((place, exists)) = self.rows.get_mut(&id) {
@@ -190,6 +197,8 @@ impl<D: DialectBranch> Builder<'_, D> {
     ) -> Result<u32, CommitError> {
         let description = self.branch.description(table).ok_or(CommitError::Malformed("an unknown table"))?;
         let tables = &mut self.record.tables;
+
+        // Add the table's description, its `Shape`, with the first row of that table.
         let shape = *self.tables.entry(table).or_insert_with(|| {
             tables
                 .push(self.branch.tables[table].shape.get_or_init(|| Shape::of(description).into()).clone());
@@ -218,6 +227,8 @@ pub(crate) fn overwritten_tables(record: &UndoRecord, entries: &[Arc<Entry>]) ->
         let entry =
             entries.iter().find(|entry| entry.table.as_ref().is_ok_and(|table| table.full_name() == name));
         let known = tables.entry(entry.map_or(name, |entry| entry.name.clone())).or_insert(Some(Vec::new()));
+
+        // Merge the columns of several partitions. `None` means that a row was deleted, and overrides any list.
         *known = known
             .take()
             .zip(columns)

@@ -14,6 +14,7 @@ use std::sync::Arc;
 pub(crate) fn count_untagged(resource: &Arc<Resource>, activity: &Activity, shape: &Arc<Shape>) {
     let counts = resource.backend.write_counts();
     match resource.enlistment.has(&shape.table).or_else(|| counts.was_enlisted(&shape.table)) {
+        // The enlisted tables are known from this proxy's lease on them, or from a recent read of the database's record.
         Some(true) => count(resource, &activity.account(), shape),
         Some(false) => {}
         None => {

@@ -9,6 +9,15 @@
 //! commit withdraws them again.
 //!
 //! A plain read with a lock error is reported too, because an application may take that error for an empty result.
+//!
+//! A *refusal* is an error that the same statement would get again, such as unsupported SQL. A session calls the log in this
+//! order:
+//!
+//! 1. `statement_begun` and `before_run` for each statement, and `note_write` if the statement will write or lock rows.
+//! 2. `note_error` if Atone fails the statement. That only prepares the report. The client's socket sends it through `WriteHook`,
+//!    and holds the error back meanwhile. `retrying` cancels the report.
+//! 3. `after_run` and `statement_ended`.
+//! 4. `note_commit` or `rolled_back` when the local transaction ends.
 
 use crate::logged_writes::{LoggedWrites, Write, exact_id};
 use crate::resource::Resource;
@@ -44,6 +53,9 @@ pub struct WriteLog {
     state: Mutex<State>,
 }
 
+/// The log's state. `running`, `exact_id`, `writing`, `read` and `has_failed` describe the current statement, and
+/// `statement_begun` resets them. `writes` lasts for the local transaction. A rollback only sets `is_rolled_back`, and leaves it
+/// to the next statement to clear `writes`. So an error that follows the rollback can still report them.
 #[derive(Default)]
 struct State {
     xid: Option<Xid>,
@@ -66,7 +78,7 @@ struct State {
     is_rolled_back: bool,
 }
 
-/// Whether the current statement is a plain read of a strict transaction.
+/// Whether the current statement is a plain read of a strict transaction, with that transaction and the id of the read's shape.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Read {
     #[default]
@@ -111,7 +123,8 @@ fn cause_of(kind: ErrorKind) -> Option<Cause> {
     }
 }
 
-/// Whether a repetition of the write will lock this key, unless it writes other rows.
+/// Whether a repetition of the write will lock this key, unless it writes other rows. That holds for a row of the write's own
+/// table. It does not for a fence, or for the key by which another branch marks its counter updates.
 fn is_own_row(key: &LockKey, shape: &Shape) -> bool {
     !key.is_fence() && key.index() != COUNTER_MARK && enlisted_name(key.table()) == shape.table
 }
@@ -125,7 +138,8 @@ impl WriteLog {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A transaction that began elsewhere, such as over the HTTP API, may have left the choice to this proxy.
+    /// Whether the transaction is strict. Its xid says so, unless it has left the choice to this database's setting. One that
+    /// began over the HTTP API may have done that.
     fn is_strict(&self, xid: Xid) -> bool {
         xid.strict_option().unwrap_or(self.resource.rules.is_strict_by_default)
     }
@@ -191,8 +205,8 @@ impl WriteLog {
         (state.running, state.writing) = (None, None);
     }
 
-    /// The statement is about to write or lock rows, in a global transaction or not. Returns false if the branch has
-    /// had a statement of the same shape.
+    /// The statement is about to write or lock rows, in a global transaction or not. This counts it for `atone coverage`, and
+    /// logs it if it is global. Returns false if the branch has had a statement of the same shape.
     pub fn note_write(&self, is_global: bool) -> bool {
         let mut state = self.state();
         let Some(running) = state.running.as_ref().filter(|_| state.writing.is_none()) else { return true };
@@ -277,6 +291,8 @@ impl WriteLog {
         let mut state = self.state();
         state.has_failed = true;
         let xid = state.lost_tag.take().or(state.xid);
+
+        // A plain read counts as failed only if other transactions or an outage have caused the error.
         if let Read::Running(xid, id) = state.read
             && (cause.is_contention() || error.kind() == ErrorKind::Unavailable)
         {
@@ -284,7 +300,8 @@ impl WriteLog {
         }
         let is_failed_read = matches!(state.read, Read::Failed(..));
 
-        // Find the failed statement, unless it is one that does not count. A read is refused as unsupported if it may write.
+        // Find the failed statement. It counts if it is a write or a failed read. It also counts if it is unsupported, because a
+        // read is refused that way only if it may write.
         let counts =
             |shape: &Arc<Shape>| shape.writes || is_failed_read || error.kind() == ErrorKind::Unsupported;
         let shape = state.running.as_ref().map(|running| running.shape().clone()).filter(counts);

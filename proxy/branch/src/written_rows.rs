@@ -55,6 +55,7 @@ impl Constant {
     /// Whether a row that was written with this value in `column` certainly does not equal `other` there. It is false when in
     /// doubt.
     fn differs(&self, other: &Self, table: &Table, column: usize) -> bool {
+        // Only integers and texts are compared. Other types, and MySQL's `YEAR`, have several spellings of one value.
         let is_integer = match &table.columns[column].kind {
             ColumnKind::Number if table.storage(column) != Storage::Year => true,
             ColumnKind::Char(_) | ColumnKind::Text(_) => false,
@@ -115,6 +116,7 @@ impl WrittenRows {
         self.tables.keys().map(String::as_str)
     }
 
+    /// Any row of any table may have been written.
     pub fn add_anything(&mut self) {
         self.is_unknown = true;
     }
@@ -135,12 +137,15 @@ impl WrittenRows {
         // Find the constants that identify the rows. A condition on an assigned column no longer holds after the write.
         let rows =
             conditions.and_then(|conditions| match conditions.uses().find(|place| place.is_target()) {
+                // An UPDATE or DELETE that uses no table but its target.
                 Some(target) if conditions.uses().count() == 1 => {
                     let mut kept = target.constants();
                     kept.retain(|given| !assigned.iter().any(|name| name.to_lowercase() == given.column));
                     Some(vec![kept])
                 }
+                // With a join or a subquery, the rows are unknown.
                 Some(_) => None,
+                // An INSERT gives one row set for each row of its VALUES list.
                 None => conditions.inserted_constants(),
             });
 
@@ -196,7 +201,7 @@ impl WrittenRows {
         serde_json::to_vec(&self).unwrap_or_default()
     }
 
-    /// The writes of all branches with these descriptions.
+    /// The writes of all branches with these descriptions. One that cannot be decoded may have written anything.
     pub fn decode(branches: &[Vec<u8>]) -> Self {
         let mut all = Self::default();
         for description in branches {

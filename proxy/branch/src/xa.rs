@@ -54,6 +54,9 @@ impl<L: Local> PhaseOne<'_, L> {
             return Err(self.roll_back(id, failure).await);
         }
         let prepare = Some(self.backend.xa_name(xid, id));
+
+        // The undo record is one empty part. It only competes with the guard row of a rollback, so that a prepare after that
+        // rollback fails.
         self.end(UndoRows { xid, branch: id, parts: vec![&[]], prepare }).await
     }
 
@@ -131,7 +134,9 @@ impl<L: Local> PhaseOne<'_, L> {
 /// Ends a statement that waits for a row lock of a prepared branch. The database cannot tell when that wait is a
 /// deadlock, and the coordinator does not see it.
 pub struct PreparedWait {
+    /// Allows an interrupt only while the client's own statement runs.
     gate: Arc<InterruptGate>,
+    /// Why this watch has interrupted the statement, if it has.
     error: OnceLock<ClientError>,
 }
 
@@ -172,6 +177,7 @@ impl PreparedWait {
         began: Instant,
         limit: Duration,
     ) {
+        // When the current wait for another transaction's prepared branch was first seen.
         let mut since = None;
         let error = loop {
             match backend.prepared_blocker(connection, xid, began).await {
@@ -185,6 +191,9 @@ impl PreparedWait {
                 Ok(Some(Blocker::Other)) if since.get_or_insert_with(Instant::now).elapsed() >= limit => {
                     let message = "lock wait timeout: a row is locked by a prepared XA branch; retry. If that is an earlier \
                         branch of the same global transaction, write the row in one local transaction instead";
+
+                    // The local transaction is rolled back. A MySQL client would take a lock timeout to mean that it is still
+                    // open.
                     let kind = if backend.lock_timeout_keeps_transaction() {
                         ErrorKind::Retry
                     } else {

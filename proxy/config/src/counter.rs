@@ -42,6 +42,7 @@ impl Counter {
     }
 }
 
+/// Checks that all names are plain, and that no counter is declared twice or is also an ignored column of its table.
 pub(crate) fn check(counters: &[Counter]) -> Result<(), String> {
     for (at, counter @ Counter { table, column, .. }) in counters.iter().enumerate() {
         let mut names = table.splitn(2, '.').chain([column.as_str()]).chain(counter.ignored());

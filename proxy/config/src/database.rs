@@ -362,7 +362,7 @@ impl Database {
         self.write_rules().check().or_else(|what| wrong(&what))
     }
 
-    /// Whether `new` differs only in its URL, password and connection limits.
+    /// Whether `new` differs from this section only in its URL, password and connection limits.
     pub fn has_the_rules_of(&self, new: &Self) -> bool {
         *new == Self {
             url: new.url.clone(),
@@ -466,6 +466,7 @@ impl Database {
         })
     }
 
+    /// The password, from whichever one of the URL, `password_file` and `password_env` gives it. It is empty if none does.
     fn password(&self, in_url: Option<&str>, environment: Environment<'_>) -> Result<String, String> {
         match (in_url, &self.password_file, &self.password_env) {
             (password, None, None) => Ok(password.unwrap_or_default().to_owned()),

@@ -171,6 +171,8 @@ impl TryFrom<String> for Upstream {
         if uri.scheme_str() == Some("https") {
             return Err("https is not supported; run the gateway beside the application, and use http://");
         }
+
+        // The URL must have no path and no account, and its port, if any, must be a valid number.
         let bare = uri.path_and_query().is_none_or(|path| path == "/");
         let plain = |authority: &&Authority| {
             let text = authority.as_str();
@@ -220,6 +222,7 @@ impl Route {
         self.matches_segments(&literal) || self.matches_segments(&resolved)
     }
 
+    /// Whether the segments of a request's path, already decoded and in lower case, fit the pattern.
     fn matches_segments(&self, path: &[String]) -> bool {
         let length = path.len() == self.segments.len() || (self.open && path.len() > self.segments.len());
         let is_same = |index: usize, own: &str| {
@@ -260,6 +263,7 @@ impl TryFrom<String> for Route {
         }
         let mut segments = Vec::new();
         for part in path.split('/').map(decode).filter_map(|part| segment(&part)) {
+            // A path variable, `:id` or `{id}`, matches any segment, like `*`.
             let named = part.starts_with(':') || (part.starts_with('{') && part.ends_with('}'));
             segments.push(match part.as_str() {
                 "*" | "**" => None,

@@ -8,7 +8,8 @@ use serde::Deserialize;
 pub enum Isolation {
     /// It sees the change, as with Seata.
     ReadUncommitted,
-    /// It returns only committed data. The other two names select it too, as PostgreSQL gives READ COMMITTED for a weaker level.
+    /// It returns only committed data. `read_checked` and `read_speculative` select it too, just as PostgreSQL gives READ
+    /// COMMITTED to a client that asks for a weaker level.
     #[default]
     #[serde(alias = "read_checked", alias = "read_speculative")]
     ReadCommitted,

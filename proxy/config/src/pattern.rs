@@ -57,6 +57,8 @@ fn resource_name(section: &str, database: &str) -> String {
     if plain == whole && plain.len() <= MAX_NAME {
         return plain;
     }
+
+    // The name has lost characters or is too long, so a hash of the whole name keeps it unique.
     let hash = format!("{:x}", Sha256::digest(&whole));
     format!("{}-{}", &plain[..plain.len().min(MAX_NAME - HASH_DIGITS - 1)], &hash[..HASH_DIGITS])
 }

@@ -33,8 +33,9 @@ pub struct ServerTls {
     pub mode: SslMode,
     /// The trusted certificates. Empty unless the mode verifies.
     pub roots: Vec<CertificateDer<'static>>,
-    /// Only the intended server can pass the handshake, so it may get a token in clear text. Anybody can get a certificate from one
-    /// of the system's CAs, so without the host's name that takes a CA file.
+    /// Only the intended server can pass the handshake, so it may get a token in clear text. That needs `VerifyFull`, or
+    /// `VerifyCa` with a CA file. The system's CAs do not suffice for `VerifyCa`, because anybody can get a certificate from
+    /// them.
     pub authenticates_server: bool,
     pub identity: Option<Identity>,
     /// PostgreSQL: the service account requires SCRAM channel binding.
@@ -97,6 +98,7 @@ fn mode(url: &Url) -> Result<SslMode, String> {
     let (verify_ca, verify_identity) = (flag(Key::VerifyCa)?, flag(Key::VerifyIdentity)?);
     // Drivers that have a switch instead of a mode verify unless they are told not to.
     let switched = match (flag(Key::Encrypt), verify_ca, verify_identity) {
+        // The switch is no boolean, so it must name a mode, as in `tls=skip-verify`.
         (Err(_), ..) => Some(named(url.get(Key::Encrypt).unwrap_or_default())?),
         (Ok(Some(false)), ..) => Some(SslMode::Disable),
         (_, _, Some(true)) => Some(SslMode::VerifyFull),
@@ -106,6 +108,9 @@ fn mode(url: &Url) -> Result<SslMode, String> {
         (Ok(None), ..) => None,
     };
     let mode = url.get(Key::SslMode).map(named).transpose()?;
+
+    // The mode and the switches contradict each other in two cases. They differ, and one of them allows plain text. Or a switch
+    // explicitly asks for more verification than the mode gives.
     if let (Some(mode), Some(switched)) = (mode, switched)
         && (mode.min(switched) < SslMode::Require && mode != switched
             || (verify_ca == Some(true) || verify_identity == Some(true)) && mode < switched)
@@ -151,6 +156,8 @@ fn system_roots() -> Result<Vec<CertificateDer<'static>>, String> {
 fn file_roots(file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let bytes = std::fs::read(file).map_err(|e| format!("CA file {file}: {e}"))?;
     let mut roots: Vec<_> = CertificateDer::pem_slice_iter(&bytes).flatten().collect();
+
+    // The file is not PEM, so try it as one DER certificate.
     if roots.is_empty() {
         roots.push(bytes.into());
     }

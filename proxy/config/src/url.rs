@@ -75,6 +75,8 @@ impl Url {
         let (scheme, rest) = text.split_once("://").ok_or_else(|| format!("must be {FORM}"))?;
         let dialect = dialect(scheme).ok_or_else(|| format!("must be {FORM}: unknown scheme"))?;
         let mut url = Self { dialect, values: BTreeMap::new(), without_effect: Vec::new() };
+
+        // Split `user:password@host:port/database?parameters`, starting at the `@`.
         let (account, rest) = match rest[..parameters_start(rest)].rfind('@') {
             Some(at) => (&rest[..at], &rest[at + 1..]),
             None => ("", rest),
@@ -159,7 +161,7 @@ pub(crate) struct ApplicationUrl {
     pub kept: Vec<String>,
     /// The names of the other parameters.
     pub dropped: Vec<String>,
-    /// The schemas that those name.
+    /// The schemas that a dropped parameter `schema` or `currentSchema` names.
     pub schemas: Vec<String>,
 }
 

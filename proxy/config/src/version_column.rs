@@ -19,6 +19,7 @@ pub struct VersionColumn {
     pub column: String,
 }
 
+/// Checks that all names are plain, and that no version column is also a counter.
 pub(crate) fn check(columns: &[VersionColumn], counters: &[Counter]) -> Result<(), String> {
     for VersionColumn { table, column } in columns {
         if let Some(name) = table.splitn(2, '.').chain([column.as_str()]).find(|name| !is_name(name)) {

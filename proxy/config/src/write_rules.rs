@@ -165,6 +165,9 @@ impl WriteRules {
     }
 
     /// Whether `schema.table` is never locked or undone.
+    ///
+    /// The outbox and the barrier table are always excluded. The other tables of the schema `atone` never are, whatever is
+    /// listed.
     pub fn excludes(&self, table: &str) -> bool {
         matches!(table, "atone.outbox" | "atone.barrier")
             || !table.starts_with("atone.") && self.excluded.iter().any(|listed| Self::names(listed, table))

@@ -4,6 +4,10 @@
 //! idempotent, so after a broken connection it is sent again under the same id to the current leader. The
 //! proxy, not this module, decides what an outcome means to a session. A coordinator in the same process is
 //! called directly: see `embedded`.
+//!
+//! A *resource* is a database under its configured name. The *lock view* is this proxy's copy of the global locks, which the
+//! leader keeps up to date over the same stream. Before a leader's stream is used, the *verifier* checks against the databases
+//! that its Raft log has not lost entries.
 
 mod call;
 mod closed_tables;
@@ -141,6 +145,7 @@ impl Driver {
 
 /// The state that all clones of a client and their connection share.
 struct Shared {
+    /// The configured addresses, for error messages.
     addresses: String,
     connected: AtomicBool,
     /// When the last stream ended, or the client was created.
@@ -151,12 +156,18 @@ struct Shared {
     ids: AtomicU64,
     /// Limits the concurrent calls to `CALLS`.
     calls: Semaphore,
+    /// The served databases, and which server is the primary of each.
     primaries: Primaries,
+    /// The cluster's time and members.
     learned: cluster::Learned,
+    /// The tables for which DDL is queued or running.
     closed_tables: closed_tables::Registry,
+    /// The local transactions that have written under an xid and have not ended.
     open_branches: open_branches::Registry,
+    /// The application processes that this proxy's sessions have announced.
     owners: owners::Owners,
     view: Arc<view::SharedView>,
+    /// The reservations that this proxy has granted from its lock view, without waiting for the leader.
     holds: holds::Holds,
     /// Signalled when the stream must be reopened with a new hello.
     reconnect: Notify,
@@ -341,7 +352,7 @@ impl Client {
         }
     }
 
-    /// Reports that a branch is locally committed. The report is not awaited and is dropped while
+    /// Reports that a branch is locally committed on the server `primary`. The report is not awaited and is dropped while
     /// disconnected: the coordinator resolves an unreported branch through its database.
     pub fn report_committed(&self, xid: Xid, branch: BranchId, resource: &str, primary: &str) {
         if self.connected() {

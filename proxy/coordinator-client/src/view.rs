@@ -6,6 +6,9 @@
 //! Each stream from the leader starts with a *snapshot* of the undecided branches, and goes on with numbered events. The view is
 //! *current* if it has every lock. The proxy knows that in two ways. It may hold a *lease*, during which a registration waits
 //! until this proxy has acknowledged its event. Or it sends the leader a *question* for the position of the newest event.
+//!
+//! The events of one stream are its *feed*. A `Moment` is a time on the view's logical clock, which ticks with each change. The
+//! clock and the history of ended branches outlast a stream, so that an election alone fails no running statement.
 
 mod branch;
 mod database;
@@ -114,6 +117,8 @@ impl View {
     pub fn end_stream(&mut self) {
         let was_synced = matches!(self.stage, Stage::Synced(_));
         let had_peers = if was_synced { self.has_peers } else { self.had_peers };
+
+        // An incomplete snapshot is of no use, so the databases of the stream before it are kept instead.
         let latest = if was_synced { &mut self.databases } else { &mut self.previous };
         let previous = std::mem::take(latest);
         *self = Self {

@@ -11,11 +11,11 @@ pub struct KeyedRows<'a> {
     pub entry: &'a Entry,
     pub table: &'a Table,
     pub keys: Vec<Vec<Datum>>,
-    /// See [`Tx::rows`](crate::Tx::rows).
+    /// The rows are locked so that others may go on adding children to them. See [`Tx::rows`](crate::Tx::rows).
     pub keeps_keys: bool,
 }
 
-/// The rows that exist, table by table. `None` if a table does not match its entry.
+/// The rows that exist, table by table. `None` if a table no longer matches its *entry*, the catalog's cached description of it.
 pub type Found = Option<Vec<Vec<Captured>>>;
 
 /// What must be locked and read before the steps of an undo can be planned.
@@ -37,7 +37,7 @@ pub enum Locked {
     Mismatch,
 }
 
-/// The rows around the steps of an undo.
+/// The rows before and after the steps of an undo have been taken.
 pub struct Taken {
     /// The rows as they were locked just before the steps. `None` also if they were not read then.
     pub before: Found,

@@ -1,4 +1,7 @@
 //! Errors of the service account's database access.
+//!
+//! An error *passes* if it is transient, so that the same statement may succeed later. Any other error of the server is a
+//! *refusal*.
 
 use mysql_async::{DriverError, IoError};
 use std::{error::Error, io};

@@ -23,6 +23,7 @@ pub struct Hold {
     /// The transaction that has the row locks. `None` once they have been released.
     tx: Option<Tx>,
     until: Instant,
+    /// The server, if it is MySQL or MariaDB. `until_wanted` polls it.
     mysql: Option<Arc<MySql>>,
     /// MySQL: the queries that have taken shared locks, each with the number of its rows.
     shared: Vec<(String, usize)>,
@@ -38,9 +39,10 @@ impl Hold {
         Ok(Self { tx: Some(tx), until, mysql: backend.mysql().cloned(), shared: Vec::new() })
     }
 
-    /// Adds rows by key, skipping those that are already locked. `table` must describe at least their keys.
-    /// `weak` means that the read is FOR KEY SHARE, or on MySQL FOR SHARE, and must conflict too. False on timeout, which releases
-    /// all rows.
+    /// Adds rows by key, skipping those that are already locked. `table` must describe at least their keys. `weak` means that the
+    /// read is FOR KEY SHARE, or on MySQL FOR SHARE, and must conflict with the hold too.
+    ///
+    /// Returns false if the hold has ended or its time limit passes. That releases all rows, and so does an error.
     #[dyn_future]
     pub async fn take(
         &mut self,
@@ -81,8 +83,11 @@ impl Hold {
         run.await
     }
 
-    /// Runs a statement that may itself wait for the rows, as one does that scans the table which it joins to its SKIP LOCKED
-    /// query. They are released when it ends, or as soon as anybody waits. The flag is false if that was before its end.
+    /// Runs a statement that may itself wait for the held rows. That happens if it joins a table to its SKIP LOCKED subquery, and
+    /// scans that table. The rows are released when the statement ends, as soon as any session waits for them, or at the time
+    /// limit.
+    ///
+    /// Returns the statement's result, and whether the rows were held until its end.
     pub async fn run_while_held<T>(hold: Option<Self>, run: impl Future<Output = T>) -> (T, bool) {
         let mut run = pin!(run);
         let Some(hold) = hold else { return (run.await, true) };

@@ -13,6 +13,8 @@
 //! 6. `pool_limits`, `grant`, `table_rights`: the sizes and timeouts of their pools, and the rights of accounts.
 //! 7. `finding`: the result of a check.
 //! 8. `error`, `own_tables`, `reloadable`, `shared_query`, `signature`: plain types, and the signature of an undo record.
+//!
+//! Each floor uses only those that are listed after it.
 
 #![allow(missing_docs, reason = "only the proxy's own crates use its items")]
 // The compiler follows nested futures to prove that they are `Send`.

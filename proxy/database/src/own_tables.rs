@@ -1,4 +1,14 @@
 //! The tables of the schema `atone`: their rows, and the SQL for them that differs between the dialects.
+//!
+//! | Table | Contents |
+//! |---|---|
+//! | `undo_log` | The undo records, each in one or more parts |
+//! | `coordinators` | The coordinator cluster that owns the database, and how far its log has come |
+//! | `enlisted` | The tables that global transactions have used lately |
+//! | `outbox` | Published messages, until they are delivered |
+//! | `barrier` | The tokens of the calls that a service has handled |
+//! | `resolutions` | A record of how rollbacks that met a dirty write were resolved |
+//! | `progress` | A time that proxies keep advancing, which shows whether the server has lost commits |
 
 use atone_protocol::log_position::LogPosition;
 use std::time::Duration;
@@ -37,7 +47,7 @@ pub(crate) const LEADERLESS_LAG_S: u64 = 2;
 pub(crate) struct Known {
     /// The cluster that owns the database.
     pub cluster: String,
-    /// The leader that reported `entry`.
+    /// The id of the period of leadership in which `entry` was reported.
     pub run: String,
     /// The log position that it had reached.
     pub entry: u64,
@@ -47,7 +57,8 @@ pub(crate) struct Known {
     pub open: bool,
 }
 
-/// How long the owner must have been silent before this cluster replaces it.
+/// How long the owner must have been silent before this cluster replaces it. A cluster that an operator has rebuilt from the
+/// owner need not wait.
 pub(crate) fn expiry(now: &LogPosition, owner: &str) -> Duration {
     if now.succeeds(owner) { Duration::ZERO } else { EXPIRY }
 }

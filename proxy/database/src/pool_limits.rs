@@ -44,6 +44,8 @@ impl PoolLimits {
         limits
     }
 
+    /// Gives each of the three pools about a third. For example, 34 connections are 11 for transactions, 12 for queries and 11
+    /// for holds.
     fn divide(total: usize, idle: Duration) -> Self {
         let total = total.max(POOLS);
         let holds = total / POOLS;

@@ -53,12 +53,15 @@ impl Client {
         budget: Duration,
         read: fn(&Self, Answer) -> Result<T, CallError>,
     ) -> Call<T> {
+        // A request to the embedded coordinator is never encoded, so its size is measured only if it may be too large.
         if self.shared.embedded.get().is_some()
             && may_be_large(&request)
             && let Err(error) = check_size(&request_to_wire(request.clone()))
         {
             return Call::Answered(Err(error));
         }
+
+        // `slot` has the open stream to an embedded coordinator. Without one, nothing is started yet.
         match self.shared.slot.start(&request) {
             Some(Started::Answered(answer)) if is_final(&answer) => {
                 Call::Answered(unless_refused(answer).and_then(|answer| read(self, answer)))
@@ -101,6 +104,8 @@ impl Client {
             check_size(&body)?;
             tokio::time::timeout(budget, self.ask_remote(body, waits_for_locks, &mut retries)).await
         };
+
+        // `Ok(None)` means that the connection's task has ended, and `Err` that the budget has passed.
         match answered {
             Ok(Some(answer)) => unless_refused(answer),
             Ok(None) => Err(self.unavailable("the connection task has stopped", budget)),

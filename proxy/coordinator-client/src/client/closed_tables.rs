@@ -37,6 +37,8 @@ impl ClosedTables {
     /// Runs `react` if a table has been opened since it last ran. Concurrent callers wait for it.
     pub fn if_reopened(&self, react: impl FnOnce()) {
         let is_due = || self.reopened.load(Ordering::Acquire);
+
+        // The mutex only makes callers take turns here. The second test is for a caller whose predecessor has reacted already.
         if let Some(_turn) = is_due().then(|| locked(&self.since))
             && is_due()
         {

@@ -23,7 +23,7 @@ impl Learned {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// 0 and an empty list mean no news.
+    /// Records what a frame from the leader says. A time of 0 and an empty list mean no news.
     pub(super) fn update(&self, clock_ms: u64, members: Vec<String>) {
         let mut state = self.state();
         if clock_ms != 0 {

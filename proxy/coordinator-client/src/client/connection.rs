@@ -6,6 +6,10 @@
 //! Each stream starts with a *hello*, which names the proxy and its databases. A follower answers it with a redirect to the
 //! leader. The leader may *accept* a begin before it has logged it. The caller then goes on, but the begin stays in `waiting`, so
 //! that a new leader gets it too.
+//!
+//! A *call* is a request that expects an answer, and a *report* is a message that has none. A *frame* is one gRPC message, which
+//! carries many of either. An *embedded* coordinator runs in this process. Its stream has no frames, and callers use it directly:
+//! see `super::embedded`.
 
 use super::outgoing::Outgoing;
 use super::pushed::Queues;
@@ -76,7 +80,9 @@ struct Waiting {
     caller: Caller,
 }
 
+/// The state of the task that has made a call.
 enum Caller {
+    /// It waits for the answer on this channel.
     Waits(oneshot::Sender<Answer>),
     /// It was told at this time that its begin is accepted, but the begin is not known to be logged.
     Accepted(Instant),
@@ -101,6 +107,7 @@ pub(super) struct Connection {
     /// The clients' end of `queue`. It is weak, because the connection ends with the last client.
     sender: mpsc::WeakSender<Outgoing>,
     queue: mpsc::Receiver<Outgoing>,
+    /// Where the coordinator's own messages go, such as phase-two tasks.
     pushed: Queues,
     waiting: Calls,
     /// A coordinator has accepted this proxy at least once.
@@ -195,8 +202,9 @@ impl Connection {
             if self.queue.is_closed() && self.queue.is_empty() {
                 return;
             }
-            // The proxies that own the name may be disconnected briefly, and must find it free when they
-            // return. A proxy that was accepted before is such an owner, so it does not wait.
+
+            // A refused name gets a long pause. The proxies that own it may be disconnected briefly, and must find it free when
+            // they return. A proxy that was accepted before is such an owner, so it does not wait that long.
             let pause = match (taken && !self.known, self.rejected) {
                 (true, _) => NAME_IN_USE_PAUSE,
                 (false, true) => REJECTED_PAUSE,
@@ -275,7 +283,8 @@ impl Connection {
         self.shared.primaries.now(tokio::time::Instant::now())
     }
 
-    /// The stream is open once the coordinator has accepted the hello.
+    /// Opens a stream to a remote coordinator. Its first frame has the hello, this proxy's open branches, and the subscription to
+    /// the lock events. The stream is open once the coordinator has accepted the hello, and its log has passed `verify_log`.
     async fn open_remote(&self, address: &str) -> Result<Stream, End> {
         let hello = hello(&self.options.proxy, self.current_resources().await, &self.options.tenant);
         let open_branches = self.shared.open_branches.list(unanswered_begins(&self.waiting));
@@ -425,7 +434,9 @@ impl Connection {
         if let Some(why) = self.shared.log().as_ref().and_then(contradicts) {
             return Err(why);
         }
-        // Each leader is verified once, unless a new check is requested meanwhile.
+
+        // Ask the databases once for each leader, and again if `reverify` has cleared `verified`. A `run` is one period of
+        // leadership.
         let same = self.shared.log().as_ref().is_some_and(|before| before.run == now.run);
         if !(self.shared.verified.swap(true, Ordering::AcqRel) && same)
             && let Some(verifier) = self.shared.verifier.get()
@@ -490,6 +501,8 @@ fn admit(outgoing: Outgoing, waiting: &Calls) -> Option<wire::ProxyMessage> {
         Outgoing::Call { id, body, reply } => {
             let message = wire::ProxyMessage { id, body: Some(body.clone()) };
             let mut waiting = locked(waiting);
+
+            // Calls whose callers have given up stay in the map until they are answered. Drop them when they pile up.
             if waiting.len() >= 2 * super::CALLS {
                 waiting.retain(|_, call| call.is_wanted());
             }
@@ -504,6 +517,8 @@ fn unanswered(waiting: &Calls) -> Vec<wire::FromProxy> {
     let mut waiting = locked(waiting);
     waiting.retain(|_, call| call.is_wanted());
     let mut frames = Vec::new();
+
+    // Starting at the limit makes the first call open a frame.
     let mut bytes = FRAME_BYTES;
     for (id, call) in waiting.iter() {
         if bytes >= FRAME_BYTES {
@@ -556,12 +571,17 @@ async fn read(
 fn deliver(waiting: &Calls, id: u64, answer: Answer) {
     let mut waiting = locked(waiting);
     let Some(Waiting { body, caller }) = waiting.remove(&id) else { return };
+
+    // With `accepted_at`, the call goes back into `waiting` as an accepted begin. `reply` is the caller, if it still needs this
+    // answer.
     let (accepted_at, reply) = match (caller, &answer) {
         (Caller::Waits(reply), Answer::Accepted) => (Some(Instant::now()), Some(reply)),
         (Caller::Waits(reply), _) => (None, Some(reply)),
+        // The begin was sent again, and is still not known to be logged.
         (Caller::Accepted(at), Answer::Accepted | Answer::NotLeader(_) | Answer::Unavailable(_)) => {
             (Some(at), None)
         }
+        // The begin has been logged or refused.
         (Caller::Accepted(_), _) => (None, None),
     };
     waiting.extend(accepted_at.map(|at| (id, Waiting { body, caller: Caller::Accepted(at) })));

@@ -1,14 +1,12 @@
 //! The way to a coordinator in the same process. Nothing is encoded, and no queue lies in between.
 //!
-//! The caller's own task runs the leader's handler. A report takes effect before the call returns. A request that the
-//! leader can answer from its memory is answered then too, as most notices of
-//! open branches are. Only a request that must wait, for the log or for a lock, becomes a task of the coordinator.
+//! The caller's own task runs the leader's handler, because a hand-over to another task would cost more than most calls. A report
+//! takes effect before the call returns. A request that the leader can answer from its memory is answered then too, as most
+//! notices of open branches are. Only a request that must wait, for the log or for a lock, becomes a task of the coordinator.
+//! That task also lets a commit outlive its caller.
 //!
-//! There is still a stream, in the sense that it starts with a hello and that reservations end with it. When it is
-//! replaced, each caller repeats its own request.
-//!
-//! A hand-over to another task would cost more than most calls. A request that waits gets a task so that a commit
-//! outlives its caller.
+//! There is still a stream, in the sense that it starts with a hello and that reservations end with it. When it is replaced, each
+//! caller repeats its own request.
 
 use super::Client;
 use super::outgoing::Outgoing;
@@ -67,8 +65,8 @@ impl Client {
         let _ = self.shared.embedded.set(coordinator);
     }
 
-    /// Sends a message that has no answer: to the embedded leader, or else into the queue of the connection. Returns the
-    /// message if that queue is full.
+    /// Sends a message that has no answer: to the embedded leader, or else into the queue of the connection. Returns `None` on
+    /// success, and the message if that queue is full.
     pub(super) fn try_send(&self, message: FromProxy) -> Option<Outgoing> {
         // The slot stays locked while the message is queued, so a stream that opens now finds it there.
         let leader = self.shared.slot.leader();

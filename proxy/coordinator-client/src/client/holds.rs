@@ -52,6 +52,7 @@ const MAX_RESENT_KEYS: usize = 10_000;
 #[derive(Default)]
 pub(super) struct Holds(Mutex<Registry>);
 
+/// All reservations of this proxy's sessions, including those that were requested from the leader.
 #[derive(Default)]
 struct Registry {
     all: HashMap<Ticket, Entry, RandomState>,
@@ -72,6 +73,7 @@ struct Entry {
 /// Who knows of a reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KnownTo {
+    /// It is a hold that has not been sent.
     ThisProxy,
     /// It was requested from the leader, and may still wait in that queue.
     Queue,
@@ -99,6 +101,7 @@ impl Holds {
     }
 }
 
+/// The keys of a request, each with its mode. Its `parents`, the rows that foreign key checks will lock, count as shared.
 fn keys_of(request: &Reserve) -> impl Iterator<Item = (&LockKey, Mode)> {
     with_modes(&request.keys, &request.shared).chain(with_modes(&[], &request.parents))
 }
@@ -106,6 +109,7 @@ fn keys_of(request: &Reserve) -> impl Iterator<Item = (&LockKey, Mode)> {
 impl Registry {
     /// Whether the leader would make this request wait for another session of this proxy.
     fn is_contended(&self, request: &Reserve) -> bool {
+        // Equal xids never conflict. That includes two local transactions, which both have none: their database orders them.
         let is_rival = |ticket: Ticket| {
             self.all.get(&ticket).is_some_and(|Entry { request: other, .. }| {
                 other.xid != request.xid
@@ -180,7 +184,8 @@ impl Client {
         self.shared.holds.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes a reservation. If it needs a place in the leader's queue, the request is returned, and the caller must send it.
+    /// Notes a reservation. `None` means that it is a hold, and the statement may run at once. If it needs a place in the
+    /// leader's queue, the request is returned, and the caller must send it.
     pub(super) fn note_hold(&self, request: Reserve, rivalry: Rivalry) -> Option<Reserve> {
         let mut holds = self.holds();
         let has_rival = rivalry.may_be_wanted_elsewhere || holds.is_contended(&request);

@@ -15,6 +15,7 @@ use std::time::Duration;
 /// How long the end of a branch is sent again. No transaction stays undecided for longer.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// This proxy's open branches, by xid and branch id.
 pub(super) struct Registry {
     /// A random id of this client, which stays the same from stream to stream.
     reporter: u64,
@@ -32,7 +33,8 @@ impl Registry {
         self.branches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The list for a new stream, which will repeat these unanswered `begins`.
+    /// The list for a new stream. `begins` are the transactions whose begin may not be logged yet, and which that stream will
+    /// send again.
     pub(super) fn list(&self, begins: Vec<Xid>) -> FromProxy {
         FromProxy::OpenBranches(OpenBranches {
             reporter: self.reporter,

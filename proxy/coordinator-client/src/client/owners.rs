@@ -19,6 +19,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Owners {
     proxy: String,
+    /// The id of the owner that stands for this proxy's gateways.
     gateway: OnceLock<String>,
     state: Mutex<State>,
     changed: Notify,
@@ -81,7 +82,8 @@ impl Client {
 
     /// Returns once the leader knows of an owner that a session has announced.
     pub async fn confirm_owner(&self, id: &str) -> Result<(), CallError> {
-        // The leader reads a stream in order, so its answer to any later request shows that it has the report.
+        // The leader reads a stream in order, so its answer to any later request shows that it has the report. That request asks
+        // for the status of an xid that was just made up.
         let confirm = async {
             if let Some(unsent) = self.try_send(FromProxy::Owner(id.to_owned(), Presence::Announced)) {
                 let _ = self.queue.send(unsent).await;

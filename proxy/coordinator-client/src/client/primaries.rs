@@ -5,6 +5,9 @@
 //! is refused, or that is undecided. While it is undecided, the leader starts a numbered *round*, in which the proxies probe
 //! again. The *maintainer* is the proxy that the leader has chosen for a database's background work. See
 //! `atone_protocol::primaries`.
+//!
+//! The table `atone.progress` holds a time that proxies keep advancing. A server that shows an older time than it is known to
+//! have had has been restored, or has lost commits in a failover. A *hello* is the first message of a stream to the leader.
 
 use super::Client;
 use atone_protocol::primaries::{Evidence, Maintainer, Progress, Standing, Verdict};
@@ -91,7 +94,7 @@ impl Primaries {
         self.served.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a probe's result. Returns whether to report it.
+    /// Records a probe's result. Returns whether to report it, which is when it has changed or the last report is old.
     fn seen(&self, now: Instant, probed: &Resource) -> bool {
         let mut all = self.served();
         // After a reload, the old address is probed until its sessions have ended.
@@ -101,6 +104,8 @@ impl Primaries {
         let found = (probed.primary.clone(), probed.evidence.unusable, probed.evidence.round);
         let report =
             found != (primary.clone(), *unusable, *round) || now - served.reported_at >= REPORT_INTERVAL;
+
+        // The server was read-only or failed the proxy's checks, and is usable again. A refusal from that time no longer holds.
         if *unusable && !found.1 {
             served.verdict.take_if(|verdict| matches!(verdict.standing, Standing::Refused(_)));
         }
@@ -243,7 +248,8 @@ impl Client {
         }
     }
 
-    /// Reports what a server has kept. If the report is dropped, the next probe repeats it.
+    /// Reports which branches a server still has, so that the leader can find lost commits. If the report is dropped, the next
+    /// probe repeats it.
     pub fn report_contents(&self, contents: atone_protocol::primaries::Contents) {
         self.send_or_drop(FromProxy::Contents(contents));
     }
@@ -253,7 +259,8 @@ impl Client {
         self.shared.primaries.served().get(resource).map_or(0, |served| served.progress)
     }
 
-    /// Reports a time that the proxy has written, or misses. If the report is dropped, the next one makes up for it.
+    /// Reports a time that the proxy has written to `atone.progress`, or that the server has lost from there. If the report is
+    /// dropped, the next one makes up for it.
     pub fn report_progress(&self, report: Progress) {
         if let Some(served) = self.shared.primaries.served().get_mut(&report.resource)
             && served

@@ -56,6 +56,7 @@ pub async fn accepts(
         return Ok(Some(stream.log));
     }
 
+    // Try each address once, and follow redirects to the leader.
     let mut rest = options.coordinators.clone();
     let mut requested = BTreeSet::new();
     while let Some(address) = rest.pop() {

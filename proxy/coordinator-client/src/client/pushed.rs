@@ -19,6 +19,7 @@ impl Queues {
     pub(super) fn handle(&self, message: ToProxy, shared: &Shared) -> Option<FromProxy> {
         match message {
             ToProxy::Task(task) => {
+                // A queued task has no reply yet. One that finds no room is reported back, so that the leader repeats it.
                 let refused = self.tasks.try_send(task).err()?.into_inner();
                 let busy = TaskOutcome::Retry("the proxy's task queue is full".to_owned());
                 Some(FromProxy::Report { task: refused.id, outcome: busy, primary: String::new() })
@@ -54,6 +55,8 @@ impl Queues {
                 None
             }
             ToProxy::Verdict(verdict) => {
+                // The verdict says whether a database's server is the primary. After a failover, undone changes may have come
+                // back, so the lease on the lock view ends. A verdict that only has a newer time is routine.
                 if !shared.primaries.only_advances_progress(&verdict) {
                     shared.view.drop_lease();
                 }

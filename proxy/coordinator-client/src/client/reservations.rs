@@ -38,7 +38,8 @@ impl Client {
         }
     }
 
-    /// DDL waits for all that have reserved keys in its tables, so the leader must know of them first.
+    /// Sends all of this proxy's holds before a request of DDL, which is recognized by its *fence* key for a whole table. DDL
+    /// waits for all sessions that have reserved keys in its tables, so the leader must know of them first.
     fn announce_users_if_ddl(&self, reserve: &Reserve) {
         if reserve.keys.iter().chain(&reserve.shared).any(LockKey::is_fence) {
             self.send_all_holds();

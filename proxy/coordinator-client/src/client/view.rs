@@ -9,6 +9,9 @@
 //! * `read_confirmed` first sends the leader a *question* for the position of its newest event.
 //!
 //! A *hold* is a reservation that nobody else wants, and that the leader need not know at once. See `super::holds`.
+//!
+//! A `Moment` is a time on the view's logical clock. A read is checked against the branches that were undecided between a moment
+//! before it and a moment after it, which form its *window*. *Peers* are other proxies that serve the same database.
 
 use super::holds::{Rivalry, SEND_AFTER};
 use super::{CallError, Client, ClosedTables, TIMEOUT};
@@ -35,9 +38,11 @@ const MAX_QUEUED_ROLLBACKS: usize = 1_024;
 /// The view, and the signals for the task that maintains it.
 pub(super) struct SharedView {
     state: Mutex<State>,
+    /// A random id of this process, by which the leader tells whose lease a stream has.
     proxy: u64,
     /// The number of the next stream.
     streams: AtomicU64,
+    /// This signal and the next three each wake one loop of `maintain`.
     lease_wanted: Notify,
     ack_due: Notify,
     holds_due: Notify,
@@ -104,7 +109,7 @@ impl State {
     }
 }
 
-/// Whether this proxy takes leases.
+/// Whether this proxy has ever asked for a lease, and whether it still may.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
 enum Leasing {
     #[default]
@@ -166,7 +171,8 @@ impl SharedView {
         }
     }
 
-    /// Lets an embedded leader apply its events directly, until the next call of [`Self::end_stream`].
+    /// Lets an embedded leader apply its events directly, until the next call of [`Self::end_stream`]. The sink returns whether
+    /// its stream is still open.
     pub(super) fn sink(self: &Arc<Self>) -> Sink {
         let shared = Arc::clone(self);
         let next_stream = self.streams.load(Ordering::Relaxed);
@@ -180,6 +186,7 @@ impl SharedView {
         })
     }
 
+    /// The stream has ended. Advancing its number disables its sink.
     pub(super) fn end_stream(&self) {
         self.streams.fetch_add(1, Ordering::Relaxed);
         self.state().view.end_stream();
@@ -431,12 +438,14 @@ impl DatabaseView {
             || state.view.last_known(&self.resource).is_some_and(|known| known.is_contended(&request));
         drop(state);
 
-        // Without a snapshot, only the leader knows. While DDL waits or runs, it must see every user of the tables.
+        // The leader should be asked in three cases. The view has no snapshot, so only the leader knows the locks. Workers on
+        // other proxies may choose the same rows. Or DDL waits or runs, and must see every user of the tables.
         let prefers_leader =
             !has_snapshot || has_peers && unseen == UnseenRivals::OtherWorkers || !self.closed.is_empty();
         match self.client.note_hold(request, Rivalry { may_be_wanted_elsewhere, prefers_leader, has_peers }) {
             Some(request) => Reserving::Contended(request),
             None => {
+                // The other proxies must learn of the hold if it lasts.
                 if has_peers {
                     self.client.shared.view.holds_due.notify_one();
                 }

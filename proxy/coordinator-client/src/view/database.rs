@@ -5,6 +5,10 @@
 //!
 //! A *gap* is the time between two streams, as during an election. A branch may be registered and end in a gap without the view
 //! ever seeing it. The leader's counts of released branches show whether that has happened.
+//!
+//! A `Moment` is a time on the view's logical clock, and a `Window` is two moments around a statement's snapshot. A *reservation*
+//! is a session's place in the queue for a global lock. In the queries, `xid` is the asking session's own transaction, whose
+//! locks never count.
 
 mod reads;
 
@@ -34,6 +38,10 @@ const MAX_IDLE_COLUMN_SETS: usize = 16;
 const MAX_GAPS: usize = 64;
 
 /// The undecided branches of one database, and the keys that other proxies have reserved there.
+///
+/// `branches` has the branches, and `locks`, `tables` and `table_names` are indexes of it. `reserved` is an index of
+/// `reservations`. A new stream rebuilds all of those from its snapshot. `continue_from` then takes over the branches' times and
+/// the history: `undone`, `committed`, and the three fields about gaps.
 #[derive(Default)]
 pub struct Database {
     /// The leader's counts as of the last event. `None` if the leader keeps none yet.
@@ -144,6 +152,7 @@ impl Database {
         let start = self.branches.values().map(|branch| branch.registered_at).min().unwrap_or(now);
         self.branches.values_mut().for_each(|branch| branch.registered_at = start);
 
+        // This is the first stream, so all earlier time is a gap. Undos were missed in it unless the leader has counted none.
         let Some(mut previous) = previous else {
             self.unseen_end = now;
             if self.releases.is_none_or(|releases| releases.undone > 0) {
@@ -151,10 +160,13 @@ impl Database {
             }
             return;
         };
+
+        // Compare the leader's counts before and after the gap. Without counts, assume that there were undos.
         let counts = previous.releases.zip(self.releases);
         let has_undos = counts.is_none_or(|(before, after)| after.undone != before.undone);
 
-        // The branches that the snapshot lacks have ended. If any was undone, it is not known which.
+        // A branch that both streams have keeps its earlier times. The branches that the snapshot lacks have ended. If any was
+        // undone, it is not known which, so all count as undone.
         let mut ended = Vec::new();
         for (id, branch) in &previous.branches {
             match self.branches.get_mut(id) {
@@ -177,7 +189,8 @@ impl Database {
         self.forgotten_gap = previous.forgotten_gap;
         self.unseen_end = previous.unseen_end;
 
-        // A branch may also have come and gone between the two streams.
+        // A branch may also have come and gone between the two streams. For example, the count has grown by 3, but only 2 known
+        // branches have ended. If the two numbers are equal, nothing was missed.
         let released = counts.and_then(|(before, after)| after.all.checked_sub(before.all));
         if released == Some(ended.len() as u64) {
             return;
@@ -271,7 +284,8 @@ impl Database {
             }
         }
 
-        // Remember the branch if a running statement may have to react to its end.
+        // Remember the branch if a running statement may have to react to its end. That is so after an undo. After a commit it is
+        // so only if the transaction had several branches here. A branch without exclusive keys has written nothing.
         let has_siblings = || self.branches_of(branch.xid).next().is_some() || self.committed.has(branch.xid);
         let history = match outcome {
             _ if branch.keys.is_empty() => return,
@@ -330,8 +344,11 @@ impl Database {
         self.undone.has(xid) || self.branches_of(xid).next().is_some_and(|one| one.status != TxStatus::Active)
     }
 
-    /// Whether a check would pass without waiting.
+    /// Whether a check would pass without waiting: no other transaction has a conflicting lock on its keys, its tables, or its
+    /// parent tables.
     pub fn is_free(&self, check: &Check) -> bool {
+        // An exclusive *existence* key means that its holder has added or removed a referenced row. A rollback could then remove
+        // a parent that the caller's rows refer to.
         let may_remove_parent = |table: &String| {
             let mut keys = self.holders_in(table, check.xid).flat_map(|branch| keys_in(&branch.keys, table));
             keys.any(|key| key.index().starts_with(EXISTENCE))
@@ -355,13 +372,16 @@ impl Database {
 
     /// Whether the view has every undone branch that a snapshot from this window may include, in the tables for which `is_meant` holds.
     fn has_undos_of(&self, window: Window, is_meant: impl Fn(&str) -> bool) -> bool {
+        // A gap matters if it has ended within the window. The view was current at `until`, so a gap that has ended later has
+        // also begun later, and its branches are too new for the snapshot.
         let mut later_gaps = self.gaps.iter().take_while(|gap| **gap > window.since);
         let has_gap = self.forgotten_gap > window.since || later_gaps.any(|gap| *gap <= window.until);
         !has_gap && self.undone.has_all_after(window.since, is_meant)
     }
 
-    /// The branches of the transactions that have committed after a moment, and have several branches that
-    /// `concern` a read. That read may have seen the first branch, and missed the second, unless all had committed locally by then.
+    /// The branches of the transactions that have committed after `since`, and have several branches that `concern` a read. That
+    /// read may have seen the first branch and missed the second. It cannot have if all were reported by `since`, because a
+    /// branch reports only after its local commit.
     fn split_commits_since(&self, since: Moment, concern: impl Fn(&Branch) -> bool) -> Vec<&Branch> {
         let writers: Vec<_> = self.committed.ended_after(since).filter(|branch| concern(branch)).collect();
         // One log entry releases all branches of a transaction, so they are neighbors.
@@ -402,7 +422,7 @@ impl Database {
         names.dedup();
         let tables = (*scope != Scope::Everything).then_some(&names[..]);
 
-        // Copy them, with as many keys as were asked for.
+        // Copy them, with as many keys as were asked for. All share one budget, but each branch may have at least one key.
         let mut branches = Vec::new();
         let mut budget = MAX_LISTED_KEYS;
         for branch in

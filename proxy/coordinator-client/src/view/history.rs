@@ -48,6 +48,8 @@ impl History {
         if let Some(branches) = self.transactions.remove(&branch.xid).filter(|branches| *branches > 1) {
             self.transactions.insert(branch.xid, branches - 1);
         }
+
+        // With too many tables, one moment, `floor`, stands for all of them.
         if self.forgotten.len() > MAX_TABLES {
             self.forgotten.clear();
             self.floor = end;
@@ -71,6 +73,8 @@ impl History {
 
     /// Whether [`Self::ended_after`] has every branch that wrote a table for which `is_meant` holds.
     pub(crate) fn has_all_after(&self, since: Moment, is_meant: impl Fn(&str) -> bool) -> bool {
+        // Either nothing that ended after `since` was forgotten, or the record by table reaches back that far and has none of
+        // these tables.
         self.last_forgotten <= since
             || self.floor <= since
                 && !self.forgotten.iter().any(|(table, last)| *last > since && is_meant(table))

@@ -56,8 +56,10 @@ impl LeasePolicy {
         let has_new_checks = self.new_checks > 0;
         self.add_new_counts(now);
         self.used_at = match self.used_at {
+            // Without a lease: take one if the pause is over and the branches are few enough.
             None if self.paused_until.is_some_and(|until| now < until) => None,
             None => (self.branches <= TAKE_AT_MOST * self.checks).then_some(now),
+            // With a lease: give it up if the branches are too many, and otherwise keep it until the proxy is idle.
             Some(_) if self.branches > KEEP_AT_MOST * self.checks => {
                 self.paused_until = Some(now + PAUSE);
                 None
@@ -71,6 +73,10 @@ impl LeasePolicy {
     /// Ages the weighted counts, and adds the new ones as if they had been spread evenly since the last decision.
     fn add_new_counts(&mut self, now: Instant) {
         let elapsed = self.decided_at.replace(now).map_or(Duration::ZERO, |before| now - before);
+
+        // A count of age `t` has the weight `exp(-t)`, with `t` in time constants. The new counts get the mean of that weight
+        // over the elapsed time. After one half-life, the old counts weigh 0.5 and the new ones 0.72. For a very short time the
+        // mean is 1, and the division is avoided.
         let time_constants = elapsed.div_duration_f64(HALF_LIFE) * std::f64::consts::LN_2;
         let old_weight = (-time_constants).exp();
         let new_weight = if time_constants > 0.01 { (1.0 - old_weight) / time_constants } else { 1.0 };

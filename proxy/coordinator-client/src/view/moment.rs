@@ -1,4 +1,7 @@
 //! The view's clock, by which a proxy tells which branches a read may have seen.
+//!
+//! The *view* is the proxy's copy of the global locks. It is *current* at a moment if it has every lock that has been granted by
+//! then.
 
 use atone_protocol::Xid;
 

@@ -1,4 +1,11 @@
 //! The values that a MySQL column can hold. The server cuts or rejects others, depending on `sql_mode`.
+//!
+//! The limits serve three purposes:
+//!
+//! * `cut` predicts the key that an INSERT really stores.
+//! * `stores_exactly` tells whether an undo can write an old value back.
+//! * The `holds_…` methods tell whether a column of a history table accepts what a trigger inserts there. An undo fires the
+//!   trigger with the row's old values, and must not fail on them.
 
 /// More characters than the text of any number, date or time has.
 const SCALAR_LENGTH: u64 = 70;
@@ -16,6 +23,7 @@ pub struct ColumnLimits {
     charset: Option<String>,
 }
 
+/// The values of a column's type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Range {
     /// Strings of at most this many characters, or bytes.
@@ -45,6 +53,8 @@ impl ColumnLimits {
             true => Range::Integers(0, (1 << bits) - 1),
             false => Range::Integers(-(1 << (bits - 1)), (1 << (bits - 1)) - 1),
         };
+
+        // The numbers in parentheses, as in `decimal(10,2)`.
         let arguments = full_type.split(['(', ')']).nth(1).unwrap_or_default().split(',');
         let arguments = Vec::from_iter(arguments.map_while(|number| number.parse::<u16>().ok()));
         let range = match (data_type, &arguments[..]) {
@@ -76,6 +86,7 @@ impl ColumnLimits {
 
     /// The value that the column stores for this literal outside strict mode, as SQL. A string's literal is in hexadecimal.
     pub fn cut(&self, literal: String) -> String {
+        // In `x'6162'`, the digits are between the quotes, two for each byte.
         let bytes = literal.split('\'').nth(1).map_or(0, |digits| digits.len() / 2);
         match (self.range, literal.parse::<i128>()) {
             (Range::Length(length), _) if bytes > length as usize => format!("LEFT({literal}, {length})"),
@@ -108,6 +119,9 @@ impl ColumnLimits {
                 else {
                     return false;
                 };
+
+                // Round to `scale` decimals, and clamp to the largest value, which is 999.99 for `FLOAT(5,2)`. The image is
+                // stored exactly if that changes no bit.
                 let power = |exponent: i32| format!("1e{exponent}").parse().unwrap_or(f64::INFINITY);
                 let rounded =
                     value.floor() + ((value - value.floor()) * power(scale)).round_ties_even() / power(scale);
@@ -146,16 +160,20 @@ impl ColumnLimits {
     fn has_characters_of(&self, other: &Self) -> bool {
         let is_bytes = other.charset.is_none() && matches!(other.range, Range::Length(_));
         match (self.charset.as_deref(), other.charset.as_deref()) {
+            // This column is binary, so it takes any bytes.
             (None, _) => true,
             (Some(own), Some(other)) => {
                 own == other || own == "utf8mb4" || own == "utf8mb3" && other == "latin1"
             }
+            // The other column has no character set. The text of a number or time is ASCII, and JSON needs `utf8mb4`. Raw bytes
+            // may be invalid in any character set.
             (Some(own), None) => !is_bytes && (other.range != Range::Json || own == "utf8mb4"),
         }
     }
 
     /// Whether this column can hold every value of the other column but NULL. It is false when in doubt.
     pub(crate) fn holds_values_of(&self, other: &Self) -> bool {
+        // The sign is no obstacle if this column is signed, or the other has no negative values either.
         let is_signed = !self.full_type.contains("unsigned") || other.full_type.contains("unsigned");
         match (self.range, other.range) {
             _ if self.full_type == other.full_type && self.charset == other.charset => true,
@@ -165,15 +183,18 @@ impl ColumnLimits {
             }
             // With fewer decimals, rounding may carry into a further digit.
             (Range::Decimal(digits), Range::Decimal(other)) => is_signed && other < digits,
+            // Two strings whose lengths count the same unit, characters or bytes.
             (Range::Length(own), Range::Length(length))
                 if self.charset == other.charset
                     && self.full_type.contains("char") == other.full_type.contains("char") =>
             {
                 length <= own
             }
+            // A string holds any other value whose text fits.
             (Range::Length(_), _) => {
                 other.text_length().is_some_and(|length| self.holds_text(length, [other].into_iter()))
             }
+            // A DATETIME holds a DATE, a DATETIME or a TIMESTAMP.
             (Range::Scalar, Range::Scalar) if self.full_type.starts_with("datetime") => {
                 ["date", "timestamp"].iter().any(|name| other.full_type.starts_with(name))
             }
@@ -185,9 +206,11 @@ impl ColumnLimits {
         }
     }
 
-    /// Whether it holds the negative of every difference between two values of the other column, if it holds that difference.
+    /// Whether it holds the negative of every difference between two values of the other column, if it holds that difference. A
+    /// trigger that logs `NEW.n - OLD.n` logs the negative in the undo.
     pub(crate) fn holds_differences_of(&self, other: &Self) -> bool {
-        // The smallest integer of a type has no negative.
+        // The smallest integer of a type has no negative, so no difference may reach it. For example, the differences of a
+        // TINYINT go down to -128 - 127 = -255, which a SMALLINT can negate.
         let is_symmetric = match (self.range, other.range) {
             (Range::Integers(least, _), Range::Integers(low, high)) => least < low - high,
             (Range::Decimal(_), Range::Integers(low, _)) => low > i64::MIN.into(),

@@ -28,7 +28,8 @@ pub struct DeclaredCounters {
     version_columns: Arc<[VersionColumn]>,
 }
 
-/// The usable declarations of one table, with the catalog's spelling of names.
+/// The usable declarations of one table, with the catalog's spelling of names. Each counter has the `Direction` in which its
+/// updates may share a row's lock.
 #[derive(Debug, Default)]
 pub struct CounterColumns {
     pub counters: Vec<(String, Direction)>,
@@ -46,12 +47,12 @@ impl DeclaredCounters {
         self.counters.is_empty()
     }
 
-    /// Whether `schema.table` has any.
+    /// Whether a counter is declared for `schema.table`.
     pub fn covers(&self, table: &str) -> bool {
         self.counters.iter().any(|counter| WriteRules::names(&counter.table, table))
     }
 
-    /// `None` if the table has none that it can use.
+    /// The counters of a table. `None` if it has none that it can use.
     pub fn of(&self, entry: &Entry) -> Option<CounterColumns> {
         let declared = self.counters.iter().filter(|counter| WriteRules::names(&counter.table, &entry.name));
         declared.filter_map(|counter| CounterColumns::resolve(counter, entry).ok()).reduce(|mut all, more| {
@@ -62,7 +63,7 @@ impl DeclaredCounters {
         })
     }
 
-    /// What an undo in this table must know of them.
+    /// The columns that an undo in this table must treat specially: counters, ignored columns and version columns.
     pub fn for_undo(&self, entry: &Entry) -> DeclaredColumns {
         let CounterColumns { counters, mut ignored, mut versions } = self.of(entry).unwrap_or_default();
         let declared =
@@ -93,7 +94,9 @@ impl DeclaredCounters {
         assignments: impl FnOnce() -> Option<Vec<Assignment>>,
     ) -> bool {
         let (Some(columns), Ok(table)) = (self.of(entry), &entry.table) else { return false };
-        // A column that is added to may be a version. An optimistic lock would not notice an undo that leaves it alone.
+
+        // `direction` is set for `c = c ± value`. An ignored column that is added to may be a version, and an optimistic lock
+        // would not notice an undo that leaves it alone. So it counts as ignored only if it is known as a version.
         let is_ignored = |one: &Assignment| {
             let allowed = if one.direction.is_some() { &columns.versions } else { &columns.ignored };
             spelled(table, &one.column).is_ok_and(|name| allowed.contains(&name))
@@ -132,7 +135,8 @@ impl CounterColumns {
         }
         ignored.extend(versions.iter().cloned());
 
-        // Neither the counter nor an ignored column may be part of a key.
+        // Neither the counter nor an ignored column may be part of a key. On PostgreSQL it is not known which columns an index
+        // expression or condition reads, so any such unique index rules the table out.
         if !entry.knows_index_inputs()
             && table.derived.iter().flat_map(|index| index.names()).any(|part| table.column(part).is_none())
         {
@@ -190,6 +194,7 @@ pub fn quantity_columns(entry: &Entry) -> BTreeSet<usize> {
     (0..table.columns.len()).filter(|at| is_quantity(&table.columns[*at].name)).collect()
 }
 
+/// Whether a column has one of the types that are listed for its dialect. A MySQL column with ZEROFILL never counts.
 fn has_type(entry: &Entry, table: &Table, column: &str, [mysql, postgres]: &Types) -> bool {
     match table.column(column).map(|at| &table.columns[at].kind) {
         Some(ColumnKind::Postgres(kind)) => {

@@ -8,6 +8,9 @@
 //! the undo.
 //!
 //! The *enlisted name* of a table is the name under which the coordinator records that global transactions use it.
+//!
+//! To *capture* a table is to read the before and after images of its written rows. *Stored* columns are those that are not
+//! generated. On PostgreSQL an undo normally *suppresses* triggers, so that they do not fire. On MySQL it cannot.
 
 use super::column_limits::ColumnLimits;
 use super::expressions::{Dependence, ZonedExpression};
@@ -166,7 +169,8 @@ pub struct PostgresEntry {
     pub index_values: IndexValues,
     /// The default of each stored column.
     pub defaults: Vec<Option<ColumnDefault>>,
-    /// See [`TableKeys::exact_indexes`].
+    /// The unique indexes on expressions whose values the proxy computes exactly as the index compares them. See
+    /// [`TableKeys::exact_indexes`].
     pub exact_indexes: Vec<String>,
     /// Its owner's code may run as the service account.
     pub(crate) trusted: bool,
@@ -182,16 +186,18 @@ pub struct PostgresEntry {
     pub identities: Vec<String>,
 }
 
-/// What a PostgreSQL table has beyond the list of a plain one.
+/// What a PostgreSQL table has beyond the list of a plain one. Apart from `refusal`, each field names something that a commit
+/// must prove.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Unlisted {
     /// Why no write is accepted, if there is no proof for what it has.
     pub(crate) refusal: Option<String>,
-    /// The columns of other types. The server must give their old values back unchanged.
+    /// The columns whose types are not listed. The commit must prove that the server gives their old values back unchanged.
     pub columns: Vec<String>,
-    /// Why the server may reject a kind of statement on the table. It must plan those of the undo.
+    /// Why the server may reject a kind of statement on the table. The commit must prove that the server can plan the undo's
+    /// statements.
     pub(crate) statements: Option<String>,
-    /// An index or a property of another kind. A temporary copy of the table must accept the old rows.
+    /// An index or a property that is not listed. The commit must prove that a temporary copy of the table accepts the old rows.
     pub(crate) storage: Option<String>,
 }
 
@@ -203,12 +209,14 @@ impl Unlisted {
 }
 
 impl PostgresEntry {
-    /// Whether its statements run as its owner, although it has no code itself.
+    /// Whether the service account's statements on the table run as its owner, although its expressions call no function that may
+    /// run SQL.
     pub(crate) fn is_read_as_owner(&self) -> bool {
         self.runs_as_owner.is_some() && self.dependence < Dependence::Code
     }
 
-    /// Whether the service account can read the table with its usual settings, without asking who may.
+    /// Whether the service account can read the table as itself, and with its usual settings. Otherwise it needs a `Runner`,
+    /// which chooses the role and the settings for the statements.
     pub(crate) fn needs_no_runner(&self) -> bool {
         self.trusted && self.dependence == Dependence::Row
     }
@@ -342,14 +350,15 @@ impl Entry {
         ID_TABLES.iter().any(is_it)
     }
 
-    /// Whether `exclude_sequence_tables` covers it by its columns.
+    /// Whether `exclude_sequence_tables` covers it by its columns. Hibernate's form counts only on MySQL, because Hibernate has
+    /// real sequences on PostgreSQL. A table with triggers that an undo would fire never counts.
     pub fn is_sequence_table(&self) -> bool {
         let is_hibernates =
             matches!(self.specific, DialectEntry::MySql(_)) && self.looks_like_sequence_table();
         (is_hibernates || self.is_known_id_table()) && self.triggers.is_empty()
     }
 
-    /// Whether it is never locked or undone.
+    /// Whether it is never locked or undone. Unlike `is_excluded`, this includes the proxy's outbox and barrier tables.
     pub fn is_unprotected(&self, rules: &atone_proxy_config::WriteRules) -> bool {
         rules.excludes(&self.name)
             || rules.excludes_sequence_tables && self.is_sequence_table() && self.cascades.is_empty()

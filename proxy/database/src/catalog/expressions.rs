@@ -21,6 +21,7 @@ pub struct ZonedExpression {
     pub(crate) sql: String,
     /// The stored columns that it reads, directly or through generated columns.
     pub(crate) inputs: BTreeSet<String>,
+    /// Which times it converts with the session's zone.
     pub(crate) converts: Converts,
 }
 

@@ -23,7 +23,8 @@ impl Default for LoadTurns {
 }
 
 impl LoadTurns {
-    /// Waits until no other session is loading this table. Look into the cache again afterwards.
+    /// Waits until no other session is loading this table. Look into the cache again afterwards. `None` means that the wait has
+    /// timed out, and the caller goes on without the lock.
     pub(crate) async fn take(&self, table: impl Hash) -> Option<MutexGuard<'_, ()>> {
         let lock = &self.locks[self.hasher.hash_one(table) as usize % LOCKS];
         tokio::time::timeout(PATIENCE, lock.lock()).await.ok()

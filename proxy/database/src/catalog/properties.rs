@@ -1,4 +1,10 @@
 //! The properties of an [`Entry`] that each dialect answers in its own way. Shared code uses these, and never tests the dialect.
+//!
+//! An `Entry` is the catalog's description of a table. The dialects differ most in triggers. On PostgreSQL an undo *suppresses*
+//! them, and one that it cannot suppress *blocks* it. On MySQL the undo fires them, so they are *analyzed*.
+//!
+//! A table is *plain* if all its types, indexes and properties are *listed* as safe for an undo. A write to any other table is
+//! refused, or must *prove* at its commit that the server would accept the undo.
 
 use super::{
     column_limits::ColumnLimits,
@@ -135,6 +141,8 @@ impl Entry {
     /// afterwards, if it has kept its key.
     pub fn unstorable_column(&self, before: &Row, result: Option<&Row>) -> Option<&str> {
         let columns = self.table.as_ref().ok()?.columns.iter().enumerate();
+
+        // The undo writes the columns that have changed, or all of them if it must insert the row again.
         let mut written =
             columns.filter(|(at, _)| result.is_none_or(|result| result.0[*at] != before.0[*at]));
         let (_, column) = written.find(|(at, column)| {
@@ -255,8 +263,8 @@ impl Entry {
         }
     }
 
-    /// Whether the proxy computes this derived index's values as the server does.
-    /// See [`TableKeys::exact_indexes`](atone_undo_log::images::postgres::TableKeys::exact_indexes).
+    /// Whether the proxy computes the values of this index on expressions as the server does. See
+    /// [`TableKeys::exact_indexes`](atone_undo_log::images::postgres::TableKeys::exact_indexes).
     pub fn is_exact_index(&self, name: &str) -> bool {
         match &self.specific {
             DialectEntry::MySql(_) => true,

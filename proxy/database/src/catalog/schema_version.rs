@@ -35,7 +35,7 @@ impl Version {
     }
 }
 
-/// The version at which an entry was last known to be accurate.
+/// The version at which an entry was last known to be accurate. In both numbers, 0 means that none is known.
 #[derive(Debug, Default)]
 pub struct Confirmed {
     version: AtomicU64,
@@ -50,6 +50,7 @@ impl Confirmed {
         Version(self.version.load(Ordering::Relaxed))
     }
 
+    /// MySQL: whether the count of opened tables is still the same, which proves the entry accurate without reading the version.
     pub(crate) fn is_at_count(&self, opened: Option<NonZeroU64>) -> bool {
         opened.is_some_and(|opened| self.opened.load(Ordering::Relaxed) == opened.get())
     }
@@ -58,6 +59,7 @@ impl Confirmed {
         self.opened.store(opened.map_or(0, NonZeroU64::get), Ordering::Relaxed);
     }
 
+    /// Whether the entry was confirmed at this version. `None` means that the version could not be read, and matches nothing.
     pub(crate) fn is_at(&self, version: Option<Version>) -> bool {
         version.is_some_and(|version| self.version.load(Ordering::Relaxed) == version.0)
     }

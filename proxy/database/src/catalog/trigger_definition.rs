@@ -46,14 +46,17 @@ impl Trigger {
         self.source.as_ref()?.form.as_ref()
     }
 
+    /// Its statements of the form `SET NEW.column = value`. The list is empty if the body is not understood.
     pub(super) fn assignments(&self) -> &[NewAssignment] {
         self.form().map_or(&[], |form| &form.assignments)
     }
 
+    /// Its writes to other tables, each with its table and kind. The list is empty if the body is not understood.
     pub(super) fn writes(&self) -> &[TriggerWrite] {
         self.form().map_or(&[], |form| &form.writes)
     }
 
+    /// Its writes to other tables in detail, with their conditions and values.
     pub(super) fn row_changes(&self) -> &[RowChange] {
         self.source.as_ref().map_or(&[], |source| &source.row_changes)
     }

@@ -11,6 +11,10 @@
 //!
 //! An *obstacle* is the reason why a trigger forbids a write. It is a text for the error message, and usually ends with a *way
 //! out*, which tells the user what to change.
+//!
+//! An *excluded* table is one in `exclude_tables`, which is never locked or undone. A *copy* is such a table whose rows the
+//! triggers update or delete. A `Firing` lists the events that one write and its undo fire. For example, an INSERT fires the
+//! INSERT triggers, and its undo the DELETE triggers. `Fired::obstacle` applies the rules to one of those triggers.
 
 mod copies;
 mod histories;
@@ -63,7 +67,8 @@ pub struct Firing {
     pub by_write: Vec<Verb>,
     /// The events that the write's undo fires. It is empty for a local write, which has no undo.
     pub by_undo: Vec<Verb>,
-    /// The write's unique values are taken from its text, so a trigger must not change them.
+    /// The write's unique values are taken from its text, so a trigger must not change them. That is so for an upsert, a write
+    /// with IGNORE, and a local write.
     pub relies_on_unique_values: bool,
     /// The write may insert a row without giving its key.
     pub may_omit_key: bool,
@@ -109,6 +114,8 @@ struct Fired<'a> {
 impl Fired<'_> {
     /// What the trigger does that cannot be protected, and the way out.
     fn obstacle(&self) -> Option<String> {
+        // Some rules hold for every trigger. One that skips the undo must then maintain no copy. One that the undo fires must not
+        // spoil it. Last, unless there is no undo, the undo must restore each copy.
         let is_local = self.firing.by_undo.is_empty();
         if let Some(obstacle) = self.obstacle_to_capture() {
             Some(obstacle)
@@ -183,7 +190,7 @@ impl Fired<'_> {
 }
 
 impl Entry {
-    /// The triggers that fire and do their work.
+    /// The triggers that the write fires, and those that its undo fires and that do not skip it.
     pub(crate) fn fired<'a>(&'a self, firing: &'a Firing) -> impl Iterator<Item = &'a Trigger> {
         self.analyzed_triggers().iter().filter(|trigger| {
             firing.by_write.contains(&trigger.event)
@@ -226,7 +233,8 @@ impl Entry {
         })
     }
 
-    /// The triggers that accept plain writes but refuse some others, each with a description of those.
+    /// The triggers that accept ordinary writes but refuse some others, each with a description of the refused writes. A trigger
+    /// may be listed several times. One that refuses ordinary writes is not listed.
     pub fn conditional_triggers(&self, context: &TriggerContext<'_>) -> Vec<(&Trigger, &'static str)> {
         let Ok(table) = &self.table else { return Vec::new() };
         let plain = Firing::of_any_write();
@@ -270,6 +278,8 @@ impl Entry {
                 && (fired.obstacle_to_undo().is_some() || self.needs_confirmation(trigger))
             {
                 triggers.push((trigger, Conversion::SkipUndo));
+
+            // An AFTER trigger cannot set columns, so only a trigger that sets none can become one.
             } else if maintains_copy
                 && copies::fires_too_early(trigger, firing)
                 && trigger.set_columns().is_empty()

@@ -47,8 +47,9 @@ impl<T> TtlCache<T> {
         self.known().map(|(_, _, all)| all)
     }
 
-    /// Extends the life of the value, if one that was read at `asked` is the same. The caller does so once per time to
-    /// live, and gets as long again to finish.
+    /// Compares the cached value with `now`, which the caller has begun to read at `asked`. If they differ, the cached value
+    /// expires. If they are equal, it lasts for two more times to live. The caller renews it once in each, so the second leaves
+    /// the next read time to finish.
     pub(crate) fn renew(&self, asked: Instant, now: &T)
     where
         T: PartialEq,
@@ -69,8 +70,8 @@ impl<T> TtlCache<T> {
         *known = None;
     }
 
-    /// The cached value. Reloads if it has expired, if `now` is set, or if `missing` returns a name not seen
-    /// before.
+    /// The cached value. It is loaded again by `read` if it has expired, if `now` is set, or if `missing` returns a name that was
+    /// not seen before. `missing` gives the names in the caller's statement that a value does not have.
     pub(crate) async fn get<E>(
         &self,
         now: bool,

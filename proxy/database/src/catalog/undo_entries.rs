@@ -1,4 +1,7 @@
 //! The cache of the catalog entries that undos read.
+//!
+//! An entry is the description of a table. A *version* is a cheap value that changes with the table's definition: see
+//! `super::schema_version`. An undo reads it under the table's lock, and uses a cached entry only if its version is the same.
 
 use super::schema_version::Version;
 use crate::Entry;
@@ -27,6 +30,7 @@ pub(crate) struct UndoEntries<K>(Cache<K, (Arc<Validity>, Arc<Entry>)>);
 pub(super) struct Validity {
     asked: Instant,
     version: Version,
+    /// One caller has been sent to reload the entry.
     refreshing: AtomicBool,
 }
 

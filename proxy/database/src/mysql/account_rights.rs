@@ -48,6 +48,9 @@ impl MySql {
 /// Reads the rights of an account and its roles on each table. It combines the global, schema and table grants.
 async fn read(conn: &mut Conn, account: &Grantee, is_mariadb: bool) -> Result<AccountRights, Error> {
     let of_grantee = "WHERE User = :user AND Host = :host";
+
+    // Join each table with the grants that cover it. A global or schema grant has no table name, and its schema is a LIKE
+    // pattern.
     let query = format!(
         "SELECT TABLE_SCHEMA, TABLE_NAME, IFNULL(on_table, ''), IFNULL(on_columns, '') FROM information_schema.TABLES LEFT JOIN ( \
             SELECT _binary'%' AS db, NULL AS name, {FLAGS} AS on_table, NULL AS on_columns FROM mysql.user {of_grantee} \

@@ -75,6 +75,7 @@ impl MySql {
     }
 }
 
+/// Reads all accounts, or those that a `user` may log in as. That includes the anonymous ones, whose name is empty.
 async fn read(conn: &mut Conn, mariadb: bool, user: Option<&str>) -> Result<Vec<Login>, mysql_async::Error> {
     let hex = |user: &str| user.bytes().map(|byte| format!("{byte:02x}")).collect::<String>();
     let named = user.map(|user| format!(" AND User IN (_utf8mb4 x'{}', '')", hex(user))).unwrap_or_default();

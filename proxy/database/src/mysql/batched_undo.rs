@@ -19,6 +19,9 @@ impl Tx {
         statements.push(version::query(self.mysql.mariadb).into());
         let mut results = self.batch(&statements).await?;
         let version = version::of(results.pop());
+
+        // The schema version is read last, when the tables are locked. Only an entry that was confirmed at another version must
+        // be compared with its table's definition.
         for KeyedRows { entry, .. } in wanted.iter().filter(|rows| !rows.entry.confirmed.is_at(version)) {
             if !self.mysql.catalog.unchanged(&mut self.conn, entry).await.map_err(|e| self.wrap(e))? {
                 return Ok(None);
@@ -39,6 +42,8 @@ impl Tx {
         let statements = Vec::from_iter(
             steps.iter().map(|step| step.sql.clone()).chain(self.marking_undone(xid, branch)).chain(queries),
         );
+
+        // The image queries are the last statements, one for each table.
         Ok(decode(wanted, self.batch(&statements).await?.split_off(statements.len() - wanted.len())))
     }
 }

@@ -2,6 +2,10 @@
 //!
 //! `read` builds a table's `Entry` from its columns, unique keys, triggers and foreign keys. After a second, an unchanged schema
 //! version (`super::version`) renews the cached entry without reading all that again.
+//!
+//! A `ColumnRow` is a row of `information_schema.COLUMNS`. Its fields are the name (0), `DATA_TYPE` (1), the character set (2),
+//! `EXTRA` (3), `IS_NULLABLE` (4), the default (5), `COLUMN_TYPE` (6) and the generation expression (7). A *derived* key is one
+//! on a generated column or an expression: see `super::derived`.
 
 use super::catalog_rows::{ColumnRow, KeyRow, locked_as};
 use super::text_query::with_values;
@@ -42,11 +46,15 @@ use std::{
     time::Instant,
 };
 
+/// The cached knowledge of one server's schemas. Sessions use `tables`, and undos use `for_undo`. `forget` clears `tables`,
+/// `writers` and `footprint`. It can leave `for_undo`, because each use of that compares the schema version.
 pub struct Catalog {
     pub(super) schemas: WritableSchemas,
     mariadb: bool,
     tables: TableCache<(String, String), Arc<Entry>>,
+    /// Lets only one session at a time load a table.
     pub(super) turns: LoadTurns,
+    /// Lets concurrent sessions share one query for the schema version.
     pub(super) version: SharedVersion,
     /// The entries that undos have read while they held the table's lock.
     pub(super) for_undo: UndoEntries<(String, String)>,
@@ -99,6 +107,9 @@ impl Catalog {
         {
             return Ok(false);
         }
+
+        // SHOW CREATE TABLE does not show the foreign keys of other tables, so read those again and compare what follows from
+        // them.
         let keys = of_table(conn, self.mariadb, named).await?;
         let mut now = table.clone();
         link(&mut now, &keys);
@@ -300,6 +311,9 @@ fn cascades(keys: &ForeignKeys) -> Vec<Reference> {
 /// Adds the table's referencing and referenced keys. [`derived::links`] handles those on generated columns.
 fn link(table: &mut Table, keys: &ForeignKeys) {
     let place = |own: &String| table.columns.iter().position(|c| c.name.to_lowercase() == own.to_lowercase());
+
+    // Builds a key from pairs of a referenced column's name and the column of this table that holds its value. Both ends name the
+    // key by the referenced columns, so that they take the same lock.
     let key = |pairs: &mut dyn Iterator<Item = (&String, &String)>| {
         let columns = pairs.map(|(referenced, own)| Some((referenced.clone(), place(own)?)));
         Some(referenced_key(columns.collect::<Option<_>>()?, true))
@@ -389,6 +403,7 @@ fn describe(
     let derived = unusable.into_iter().map(|index| derived::index(index, keys, rows)).collect();
 
     // Choose the key that identifies a row: the first whose columns are NOT NULL and comparable. The primary key is listed first.
+    // `zoned` allows TIMESTAMP columns.
     let names_rows = |key: &Key, zoned: bool| {
         key.parts.iter().all(|p| {
             let kind = &columns[p.column].kind;
@@ -446,6 +461,7 @@ fn generated_columns(
     rows.iter().filter(|row| generated(&row.3)).filter_map(column).collect()
 }
 
+/// Whether a column with this `EXTRA` is generated.
 fn generated(extra: &str) -> bool {
     let extra = extra.to_uppercase();
     ["VIRTUAL GENERATED", "STORED GENERATED", "PERSISTENT"].iter().any(|g| extra.contains(g))
@@ -509,6 +525,8 @@ fn default_literal(kind: &ColumnKind, text: &str, extra: &str, mariadb: bool) ->
     match kind {
         ColumnKind::Number | ColumnKind::Float => kind.literal(bare.as_bytes()),
         ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Temporal => {
+            // Accept only text that needs no escapes, and that is quoted exactly if the server is MariaDB. Without quotes,
+            // MariaDB means an expression. With quotes, MySQL means a value that contains them.
             let plain = |b: u8| b.is_ascii_alphanumeric() || b" _-.:/+".contains(&b);
             (mariadb == (text.len() > bare.len()) && bare.bytes().all(plain)).then(|| format!("'{bare}'"))
         }

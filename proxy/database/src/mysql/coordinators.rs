@@ -2,6 +2,9 @@
 //!
 //! That table has one row. It names the coordinator cluster that *owns* the database, the position that its Raft log has reached,
 //! and when a proxy last confirmed that. A proxy uses it to refuse a foreign cluster, or one whose log has gone back.
+//!
+//! A *run* is one period of leadership, and `entry` is the last log index that its leader has applied. `since` is the index at
+//! which a run began.
 
 use super::MySql;
 use super::text_query::with_values;
@@ -13,7 +16,8 @@ use atone_protocol::log_position::LogPosition;
 use mysql_async::prelude::Queryable;
 
 impl MySql {
-    /// Reads the row. `asker` is the cluster that wants to use the database.
+    /// Reads the row. `asker` is the cluster that wants to use the database. In the result, `alive` means that the row was
+    /// refreshed recently. `open` means that the owner is another cluster, and that the database still has undo records.
     pub(crate) async fn coordinators(&self, asker: &str) -> Result<Option<Known>, BackendError> {
         let query = format!(
             "SELECT cluster, run, entry, UNIX_TIMESTAMP() - UNIX_TIMESTAMP(seen) < {}, \
@@ -26,7 +30,8 @@ impl MySql {
         Ok(found.map(|(cluster, run, entry, alive, open)| Known { cluster, run, entry, alive, open }))
     }
 
-    /// Records the owner, unless the row has changed from `before` or was refreshed meanwhile.
+    /// Makes the cluster of `now` the owner. `before` is the owner that the caller has read, if there was one. Returns false, and
+    /// changes nothing, if the row has changed or was refreshed meanwhile.
     pub async fn trust(&self, now: &LogPosition, before: Option<&str>) -> Result<bool, BackendError> {
         let LogPosition { cluster, entry, run, .. } = now;
         let (mut conn, _) = self.write_connection().await?;
@@ -51,14 +56,18 @@ impl MySql {
     /// Refreshes the row with the owner's log position. Returns false if this cluster is not the owner.
     pub(crate) async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
         let LogPosition { cluster, entry, run, since, .. } = now;
-        // The row must change in either case, or the server would report no match.
+
+        // A proxy without a leader dates the row back, so that a newer date shows that another proxy has one. The row must change
+        // in either case, or the server would report no match.
         let seen = match self.primary.has_leader() {
             true => "NOW(6)".to_owned(),
             false => format!(
                 "GREATEST(seen + INTERVAL 1 MICROSECOND, NOW(6) - INTERVAL {LEADERLESS_LAG_S} SECOND)"
             ),
         };
-        // Each assignment sees the earlier ones. An old leader's position never overwrites a newer leader's.
+
+        // An old leader's position must not overwrite a newer leader's. So `run` is replaced only if the new run began at or
+        // after the recorded entry. Each assignment sees the earlier ones, so `entry` advances only if the row then has this run.
         let update = format!(
             "UPDATE atone.coordinators SET run = IF(entry <= ?, ?, run), entry = IF(run = ?, GREATEST(entry, ?), entry), \
             seen = {seen} WHERE one = 1 AND cluster = ?"

@@ -78,7 +78,7 @@ impl Definitions {
     }
 }
 
-/// Reads the result of SHOW CREATE.
+/// Reads the result of SHOW CREATE, whose second column is the `sql_mode` and whose third is the definition.
 fn body_in(row: &Row) -> Option<Body> {
     let text = |at: usize| {
         row.get_opt::<Vec<u8>, _>(at)?.ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned())

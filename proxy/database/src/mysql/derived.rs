@@ -2,6 +2,16 @@
 //!
 //! Their values need global locks like those of any key, but row images have only the stored columns. A *derived* key therefore
 //! describes the SQL by which the server computes its value, and the columns that it is computed from.
+//!
+//! `Locked` says how a derived value is locked:
+//!
+//! * `WithRow`: whenever its row is locked, like any unique value.
+//! * `WhenChanged`: only when the value appears or disappears, like a referenced value.
+//! * `InParent`: in shared mode in the parent table, like any reference.
+//!
+//! A `ColumnRow` has a column's name (0), type (1), character set (2), `EXTRA` (3), full type (6) and generation expression (7).
+//! A `KeyRow` is one part of a unique index, with the index's name (0), the column (1), the prefix length (2) and the expression
+//! (3).
 
 use super::catalog_rows::{ColumnRow, KeyRow, locked_as};
 use crate::ForeignKeys;
@@ -11,7 +21,8 @@ use atone_sql::{
 };
 use atone_undo_log::images::mysql::MySqlColumn;
 
-/// Describes such an index. A multi-valued index has many values per row, so all its values share one lock.
+/// Describes the unique index with this name, which has a generated column or an expression. A multi-valued index has many values
+/// per row, so all its values share one lock.
 pub(super) fn index(name: &str, keys: &[KeyRow], rows: &[ColumnRow]) -> Derived {
     let keys = || keys.iter().filter(|key| key.0 == name);
     let part = |(_, name, prefix, expression): &KeyRow| match expression {
@@ -56,13 +67,18 @@ fn ends<'k>(table: &Table, keys: &'k ForeignKeys) -> impl Iterator<Item = End<'k
     let here = keys.children.iter().map(|key| (Locked::WhenChanged, &key.columns));
     let own = keys.parents.iter().map(|key| (Locked::InParent(locked_as(key).into()), &key.columns));
     here.chain(own).filter_map(|(locked, pairs)| {
+        // Each pair is a referencing and a referenced column. Both ends must name and order the key alike, so it is built from
+        // the referenced columns. Each part holds the index of its pair.
         let key = referenced_key(pairs.iter().map(|pair| pair.1.clone()).zip(0..).collect(), true);
+
+        // This table has the referenced column if it is the parent, and otherwise the referencing one.
         let own = |at: usize| if locked == Locked::WhenChanged { &pairs[at].1 } else { &pairs[at].0 };
         let columns: Vec<_> = key.parts.iter().map(|part| own(part.column)).collect();
         columns.iter().any(|name| table.column(name).is_none()).then_some((key.name, locked, columns))
     })
 }
 
+/// A key part that is this column, stored or generated. `None` if the column is unknown, or its type cannot be captured.
 fn column(name: &str, rows: &[ColumnRow]) -> Option<DerivedPart> {
     let row = rows.iter().find(|row| row.0.to_lowercase() == name.to_lowercase())?;
     let kind = ColumnKind::of_mysql_type(&row.1, row.2.as_deref(), &row.6)?;
@@ -98,8 +114,8 @@ fn of_parts(name: String, locked: Locked, parts: Vec<DerivedPart>, rows: &[Colum
     Derived { name, locked, parts, condition: None, from, timed }
 }
 
-/// An index or default expression as SQL that is valid in any `sql_mode`. The catalog escapes each quote and backslash
-/// in it.
+/// An index or default expression as SQL that is valid in any `sql_mode`. The catalog escapes each quote and backslash in it.
+/// `None` for `CAST(… AS … ARRAY)` of a multi-valued index, which no query can evaluate.
 pub(super) fn expression_of(text: &str) -> Option<String> {
     let (mut sql, mut rest) = (String::with_capacity(text.len()), text.chars());
     while let Some(char) = rest.next() {

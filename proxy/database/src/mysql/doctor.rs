@@ -52,7 +52,8 @@ impl MySql {
         let settings = ServerSettings::read(&mut conn, name).await?;
         let identified = server::identify(&mut conn, settings.is_mariadb()).await.map(drop).map_err(wrap);
         let is = format!("connected as '{}', version {}", account.user, settings.get("version"));
-        // The lock ends with this connection.
+
+        // Try a user-level lock. It ends with this connection.
         let named_lock =
             conn.query_drop("SELECT GET_LOCK(CONCAT('atone doctor ', CONNECTION_ID()), 0)").await;
         let mut found = vec![

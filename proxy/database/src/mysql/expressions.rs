@@ -5,6 +5,10 @@
 //!
 //! An undo makes the server evaluate these expressions again, in another session. So the proxy must know which of them depend on
 //! the session, above all on its time zone. Those are called *zoned*, and the others *pure*.
+//!
+//! The result is a `ZonedExpression` for each. Its `Role` says what the server does with the value: it stores, indexes or checks
+//! it. `Converts` says which times it converts with the session's zone: none, those of its TIMESTAMP columns, or any, including
+//! times that the row images do not show.
 
 use crate::catalog::expressions::{Converts, Role, ZonedExpression};
 use atone_sql::{
@@ -29,6 +33,7 @@ const PURE: &str = "IF IFNULL COALESCE NULLIF GREATEST LEAST ABS CONCAT CONCAT_W
 /// The expressions of one table.
 pub(super) struct Expressions<'a> {
     table: &'a Table,
+    /// The output of SHOW CREATE TABLE. All tokens hold offsets into it.
     created: &'a str,
     all: Vec<Expression>,
     /// The quoted names in the definitions of indexes, in lower case.
@@ -36,11 +41,12 @@ pub(super) struct Expressions<'a> {
 }
 
 struct Expression {
+    /// The first quoted name in its line: that of the column, index or constraint.
     name: String,
     place: Place,
     /// With the parentheses around it.
     tokens: Vec<Token>,
-    /// The type of a generated column.
+    /// For a generated column, the tokens between its name and its expression, which start with its type. Otherwise it is empty.
     column_type: Vec<Token>,
 }
 
@@ -55,19 +61,22 @@ enum Place {
 }
 
 impl<'a> Expressions<'a> {
-    /// Fails with the reason for refusing the table.
+    /// Finds the expressions in `created`, the output of SHOW CREATE TABLE. Fails with the reason for refusing the table.
     pub(super) fn read(table: &'a Table, created: &'a str) -> Result<Self, String> {
         let mut found = Self { table, created, all: Vec::new(), indexed: BTreeSet::new() };
         let may_have_expression = |line: &&str| {
             line.starts_with("  ") && [" AS (", "CHECK (", "KEY "].iter().any(|mark| line.contains(mark))
         };
         for line in created.lines().filter(may_have_expression) {
-            // Options such as INVISIBLE follow in version comments, which the lexer refuses.
+            // Options such as INVISIBLE follow in version comments, which the lexer refuses. So cut the line at a comment. A `/*`
+            // may also be inside a string, so take the first cut that can be lexed.
             let ends = line.match_indices(" /*").map(|(at, _)| at).chain([line.len()]);
             let lexed =
                 ends.into_iter().find_map(|end| tokens(&line.as_bytes()[..end], SqlMode::default()).ok());
             let mut all =
                 lexed.ok_or_else(|| format!("the proxy cannot read its definition {}", line.trim()))?;
+
+            // Make the tokens' offsets relative to the whole definition.
             let offset = line.as_ptr().addr() - created.as_ptr().addr();
             for token in &mut all {
                 token.start += offset;
@@ -83,6 +92,8 @@ impl<'a> Expressions<'a> {
         let sql = self.created.as_bytes();
         let name =
             all.iter().find(|token| token.kind == Kind::Quoted).map_or("", |name| &self.created[name.span()]);
+
+        // `KEY` is the first word, or the second as in `UNIQUE KEY`.
         let is_index = self.has_word(&all[..all.len().min(2)], "KEY");
         if is_index {
             self.indexed.extend(self.names(all));
@@ -108,7 +119,7 @@ impl<'a> Expressions<'a> {
                 let is_enforced = !line.trim_end_matches(',').ends_with("NOT ENFORCED */");
                 Some(if is_enforced { Place::Check } else { Place::UnenforcedCheck })
             } else {
-                // The length of a prefix follows a name.
+                // An index's expression follows `(` or `,`. A group that follows a name is the length of a prefix.
                 (is_index && before.kind == Kind::Punct).then_some(Place::Index)
             };
             if let Some(place) = place {
@@ -180,9 +191,13 @@ impl<'a> Expressions<'a> {
         inputs.filter(|columns| columns.len() > 1).flatten().map(|column| column.name.clone()).collect()
     }
 
-    /// Whether an expression is on the list of those that give the same result in every session.
+    /// Whether an expression certainly gives the same result in every session. That is so if it only compares values (`LOGIC`).
+    /// It may also use `+`, `*` and the functions of `PURE`, if no setting affects the types of its `inputs`.
     fn is_pure(&self, tokens: &[Token], inputs: &[&Column]) -> bool {
         let sql = self.created.as_bytes();
+
+        // Whether the expression has only these words and signs, besides columns, constants, character sets and collations. Each
+        // element of `words` is a list of alternatives, and so is `"SET COLLATE"`.
         let has_only = |words: &[&str], signs: &[u8]| {
             (0..tokens.len()).all(|at| {
                 let token = &tokens[at..=at];
@@ -218,6 +233,7 @@ impl<'a> Expressions<'a> {
                 Place::StoredColumn => {
                     Role::Stored(self.text(&expression.column_type).split(' ').next()?.to_owned())
                 }
+                // Without an index, the server keeps no result of a virtual column.
                 Place::VirtualColumn if !self.indexed.contains(&expression.name.to_lowercase()) => {
                     return None;
                 }

@@ -4,6 +4,10 @@
 //! The *footprint* is a graph of all tables, views, routines and triggers of the server. The search is by name only: each word of
 //! a statement or body that names an object counts as a use of it. A statement's *reach* is the set of tables that it may write.
 //! Its *searches* are the conditions by which it, or code that it runs, chooses rows.
+//!
+//! An *uncaptured* statement is one whose rows the proxy does not read, such as a `CALL`. It must wait for the global locks on
+//! all tables in its reach. `Names` are the words of a statement or body, in lower case. Its `qualifiers` are those before a dot.
+//! `Code` is the analysed form of a statement or body, from which `StoredCode` derives the searches.
 
 use super::stored_code::{self, Declarations};
 use super::writers::is_number;
@@ -87,7 +91,8 @@ impl Footprint {
         Some(bodies.flatten().flat_map(|body| &body.all).cloned().collect())
     }
 
-    /// The searches of a statement with these names, and of the routines and triggers that it may reach.
+    /// The searches of a statement with these names, and of the routines and triggers that it may reach. `own` says whether the
+    /// searches in the statement's own text are wanted too.
     pub(crate) fn searches_reached(
         &self,
         names: &Names,
@@ -140,7 +145,8 @@ impl Footprint {
         self.tables.get(named).into_iter().flatten().cloned()
     }
 
-    /// The unknown names: columns, keywords, or objects created since the last load.
+    /// The unknown names, each as `schema.name`: columns, keywords, or objects created since the last load. The cache reloads the
+    /// graph when it first meets such a name.
     pub(crate) fn missing(&self, names: &Names, schema: Option<&str>) -> Vec<String> {
         let schemas = schema.into_iter().chain(names.qualifiers.iter().map(String::as_str));
         let schemas: BTreeSet<&str> = schemas.collect();
@@ -153,7 +159,11 @@ impl Footprint {
         pairs.filter(|pair| !known(pair)).map(|(schema, name)| format!("{schema}.{name}")).collect()
     }
 
-    /// Adds every object that these names may denote. False if that cannot be determined.
+    /// Adds every object that these names may denote to `open`, with the flag `refers`. Each word is tried in the default
+    /// `schema`, and in each schema that the text names.
+    ///
+    /// Returns false if the text may reach objects that it does not name: by dynamic SQL, through the schema `sys`, or by
+    /// dropping a schema.
     fn name(&self, names: &Names, schema: Option<&str>, refers: bool, open: &mut Vec<(Named, bool)>) -> bool {
         if names.all.iter().any(|n| DYNAMIC.contains(&n.as_str()))
             || names.qualifiers.iter().any(|q| q == "sys")
@@ -202,7 +212,10 @@ pub(super) async fn read(
         let full = format!("{schema}.{table}");
         all.tables.entry(lower(&schema, &table)).or_default().insert(full);
     }
-    // A trigger has its own name, and belongs to its table's.
+
+    // Read the bodies. A row has the kind, the schema, the owner, the object's own name, its time of creation, its text, and a
+    // trigger's timing and event. The *owner* is the name by which a statement reaches the body: the table for a trigger, and
+    // otherwise the object itself.
     type Body = (String, String, String, String, Option<String>, Option<String>, String);
     let bodies: Vec<Body> = conn
         .query(format!(
@@ -218,6 +231,9 @@ pub(super) async fn read(
 
     // Analyse each body. Note the procedures that may commit by themselves, and keep the others for the steps below.
     let declared = Declarations::read(conn).await?;
+
+    // `procedures` are those that do not commit by themselves. `readers` are all views and routines, which may have locking
+    // reads.
     let (mut procedures, mut readers) = (Vec::new(), Vec::new());
     for (kind, schema, owner, name, created, shown, fired) in bodies {
         let named = lower(&schema, &owner);
@@ -231,6 +247,7 @@ pub(super) async fn read(
         let body = names_of(&text, mode).filter(|_| !text.is_empty());
         let commits = || may_commit(text.as_bytes(), mode) == Some(true);
         match &body {
+            // The server lets none of these commit. A procedure that cannot be read may.
             _ if ["VIEW", "FUNCTION", "TRIGGER"].contains(&&*kind) => {}
             Some(names) if !commits() => procedures.push((named.1.clone(), names.clone())),
             Some(_) | None => drop(all.committing.insert(named.1.clone())),

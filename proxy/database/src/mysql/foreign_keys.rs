@@ -8,7 +8,7 @@ use crate::{ForeignKeys, Parent, Reference};
 use mysql_async::{Conn, prelude::Queryable};
 use std::collections::BTreeMap;
 
-/// InnoDB's flags for CASCADE and SET NULL.
+/// InnoDB's flags in the column `TYPE`: 1 is ON DELETE CASCADE, 2 is ON DELETE SET NULL, and 4 and 8 are the same for ON UPDATE.
 const ON_DELETE_SET_NULL: u32 = 2;
 const ON_DELETE: u32 = 1 | ON_DELETE_SET_NULL;
 const ON_UPDATE: u32 = 4 | 8;
@@ -77,6 +77,9 @@ async fn of_dictionary(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKe
         query("UNIQUE_CONSTRAINT_SCHEMA", "REFERENCED_TABLE_NAME"),
         query("CONSTRAINT_SCHEMA", "TABLE_NAME"),
     );
+
+    // `here` finds the keys that reference the table, and `own` its own keys. Each row is one column of a key, in the key's
+    // order.
     let both = format!("{here} UNION {own} ORDER BY 1, 2, 10");
     type Column = (String, String, String, String, String, String, String, String, String, u32);
     let rows: Vec<Column> = conn.query(with_values(both, (named.0, named.1, named.0, named.1))).await?;
@@ -121,6 +124,8 @@ async fn of_innodb(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, 
                 (&id,),
             ))
             .await?;
+
+        // The id is ambiguous, so the query has also found the columns of another key.
         if columns.len() != count {
             columns = columns_in_table(conn, &child, &id).await?;
         }

@@ -2,6 +2,14 @@
 //!
 //! The server stores such a value only in its index, and computes it again to find the entry. An undo that computed another value would
 //! corrupt the index. So the writer's session and a session like the undo's run the same queries, and their results must be equal.
+//!
+//! The queries read no table. They select the images' values as literals, in a derived table with the columns' names. For an
+//! index on a virtual column `day`, a query is roughly:
+//!
+//! ```text
+//! SELECT BIT_XOR(digest of day and the row's number)
+//! FROM (SELECT v.*, CAST(DATE(paid) AS date) AS day FROM (SELECT 0 AS `atone row`, … AS paid UNION ALL SELECT 1, …) v) v
+//! ```
 
 use crate::{Entry, catalog::expressions::Role};
 use atone_sql::{
@@ -17,17 +25,22 @@ const ROWS_PER_QUERY: usize = 200;
 pub fn index_value_queries(entry: &Entry, rows: &[&Row]) -> Option<Vec<String>> {
     let table = entry.table.as_ref().ok()?;
     let mysql = entry.as_mysql();
+
+    // Only the `zoned` expressions may depend on the session. `(NULL)` stands for one that no query can evaluate.
     let indexed =
         Vec::from_iter(mysql.zoned.iter().filter(|one| one.role == Role::Indexed && one.sql != "(NULL)"));
     if indexed.is_empty() {
         return Some(Vec::new());
     }
 
-    // An index has a virtual column as that stores its result. A generated column may read earlier ones.
+    // List the values to compare: an index's expression, or the name of an indexed virtual column.
     let is_column = |name: &str| mysql.generated.iter().any(|(column, _)| identifier(column) == name);
     let mut values = Vec::from_iter(
         indexed.iter().map(|one| if is_column(&one.name) { &one.name } else { &one.sql }).cloned(),
     );
+
+    // Define the generated columns that those read. A generated column may read earlier ones, so go backwards. Each is cast to
+    // its column's type, because the index has the value as that type stores it.
     let mut needed = values.concat();
     let mut generated = Vec::new();
     for (name, expression) in mysql.generated.iter().rev() {
@@ -42,6 +55,8 @@ pub fn index_value_queries(entry: &Entry, rows: &[&Row]) -> Option<Vec<String>> 
             generated.push(format!("{value} AS {}", identifier(name)));
         }
     }
+
+    // The row's number keeps two equal digests from cancelling each other in the XOR.
     values.push("`atone row`".to_owned());
 
     // Rows with the same inputs have the same results.
@@ -88,6 +103,7 @@ fn typed_literal(entry: &Entry, column: &Column, value: Option<&[u8]>) -> Option
         }
         ColumnKind::Text(_) => collated()?,
         ColumnKind::Char(_) => {
+            // A session reads a CHAR with its padding only under this `sql_mode`.
             let length = full_type.split(['(', ')']).nth(1)?;
             format!(
                 "IF(LOCATE('PAD_CHAR_TO_FULL_LENGTH', @@sql_mode), RPAD({0}, {length}, ' '), {0})",

@@ -94,10 +94,12 @@ pub struct MySql {
     mariadb: bool,
     pub catalog: Catalog,
     grants: grants::Grants,
+    /// The cached bodies of routines and triggers.
     definitions: definitions::Definitions,
     /// The tables that a branch has referenced with foreign key checks off.
     unchecked_parents: dashmap::DashSet<String>,
     primary: Primary<Pools>,
+    /// The database's random identity, which its replicas and backups inherit.
     lineage: Lineage,
     /// When the server's cached lock tables were last read.
     waits_read: tokio::sync::Mutex<Option<tokio::time::Instant>>,
@@ -278,8 +280,8 @@ impl MySql {
         Ok(found)
     }
 
-    /// The names through which a read may write. The cached list is used if it knows the statement's names.
-    /// `schema` is the session's default in lower case, if known.
+    /// The names through which a read may write. The cached list is used if it knows the statement's names, unless `now` asks for
+    /// a fresh one. `schema` is the session's default in lower case, if known.
     pub async fn writers(
         &self,
         names: &Names,
@@ -299,8 +301,8 @@ impl MySql {
         .await
     }
 
-    /// While no view is known to write or lock, plain reads skip [`Self::writers`]. Without this refresh they
-    /// would never find the first one.
+    /// Looks for views that write or lock, while none is known. Plain reads skip [`Self::writers`] in that state, so without this
+    /// refresh they would never find the first one.
     pub(crate) async fn refresh_side_effects(&self) -> Result<(), BackendError> {
         if !self.catalog.had_writing_views() {
             let (asked, now) = (Instant::now(), self.read_writers(true).await?);
@@ -313,8 +315,8 @@ impl MySql {
         Ok(())
     }
 
-    /// The tables that a statement with these names may write. The cached graph is used if it knows the
-    /// names. `schema` is the session's default, in lower case.
+    /// The tables that a statement with these names may write. The cached graph is used if it knows the names. `schema` is the
+    /// session's default, in lower case. `deletes` means that the statement itself only deletes, and so adds no references.
     pub async fn reach(&self, names: &Names, schema: Option<&str>, deletes: bool) -> Reach {
         match self.footprint(names, schema).await {
             Ok(known) => known.reach(names, schema, deletes),
@@ -341,7 +343,8 @@ impl MySql {
         Ok(self.footprint(names, schema).await?.words_reached(names, schema))
     }
 
-    /// The searches of a statement, and of the routines and triggers that it may reach.
+    /// The *searches* of a statement, and of the routines and triggers that it may reach. Those are the conditions by which they
+    /// choose rows to write or lock.
     pub async fn searches_reached(
         &self,
         names: &Names,
@@ -389,8 +392,10 @@ impl MySql {
         self.catalog.footprint.get(false, |known| known.missing(names, schema), read).await
     }
 
-    /// The name of a table that has gained triggers or foreign keys since it was first written, if any. The caller has
-    /// held the tables' locks since `locked`, and while the server had `opened` this many tables.
+    /// The name of a table whose definition, triggers or foreign keys have changed since its entry was read, if any.
+    ///
+    /// The caller has held the tables' locks since `locked`. `opened` is the server's count of opened tables, read under those
+    /// locks. The tests go from cheap to costly: that count, the schema version (see `version`), and then the whole definition.
     pub async fn changed(
         &self,
         tables: &[Arc<Entry>],
@@ -453,8 +458,10 @@ impl MySql {
     }
 }
 
-/// Checks the server and prepares the schema. Nothing is written to a read-only server: if it has the schema,
-/// it is refused until it is promoted.
+/// Checks the server and prepares the schema. Returns its settings, its lineage and its identity.
+///
+/// Nothing is written to a server that turns out to be read-only. If it has the schema, it is refused until it is promoted.
+/// Otherwise the start fails.
 async fn start(
     conn: &mut Conn,
     name: &str,
@@ -467,6 +474,7 @@ async fn start(
         settings.check(name)?;
     }
     let (lineage, refused) = match server::writable(conn, name).await {
+        // A replica that is configured as such needs no schema, and gets a random lineage.
         _ if read_only => (atone_proxy_io::ids::lineage(), None),
         Ok(()) => (schema::prepare(conn, name).await?, None),
         Err(BackendError::Misconfigured { what, .. }) => {

@@ -68,14 +68,15 @@ impl MySql {
         self.passing(children).await
     }
 
-    /// Records that a table was written with foreign key checks off.
+    /// Records that a table was written with foreign key checks off. It and its parents may then lack referenced rows.
     pub fn note_unchecked_write(&self, entry: &Entry) {
         for name in entry.parents.iter().chain([&entry.name]) {
             self.unchecked_parents.insert(name.clone());
         }
     }
 
-    /// Whether a new row of this table is likely enough to have children for a query to be worth its cost.
+    /// Whether a new row of this table is likely enough to have children for a query to be worth its cost. That is so after
+    /// `note_unchecked_write`.
     pub fn may_adopt(&self, entry: &Entry) -> bool {
         self.unchecked_parents.contains(&entry.name)
     }
@@ -100,7 +101,8 @@ impl MySql {
         self.passing(parents).await
     }
 
-    /// Evaluates conditions on the committed data, and returns the rows of those that hold.
+    /// Evaluates SQL conditions on the committed data. Each comes with the indexes of the rows that it concerns. Returns those
+    /// row indexes for the conditions that hold.
     #[dyn_future]
     async fn passing(&self, conditions: BTreeMap<String, Vec<usize>>) -> Result<Vec<usize>, BackendError> {
         let tests: Vec<&str> = conditions.keys().map(String::as_str).collect();

@@ -1,4 +1,7 @@
 //! The outbox and barrier tables on MySQL. Their texts are binary, so that no collation makes two of them equal.
+//!
+//! The *outbox* holds published messages until they are delivered. The *barrier* holds the tokens of calls that a service has
+//! handled. `SYNTAX` also creates `atone.enlisted`, `atone.resolutions` and `atone.progress`: see `crate::own_tables`.
 
 use super::{MySql, connect::close_quietly};
 use crate::{BackendError, own_tables::Syntax};
@@ -58,6 +61,7 @@ const MIGRATION: [&str; 2] = [
     "ALTER TABLE atone.outbox ADD traceparent VARBINARY(55) NOT NULL DEFAULT ''",
 ];
 
+/// Repeats a query for each key and its limit, in one UNION.
 fn for_each_key(query: &str, keys: &[(String, usize)]) -> String {
     let each =
         keys.iter().map(|(key, limit)| query.replace("{limit}", &limit.to_string()).replace("{key}", key));

@@ -35,6 +35,8 @@ fn without_comment_marks(created: &str) -> String {
     let mut text = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         text.push(' ');
+
+        // Drop the mark of a version comment, as in `/*!80023` or `/*M!100301`, and MariaDB's note on an old time format.
         let part = part.strip_prefix(" mariadb-5.3").unwrap_or(part);
         text.push_str(
             part.trim_start_matches(['M', '!']).trim_start_matches(|char: char| char.is_ascii_digit()),
@@ -60,6 +62,9 @@ pub(super) fn unlisted_property(created: &str) -> Option<String> {
         } else if token.is_punct(sql, b')') {
             depth -= 1;
         }
+
+        // Look only at the column and key definitions, and at the table's options. Skip `CREATE TABLE name` and all other
+        // parentheses.
         if groups == 0 || depth > 1 || depth == 1 && groups > 1 {
             continue;
         }
@@ -77,6 +82,8 @@ pub(super) fn unlisted_property(created: &str) -> Option<String> {
         // MariaDB puts the name of a storage engine's option in quotes.
         let is_option =
             token.kind == Kind::Quoted && all.get(at + 1).is_some_and(|next| next.is_punct(sql, b'='));
+
+        // A word needs no listing if it is a column's type, which is checked elsewhere, or the value of an option.
         let is_type = previous.kind == Kind::Quoted && starts_definition(at - 1);
         let is_value = previous.is_punct(sql, b'=')
             || depth == 1 && previous.kind == Kind::Word && is_among(&text[previous.span()], BEFORE_VALUES);
@@ -99,6 +106,8 @@ pub(super) fn recomputed_long_column(created: &str) -> Option<String> {
         let kind = line.split_once("` ").and_then(|(_, rest)| rest.split(' ').next()).unwrap_or_default();
         kind.ends_with("text") || kind.ends_with("blob")
     };
+
+    // Find a stored generated column of a long type whose name occurs in a virtual column or a hash index.
     let stored = created.lines().filter(|line| line.contains(") STORED")).filter(is_long);
     let readers = Vec::from_iter(
         created.lines().filter(|line| line.contains(") VIRTUAL") || line.contains(") USING HASH")),

@@ -5,11 +5,12 @@ use crate::{BackendError, Finding, Grant};
 use atone_sql::mysql::sql::identifier;
 use mysql_async::{Conn, prelude::Queryable};
 
+/// The global privileges that are needed without the key `schemas`.
 const NEEDED: [&str; 8] =
     ["SELECT", "INSERT", "UPDATE", "DELETE", "TRIGGER", "PROCESS", "SHOW VIEW", "CREATE"];
 
-/// With the key `schemas`, these are needed only there. The others show the catalog, and a trigger or routine in any schema can write
-/// a protected table.
+/// With the key `schemas`, these are needed only in the listed schemas. The others stay global, because they show the catalog,
+/// and a trigger or routine in any schema can write a protected table.
 const WRITES: [&str; 3] = ["INSERT", "UPDATE", "DELETE"];
 /// What is then needed on the schema `atone`.
 const OWN_WRITES: [&str; 4] = ["INSERT", "UPDATE", "DELETE", "CREATE"];
@@ -43,6 +44,8 @@ pub(super) async fn missing_grants(
     schemas: &[String],
 ) -> Result<Vec<Grant>, BackendError> {
     let grants = grants(conn, name).await?;
+
+    // Only MariaDB runs the text in `/*M! … */`.
     let about = conn.query_first("SELECT CURRENT_USER(), 0 /*M! + 1 */").await;
     let (own, is_mariadb): (String, bool) =
         about.map_err(|source| BackendError::database(name, source))?.unwrap_or_default();

@@ -33,8 +33,11 @@ impl Visibility {
 }
 
 impl MySql {
-    /// Up to `max_rows` rows of a SELECT in `schema` for each visibility, in one round trip. Each run stops after a second. Text
-    /// from a client must have been written anew by `atone_undo_log`, and the client must be allowed to run it.
+    /// Runs a SELECT that finds the rows which a client's statement is expected to choose. It runs in `schema`, and in
+    /// `time_zone` if that is given, once for each visibility, in one round trip. Each run returns up to `max_rows` rows, and
+    /// stops after a second. The result has the rows of all runs together.
+    ///
+    /// Text from a client must have been written anew by `atone_undo_log`, and the client must be allowed to run it.
     #[dyn_future]
     pub async fn read_expected(
         &self,
@@ -112,6 +115,8 @@ impl MySql {
             let read = async {
                 let mut result =
                     conn.query_iter(format!("SET TRANSACTION ISOLATION LEVEL {level}; {query}")).await?;
+
+                // Skip the empty result of the SET.
                 result.collect::<mysql_async::Row>().await?;
                 let rows = result.collect::<mysql_async::Row>().await?;
                 result.drop_result().await.map(|()| rows)

@@ -2,6 +2,10 @@
 //!
 //! No definition is cached, because a routine can be replaced without the proxy and the catalog has no version for it. Each is read
 //! by SHOW CREATE, which gives its exact text, its parameters and its `sql_mode`.
+//!
+//! A routine's writes are not captured. So an *AT branch*, one that commits with an undo record, may call it only if it writes
+//! and locks nothing but *excluded* tables, which need no undo. `RoutineEffects` lists the tables and calls in one body.
+//! `Writers` knows the server's stored functions, and the views that call them or lock rows.
 
 use super::{MySql, definitions::lexer_mode, writers::Writers};
 use crate::BackendError;
@@ -71,7 +75,8 @@ impl MySql {
         Ok(None)
     }
 
-    /// What one routine of this schema does that needs an undo or a global lock.
+    /// What one routine of this schema does that needs an undo or a global lock, as a text that can follow "which". The routines
+    /// that it calls are examined separately.
     async fn own_refusal(
         &self,
         effects: &RoutineEffects,
@@ -79,6 +84,7 @@ impl MySql {
         writers: &Writers,
         rules: &WriteRules,
     ) -> Result<Option<String>, BackendError> {
+        // From MariaDB 12.3 on, a routine finds others by its own search path, so an unqualified name may mean any schema.
         if let Some(called) =
             effects.procedures.iter().find(|called| writers.has_paths && called.schema.is_none())
         {
@@ -122,7 +128,8 @@ impl MySql {
     }
 }
 
-/// Analyses the result of SHOW CREATE.
+/// Analyses the result of SHOW CREATE, whose second column is the `sql_mode` and whose third is the definition. The error says
+/// why the routine is refused.
 fn effects_of(shown: Option<Row>) -> Result<RoutineEffects, &'static str> {
     let shown = shown.ok_or("does not exist or is hidden from the service account")?;
     let text = |at: usize| shown.get_opt::<String, _>(at)?.ok();

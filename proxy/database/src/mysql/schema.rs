@@ -1,5 +1,8 @@
 //! Creates or verifies the schema `atone`. After a failover it must already exist, because the new primary is
 //! a copy of the old one.
+//!
+//! The schema records the *resource's name*, under which all proxies know this server, and its *lineage*, a random id that
+//! replicas and backups inherit.
 
 use super::text_query::with_values;
 use crate::{BackendError, lineage};

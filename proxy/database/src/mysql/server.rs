@@ -47,7 +47,8 @@ pub(crate) struct Pools {
 }
 
 impl MySql {
-    /// Identifies the server behind this connection, and checks whether it can be the primary. `before` is the previous result.
+    /// Identifies the server behind this connection, and checks whether it can be the primary. `before` is the previous result. A
+    /// server that cannot be the primary is no error: the result then has the reason in `refused`.
     async fn see(&self, conn: &mut Conn, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
         let primary = match identify(conn, self.mariadb).await {
             Ok(primary) => primary,
@@ -167,7 +168,8 @@ pub(super) async fn writable(conn: &mut Conn, name: &str) -> Result<(), BackendE
     Ok(())
 }
 
-/// Like [`writable`] within a batch: it fails with [`OUT_OF_RANGE`].
+/// Like [`writable`], as a statement within a batch. On a read-only server it adds 1 to the largest BIGINT, and so fails with
+/// [`OUT_OF_RANGE`].
 pub(super) const ASSERT_WRITABLE: &str = "SELECT 9223372036854775807 + (CONCAT(@@global.read_only) NOT IN ('0', 'OFF') \
     OR CONCAT(@@global.innodb_read_only) NOT IN ('0', 'OFF'))";
 pub(super) const OUT_OF_RANGE: u16 = 1690;

@@ -1,6 +1,10 @@
 //! Reads views, routines and triggers as [`Definition`]s, with the types of their parameters and rows.
 //!
 //! The analysis of stored code uses them to find the rows that a statement may choose through a view, routine or trigger.
+//!
+//! The analysis passes a statement's constants on to parameters, and to the columns of a trigger's `NEW` row. So those columns
+//! count as the trigger's parameters. A parameter's `ValueType` says which constants arrive unchanged. It is `None` if any may
+//! change.
 
 use atone_sql::{
     condition::ValueType,
@@ -20,6 +24,7 @@ const COLUMNS: &str = "SELECT TABLE_SCHEMA, TABLE_NAME, 'TRIGGER', COLUMN_NAME, 
 const TABLES_WITH_TRIGGERS: &str = "SELECT DISTINCT TRIGGER_SCHEMA, EVENT_OBJECT_TABLE FROM information_schema.TRIGGERS \
     WHERE TRIGGER_SCHEMA NOT IN ('sys', 'mysql')";
 
+/// A row of `PARAMETERS` or `COLUMNS`.
 type Declaration = (String, String, String, String, String, Option<String>, Option<String>);
 
 /// The parameters of each routine, and the columns of each table with triggers. The key is the schema, the name and the kind.
@@ -47,8 +52,9 @@ impl Declarations {
             }
             let value_type = match (ValueType::of_mysql(&declared_type, collation.as_deref()), mode.as_str())
             {
+                // An input parameter, or a column without an `EXTRA`.
                 (value_type, "" | "in" | "null") => value_type,
-                // The server replaces a 0.
+                // The server replaces a 0, so only positive numbers arrive unchanged.
                 (Some(ValueType::Integer(_, greatest)), "auto_increment") => {
                     Some(ValueType::Integer(1, greatest))
                 }

@@ -22,7 +22,8 @@ pub(super) fn setting(zone: Option<&str>) -> String {
     format!("SET SESSION time_zone = {zone}")
 }
 
-/// Gives a service connection the current offset of this zone, or of the server's default zone. The caller must have it reset.
+/// Gives a service connection the current offset of this zone, or of the server's default zone. The caller must see to it that
+/// the connection is reset before its next use.
 pub(super) async fn adopt(conn: &mut Conn, zone: Option<&str>) -> Result<(), Error> {
     conn.query_drop(setting(zone)).await?;
     match conn.query_drop(SET_CURRENT_OFFSET).await {

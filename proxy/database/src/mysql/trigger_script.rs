@@ -1,4 +1,7 @@
 //! The script of `atone check --sql`, which converts refused triggers. It is input for the `mysql` client.
+//!
+//! A trigger is *refused* if an undo must not fire it. The script drops it and creates it again in another form: with a test that
+//! makes it skip the undo, or as an AFTER trigger.
 
 use super::{Connector, MySql, close_quietly};
 use crate::catalog::triggers::Conversion;
@@ -39,6 +42,8 @@ impl MySql {
     }
 }
 
+/// The statements that convert one trigger, under the settings of its creation. The server encodes them in the trigger's own
+/// character set.
 async fn conversion(
     conn: &mut Conn,
     trigger: &Trigger,

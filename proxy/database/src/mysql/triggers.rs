@@ -1,4 +1,8 @@
 //! Reads the triggers of a table, looks up what they use, and asks the server what they would do to a row.
+//!
+//! `crate::catalog::triggers` has the rules that decide whether a write is accepted, and this file gathers their input. A
+//! `Firing` lists the events that a write and its undo fire. A `RowCheck` is a condition under which a trigger would change a row
+//! that the undo restores.
 
 use super::text_query::with_values;
 use super::{MySql, time_zone, writers::Writers};
@@ -135,7 +139,9 @@ impl MySql {
         Ok(entry.trigger_refusals(firing, &context).into_iter().next())
     }
 
-    /// The first check that the committed version of one of these rows fails. `writer_zone` is as in the undo record.
+    /// The first check whose condition the committed version of one of these rows meets, so that its undo would go wrong. A check
+    /// for which no query can be built counts as failed too. `writer_zone` is the writer's time zone, or `None` for the server's
+    /// default.
     ///
     /// The caller has written the rows and has not committed, so their committed versions are its before images.
     #[dyn_future]

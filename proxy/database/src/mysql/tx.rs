@@ -2,6 +2,9 @@
 //!
 //! It serves the undo of a branch, its inspection by an operator, and *holds* (`crate::hold`). The methods implement those of
 //! `crate::Tx`, which documents them for both dialects.
+//!
+//! A *step* is one reverse statement of an undo. A `Reference` is a foreign key that leads to a table. Some steps run without
+//! foreign key checks, and the undo then makes those checks itself, with `missing_parent`, `has_child` and the like.
 
 use super::reads::bytes;
 use super::text_query::with_values;
@@ -130,6 +133,8 @@ impl Tx {
         Ok(Some(status))
     }
 
+    /// Locks and reads the parts of the undo record, each with the expected number of parts. `place_guard` has already read a
+    /// record with one part.
     pub async fn parts(&mut self, xid: Xid, branch: BranchId) -> Result<Vec<(u16, Vec<u8>)>, BackendError> {
         if let Some(record) = self.record.take() {
             return Ok(vec![(1, record)]);
@@ -157,6 +162,8 @@ impl Tx {
             .collect()
     }
 
+    /// The table's current catalog entry. Unless the transaction only reads, this first locks the table's definition, so that the
+    /// entry stays true.
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         // This takes the metadata lock.
         let open = format!("SELECT 1 FROM {}.{} LIMIT 0", identifier(schema), identifier(table));
@@ -166,6 +173,8 @@ impl Tx {
                 Err(mysql_async::Error::Server(error)) if UNOPENABLE.contains(&error.code) => false,
                 Err(error) => return Err(self.wrap(error)),
             };
+
+        // Without the lock a version proves nothing, so the entry is then read anew.
         let version = if locked { self.mysql.schema_version(Instant::now()).await } else { None };
         let read = Box::pin(super::catalog::read(&mut self.conn, self.mysql.mariadb, schema, table));
         let entry =
@@ -187,6 +196,7 @@ impl Tx {
         self.images(table, queries).await
     }
 
+    /// For a table without a key: reads every copy of these rows, and perhaps other rows too.
     pub async fn copies(
         &mut self,
         entry: &Entry,
@@ -198,6 +208,7 @@ impl Tx {
         self.images(table, vec![query]).await
     }
 
+    /// Runs image queries. `None` if a row does not fit the table's description.
     async fn images(
         &mut self,
         table: &Table,
@@ -263,6 +274,7 @@ impl Tx {
         done
     }
 
+    /// A parent table that lacks the row which this row references. Parents that exist are locked.
     pub(crate) async fn missing_parent(
         &mut self,
         entry: &Entry,
@@ -281,6 +293,7 @@ impl Tx {
         Ok(None)
     }
 
+    /// Whether the table has this row's referenced value, perhaps in another spelling that its collation equates.
     pub(crate) async fn has_referenced_value(
         &mut self,
         entry: &Entry,
@@ -293,6 +306,7 @@ impl Tx {
         Ok(found.map_err(|e| self.wrap(e))?.is_some())
     }
 
+    /// Whether another row references this one by this foreign key. If so, one such row is locked.
     pub(crate) async fn has_child(
         &mut self,
         entry: &Entry,
@@ -305,6 +319,7 @@ impl Tx {
         Ok(found.is_some())
     }
 
+    /// Whether a row references one of these, be it one of themselves. It is true when in doubt.
     pub(crate) async fn any_is_referenced(
         &mut self,
         entry: &Entry,
@@ -355,14 +370,17 @@ impl Tx {
 
     async fn set_foreign_key_checks(&mut self, on: bool) -> Result<(), BackendError> {
         let set = format!("SET foreign_key_checks = {}", u8::from(on));
+
+        // If the statement fails, the setting is unknown.
         self.checks_foreign_keys = false;
         self.conn.query_drop(set).await.map_err(|e| self.wrap(e))?;
         self.checks_foreign_keys = on;
         Ok(())
     }
 
-    /// Fails if the server has become read-only. The service account may still be able to write there, which would leave an
-    /// errant transaction. If that happens during the COMMIT, it may be too late to reach the new primary.
+    /// Commits, and fails if the server has become read-only. The service account may still be able to write there, which would
+    /// leave an errant transaction. The test is repeated after the COMMIT, because a commit during a switchover may be too late
+    /// to reach the new primary.
     pub async fn commit(mut self) -> Result<(), BackendError> {
         match batch(&mut self.conn, &[ASSERT_WRITABLE, "COMMIT", ASSERT_WRITABLE].map(String::from)).await {
             Err(mysql_async::Error::Server(error)) if error.code == OUT_OF_RANGE => {

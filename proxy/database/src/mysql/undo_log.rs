@@ -1,4 +1,8 @@
 //! Undo table maintenance and lock wait queries on MySQL and MariaDB.
+//!
+//! A row of the undo table has one of three statuses. `NORMAL` is the undo record of a branch that has committed locally.
+//! `UNDONE` is such a record after its undo. `GUARD` takes the place of a missing record, so that its branch can never commit. A
+//! large record has several *parts*, numbered from 0.
 
 use super::MySql;
 use super::text_query::with_values;
@@ -53,6 +57,8 @@ impl MySql {
         if *here != *primary {
             return Ok(Vec::new());
         }
+
+        // MySQL's query fails on MariaDB, which has other tables.
         let mut holders: Result<Vec<u64>, _> =
             conn.query(with_values(MYSQL, (waiter, &*self.user.get()))).await;
         if holders.is_err() {
@@ -100,6 +106,9 @@ impl MySql {
                 return Ok(waits);
             }
         }
+
+        // Wait until the server will refresh its cached tables. The mutex keeps this proxy's other callers from reading them
+        // meanwhile.
         let mut last = self.waits_read.lock().await;
         if let Some(last) = *last {
             tokio::time::sleep_until(last + SERVER_CACHE_IDLE).await;
@@ -138,6 +147,8 @@ impl MySql {
         })
     }
 
+    /// Reads the undo records of these branches without locking them. The parts of a record with too many of them come without
+    /// their bytes.
     pub async fn peek_records(&self, branches: &[(Xid, BranchId)]) -> Result<Vec<RecordPart>, BackendError> {
         let query = format!(
             "SELECT xid, branch_id, status, parts, IF(parts <= {MAX_PEEKED_PARTS}, record, '') FROM {UNDO_LOG} \
@@ -147,6 +158,7 @@ impl MySql {
         self.query_connection().await?.0.query(query).await.map_err(|e| self.wrap(e))
     }
 
+    /// The xid, branch id and status of up to `limit` undo records, including undone ones.
     pub(crate) async fn list_records(
         &self,
         limit: usize,
@@ -157,6 +169,7 @@ impl MySql {
         self.query_connection().await?.0.query(query).await.map_err(|e| self.wrap(e))
     }
 
+    /// Deletes the undo records of committed branches. Returns the identity of the server.
     pub(crate) async fn delete_records(
         &self,
         branches: &[(Xid, BranchId)],

@@ -3,6 +3,9 @@
 //!
 //! A statement such as `SELECT next_id()` looks like a plain read, but may write. The proxy compares the statement's words
 //! (`Names`) with this list to find out.
+//!
+//! `Names` has three lists, all in lower case: `called` are the names before a parenthesis, `qualifiers` those before a dot, and
+//! `all` is every word. A MariaDB package is listed among the functions, and a statement uses it as a qualifier.
 
 use super::definitions::{Body, Definitions, Listed};
 use atone_sql::mysql::analyze::CodeEffects;
@@ -29,6 +32,7 @@ pub struct Writers {
     pub(super) has_paths: bool,
 }
 
+/// The schema and name of each view.
 type Views = BTreeSet<(String, String)>;
 
 /// A row of [`ROUTINES`]: the schema, the name, the time of creation, the definition, and whether it has a path.
@@ -91,6 +95,8 @@ impl Writers {
         let called = names.called.iter().filter(|name| !self.functions.contains(*name)).cloned();
         let read = names.all.iter().filter(|name| self.has_views() && !is_number(name));
         let read = read.filter_map(|name| {
+            // A word is known if it names a listed view that the statement can reach. Without a default schema, a view in any
+            // schema counts.
             let mut known = self.all_views().filter(|(_, view)| view == name).map(|(of, _)| of).peekable();
             match (known.peek(), schema) {
                 (None, _) => Some(format!(".{name}")),
@@ -104,7 +110,7 @@ impl Writers {
         called.chain(read).collect()
     }
 
-    /// Whether the statement may mention such a view, under any default schema.
+    /// Whether the statement may mention a view that calls a function or locks rows, under any default schema.
     pub fn named(&self, names: &Names) -> bool {
         self.all_views().any(|(_, view)| names.all.contains(view))
     }
@@ -135,6 +141,7 @@ impl Writers {
     }
 }
 
+/// The first of these names that is one of the views, in the default `schema` or in one that the statement names.
 fn view_among<'n>(views: &Views, names: &'n Names, schema: Option<&str>) -> Option<&'n str> {
     if views.is_empty() {
         return None;
@@ -191,7 +198,8 @@ pub(super) async fn read(
     Ok(writers)
 }
 
-/// The names of the functions and views that have no effects, and use none that has. An object with effects of its own has no names.
+/// The names of the functions and views that have no effects, and use none that has. Each object comes with the names that it
+/// uses, or with `None` if it has effects of its own. Schemas are ignored, so one harmful object spoils all of its name.
 fn harmless(mut objects: Vec<(String, Option<Names>)>) -> BTreeSet<String> {
     let mut harmful = BTreeSet::new();
     loop {

@@ -60,6 +60,7 @@ pub(super) fn diagnose_xa(name: &str, settings: &ServerSettings) -> [Finding; 2]
     ]
 }
 
+/// The names in `XA RECOVER`. One that the proxy cannot have made is returned as an empty string.
 async fn names(conn: &mut Conn) -> Result<Vec<String>, Error> {
     let rows: Vec<(i64, u64, u64, Vec<u8>)> = conn.query("XA RECOVER").await?;
     // A name with another format id or a branch qualifier is not the one that we would finish.
@@ -74,7 +75,7 @@ impl MySql {
         check(&mut self.query_connection().await?.0, &self.name, self.mariadb).await
     }
 
-    /// The names of all prepared transactions.
+    /// The names of all prepared transactions, and the server's identity.
     pub(crate) async fn prepared(&self) -> Result<(Vec<String>, Arc<str>), BackendError> {
         let (mut conn, primary) = self.query_connection().await?;
         Ok((names(&mut conn).await.map_err(|e| self.wrap(e))?, primary))
@@ -87,6 +88,8 @@ impl MySql {
         let (mut conn, primary) = self.write_connection().await?;
         let Err(error) = conn.query_drop(format!("XA {verb} '{name}'")).await else { return Ok(primary) };
         let code = if let Error::Server(error) = &error { error.code } else { 0 };
+
+        // These errors suggest that the transaction is gone. It may also still belong to its session, so check the list.
         let absent = code == UNKNOWN || code == ROLLED_BACK && verb == "ROLLBACK";
         if absent && !names(&mut conn).await.map_err(|e| self.wrap(e))?.iter().any(|listed| listed == name) {
             return Ok(primary);

@@ -8,7 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::{Client, Error, types::Type};
 
 /// The query for the rights of the role `$1` to run the statement `$2`, on each of the tables `t`. The policies `p` are those
-/// that apply to the role.
+/// that apply to the role, where the role 0 is PUBLIC. `s` gives the statement's letter in `pg_policy.polcmd`, and its bit in
+/// `pg_trigger.tgtype`.
+///
+/// `is_beyond_read_policies` means that the role may write a row that it cannot read. Row-level security applies to it, and a
+/// policy allows the statement. But no SELECT policy is `true`, or has the same expression as that policy.
+///
+/// `triggers` has the source of each function that the statement's enabled triggers run.
 const RIGHTS: &str = "p AS (SELECT polrelid, polcmd::text, polpermissive, pg_get_expr(polqual, polrelid) AS old, \
         pg_get_expr(coalesce(polwithcheck, polqual), polrelid) AS new FROM pg_policy \
         WHERE EXISTS (SELECT FROM unnest(polroles) o WHERE CASE WHEN o = 0 THEN true ELSE pg_has_role($1, o, 'USAGE') END)) \

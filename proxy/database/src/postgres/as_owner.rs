@@ -1,20 +1,26 @@
 //! Runs statements with the privileges of a table's owner.
 //!
-//! SET ROLE is not enough, because the owner's code could run RESET ROLE. Inside a SECURITY DEFINER function it cannot. But that code
-//! can still leave something in the session for the service account's later statements. So the round trip of each call also has:
+//! A table's owner chooses the code that a statement on the table runs, in CHECKs, indexes and generated columns. That code must
+//! not get the rights of the service account. A `Runner` says as whom, and with which settings, a statement runs.
+//!
+//! SET ROLE is not enough, because the owner's code could run RESET ROLE. Inside a SECURITY DEFINER function it cannot. But that
+//! code can still leave something in the session for the service account's later statements. So the round trip of each call also
+//! has:
 //!
 //! 1. A reset of the settings, cursors, channels and advisory locks.
-//! 2. A check that aborts the transaction if the code has replaced a prepared statement.
-//! 3. A query for the session's temporary objects. If they are not as they were before the call, they are all dropped. So the code
-//!    gains nothing by altering the function.
+//! 2. A check that aborts the transaction if the code has replaced a prepared statement. `CHECK_SESSION` does that by a division
+//!    by zero.
+//! 3. A query for the session's temporary objects. If they are not as they were before the call, they are all dropped. So the
+//!    code gains nothing by altering the function.
 //!
-//! The [function](super::owner_function) is temporary, and stays with its connection. A large undo must reuse it. The server keeps a lock on
-//! each function that is dropped, which would fill its lock table. And it passes all earlier versions of a replaced function on
-//! each look-up, which would make the undo's time quadratic.
+//! The [function](super::owner_function) is temporary, and stays with its connection. A large undo must reuse it. The server
+//! keeps a lock on each function that is dropped, which would fill its lock table. And it passes all earlier versions of a
+//! replaced function on each look-up, which would make the undo's time quadratic.
 //!
-//! The reason for all this: a table's owner chooses the code that a statement on the table runs, in CHECKs, indexes and generated
-//! columns. That code must not get the rights of the service account. A `Runner` says as whom, and with which settings, a
-//! statement runs.
+//! `Texts` says where a function gets its statements. With `InBody` they are part of it, so the server keeps their plans. With
+//! `InArguments` each call passes them, so one function serves many statements.
+//!
+//! `Session::ask` marks the connection as busy, and `finish` as idle again. A *spoiled* connection is never used again.
 
 use super::{
     BackendError,
@@ -57,7 +63,8 @@ static STATE_AFTER: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// Changes whenever the transaction writes to a table.
+/// Changes whenever the transaction writes to a table. It lists the row counts of each relation that the transaction has locked
+/// for writing. It leaves out sequences, and the system catalogs, which have the OIDs below 16384.
 const WRITTEN: &str = "SELECT string_agg(concat_ws(' ', relation, pg_relation_filenode(relation), \
     pg_stat_get_xact_tuples_inserted(relation), pg_stat_get_xact_tuples_updated(relation), \
     pg_stat_get_xact_tuples_deleted(relation)), ',' ORDER BY relation) FROM pg_locks \
@@ -78,7 +85,7 @@ pub(super) struct Call<'a> {
     pub values: Vec<Param<'a>>,
 }
 
-/// How the connection came by the function of a call.
+/// Whether the connection already has the function of a call, or must create it.
 pub(super) enum Definition {
     /// It has it already, under this name.
     Kept(String),
@@ -236,6 +243,7 @@ impl Session {
         let call = self.plan_call(owner, &runner.search_path, statements, Texts::InArguments).await?;
         let has_earlier_functions = !self.owner_functions().is_empty();
         match self.call_in_savepoint(&call, runner).await {
+            // A kept function may have been dropped or altered from outside. Create it again, and retry once.
             Err(error) if has_earlier_functions && !self.is_spoiled && may_be_outdated(&error) => {
                 self.drop_owner_functions().await?;
                 self.call_in_savepoint(&call, runner).await

@@ -8,7 +8,8 @@ use futures_util::future::join_all;
 use std::borrow::Cow;
 use tokio_postgres::{Error, Row, Statement, types::Type};
 
-/// Begins a transaction for statements by key. A plan outlives the table size for which a scan was best.
+/// Begins a transaction for statements by key. It forbids sequential scans, because a prepared plan that was made for a small
+/// table stays in use when the table has grown.
 pub(super) const BEGIN: &str = "BEGIN; SET LOCAL enable_seqscan = off";
 
 /// The setting of [`BEGIN`] alone.
@@ -55,7 +56,7 @@ impl Connection {
         self.statement_for(sql, &[]).await
     }
 
-    /// Call it after an error, since the type of a parameter may have been dropped.
+    /// Drops the connection's prepared statements. Call it after an error, since the type of a parameter may have been dropped.
     pub(super) fn forget_statements(&self) {
         self.statements.0.clear();
     }
@@ -66,6 +67,8 @@ impl Connection {
         if let Some(known) = self.statements.0.get(&key) {
             return Ok(known);
         }
+
+        // The server infers the types from the first unknown one on.
         let types = Vec::from_iter(
             params.iter().map(|(_, kind)| kind.clone()).take_while(|kind| *kind != Type::UNKNOWN),
         );

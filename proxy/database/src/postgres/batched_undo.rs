@@ -6,6 +6,10 @@
 //! The *steps* are the reverse statements. A table's *version* is a cheap digest of its definition, which shows whether the
 //! cached entry is still right. A *simple* table has no place for code, apart from defaults and triggers. A table's *neighbors*
 //! are the tables across its foreign keys.
+//!
+//! A table's statements may run code that its owner has chosen. If that owner is *trusted*, they run as the service account, and
+//! otherwise as the owner. The `assert_…` statements abort the transaction if the owner or the authors of that code are no longer
+//! as the entry says. `Locked::Mismatch`, or a result without rows, makes the caller undo step by step instead.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -31,7 +35,8 @@ const COLUMNS: &[&str] = &["int8", "oid", "bytea"];
 const CHECK_CONSTRAINTS: &str = "SET CONSTRAINTS ALL IMMEDIATE";
 
 impl Postgres {
-    /// The entry that this name had last, if an undo in batches may write that table.
+    /// The entry that this name had last, if an undo in batches may write that table. Its owner must be trusted, or the
+    /// statements must be able to run as that owner.
     pub(crate) async fn entry_for_batches(
         &self,
         schema: &str,
@@ -126,6 +131,8 @@ impl Tx {
         for layout in others.iter().flat_map(|(rows, _)| &rows.entry.as_postgres().layout) {
             requests.push(Request::query(version::QUERY, vec![(&layout.oid, Type::OID)]));
         }
+
+        // The results up to here have a row for each table, with its OID and then its version.
         let with_versions = requests.len();
         let are_current = |results: &[Vec<Row>]| {
             wanted.iter().all(|KeyedRows { entry, .. }| {
@@ -146,6 +153,9 @@ impl Tx {
 
         // Lock and read the rows.
         let reads = || Reads::new(wanted, None, 0, 0);
+
+        // The owner's code may run only after the versions have been compared, so its read needs a round trip of its own. If only
+        // the tables are needed, `take_as` reads the rows later. The service account's read travels with the checks.
         let mut read = if let Some(owner) = owner {
             if !are_current(&self.session.batch(&requests).await?) {
                 return Ok(Locked::Mismatch);
@@ -221,6 +231,8 @@ impl Tx {
             values.push(typed(step, self.session.inferred_types(&step.sql).await?));
         }
         let params: Vec<Vec<Param<'_>>> = values.iter().map(|values| bound(values)).collect();
+
+        // Both reads return their rows in one result. With `n` tables, the first numbers them from 0, and the second from `n`.
         let read_before = Reads::new(wanted, None, 0, 0);
         let read_after = Reads::new(wanted, None, 0, wanted.len());
         let keys = bound(&read_before.keys);

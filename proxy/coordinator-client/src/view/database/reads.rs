@@ -7,6 +7,11 @@
 //! A *split commit* is a committed transaction with several branches in this database. They committed locally at different times,
 //! so a snapshot may include only some of them. A *gap* is a time without a stream from the leader, in which the view may have
 //! missed a branch.
+//!
+//! For example, a read takes its snapshot between the moments 10 and 20. It may have seen a branch that was registered at 15, or
+//! one that was undone at 12. It cannot have seen one that was undone at 9 or registered at 21.
+//!
+//! In these queries, `xid` is the statement's own transaction, whose changes never count.
 
 use super::{BranchKey, Database};
 use crate::view::branch::Branch;
@@ -137,6 +142,9 @@ impl Branch {
             (changed.table == rows.table || rows.table == ANY_TABLE)
                 && both.is_none_or(|(changed, wanted)| changed.iter().any(|one| wanted.contains(one)))
         };
+
+        // A branch hides rows only if it has deleted some, or changed a column that matters. One that has not reported its
+        // changes yet may have.
         if changes == Changes::Hiding && self.changes.as_ref().is_some_and(|all| !all.iter().any(overlaps)) {
             return None;
         }
@@ -180,6 +188,7 @@ fn may_name(names: &[String], table: &str) -> bool {
 impl Database {
     /// Whether a transaction other than `xid` has a branch.
     pub fn has_other_branches(&self, xid: Option<Xid>) -> bool {
+        // The branches are sorted by xid, so another transaction would have the first or the last.
         let ends = [self.branches.first_key_value(), self.branches.last_key_value()];
         ends.into_iter().flatten().any(|((holder, _), _)| Some(*holder) != xid)
     }
@@ -192,6 +201,7 @@ impl Database {
         xid: Option<Xid>,
         names: impl FnOnce() -> &'n [String],
     ) -> bool {
+        // The quick answer: nothing has been missed, undone or forgotten since then, and no other transaction has a branch.
         let has_gap = self.gaps.front().is_some_and(|gap| *gap > since);
         let mut undone = self.undone.ended_after(since).peekable();
         if !has_gap
@@ -201,6 +211,9 @@ impl Database {
         {
             return false;
         }
+
+        // Otherwise there are five ways, in this order: a gap may hide a branch, a name may mean any table, a table has an
+        // undecided branch, a table has an undone branch, or the history has forgotten such a branch.
         let names = names();
         let is_named = |table: &str| may_name(names, table);
         let mut tables = names.iter().filter_map(|name| self.table_names.get(name)).flatten();
@@ -211,8 +224,11 @@ impl Database {
             || !self.undone.has_all_after(since, is_named)
     }
 
-    /// Whether a read that began at `since` has certainly seen only whole, committed transactions, besides `xid`. `names` are as for
-    /// [`Self::may_have_shown`].
+    /// Whether a read that began at `since` has certainly seen only whole, committed transactions, besides `xid`. `names` are as
+    /// for [`Self::may_have_shown`].
+    ///
+    /// Beyond that test, no branch may have ended in a gap, `xid` must not be rolling back, and the tables must have no split
+    /// commit.
     pub fn is_quiet(&self, since: Moment, xid: Option<Xid>, names: &[String]) -> bool {
         let is_named = |table: &str| may_name(names, table);
         !self.may_have_shown(since, xid, || names)
@@ -221,7 +237,8 @@ impl Database {
             && self.split_commits_since(since, |branch| branch.written_tables().any(is_named)).is_empty()
     }
 
-    /// Whether a table that is not among the `known` ones has one of these names, and may have had uncommitted changes after `since`.
+    /// Whether a *namesake* may have had uncommitted changes after `since`. That is a table which has one of these names, but is
+    /// not among the `known` ones, such as `archive.orders` beside `shop.orders`.
     pub fn has_changed_namesake(
         &self,
         since: Moment,
@@ -248,6 +265,8 @@ impl Database {
     ) -> Seen {
         let rows = rows.clone().map(R::into);
         let is_meant = |table: &str| rows.clone().any(|one| one.table == table || one.table == ANY_TABLE);
+
+        // Give up if the view may lack an undone branch. Where split commits matter, a commit in a gap is enough for that.
         let may_lack_commit = changes == Changes::Visible && self.unseen_end > window.since;
         if may_lack_commit || !self.has_undos_of(window, is_meant) {
             return Seen::Incomplete;
@@ -257,6 +276,7 @@ impl Database {
         let mut undecided = BTreeSet::new();
         for one in rows.clone() {
             match (self.tables.get(one.table), one.keys) {
+                // `ANY_TABLE` has no index, and means every branch. Any other table without an index has no branch.
                 (None, _) if one.table == ANY_TABLE => undecided.extend(self.branches.keys()),
                 (None, _) => {}
                 (_, RowKeys::Listed(keys)) => {
@@ -339,6 +359,7 @@ impl Database {
     /// Whether this connection may have written a branch that was registered by `until`, and is still undecided. A blocked one
     /// waits for an operator, and does not count.
     pub fn has_branch_of_session(&self, session: u64, until: Moment) -> bool {
+        // Session 0 means that the writer's connection is not known.
         let may_be_its = |branch: &Branch| branch.session == session || branch.session == 0;
         self.branches.values().any(|branch| {
             may_be_its(branch) && branch.registered_at <= until && branch.status != TxStatus::Blocked

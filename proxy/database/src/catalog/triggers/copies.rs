@@ -1,4 +1,4 @@
-//! The rules for a copy or a sum that triggers keep in an excluded table.
+//! The rules for a copy or a sum that MySQL triggers keep in an excluded table, which is one that is never locked or undone.
 //!
 //! Nothing restores such a table but the triggers that the undo fires. So they must take back what those of the write have done:
 //!
@@ -9,8 +9,19 @@
 //! | Inserts the copy of a row, or deletes it by the row's key | Deletes it, or inserts it |
 //! | Gives the copy the values of `NEW` | Is the same trigger, for which `NEW` has the old values |
 //!
+//! For example, these two triggers cancel each other, because the undo of an INSERT is a DELETE of the same row:
+//!
+//! ```text
+//! AFTER INSERT: UPDATE totals SET n = n + NEW.qty WHERE id = NEW.parent
+//! AFTER DELETE: UPDATE totals SET n = n - OLD.qty WHERE id = OLD.parent
+//! ```
+//!
 //! A *term* is an expression in a trigger's statement. The *versions* of a row are `OLD` and `NEW`, and a *guard* is the
 //! condition of an `IF` around the statement. An *obstacle* is the reason for refusing a write, as a text that can follow "it".
+//!
+//! `Fired` is one trigger as one write fires it, and its `Firing` lists the events of that write and of its undo. A `RowChange`
+//! is one statement of a trigger on the copy. Its `Action` is the kind of statement, where `Overwrite` means a REPLACE or an
+//! upsert. `Assigned` is the form of an item in its SET list: a `Sum` (`n = n + …`), a `Query`, or a `Value` from the row.
 
 use super::Firing;
 use super::{Fired, other_tables};
@@ -33,6 +44,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) fn unrestored_copy(fired: &Fired<'_>) -> Option<String> {
     let Fired { trigger, entry, table, firing, .. } = fired;
     other_tables::maintained_copies(entry, table, trigger).find_map(|name| {
+        // Only a cascade fires nothing. Its undo would fire the trigger, and take back a change that was never made.
         if firing.by_write.is_empty() {
             return Some(format!(
                 "maintains {name}, and a cascade fires no trigger. Write these rows before their parent, or set mode = \"xa\""
@@ -49,6 +61,8 @@ pub(super) fn unrestored_copy(fired: &Fired<'_>) -> Option<String> {
                  or set mode = \"xa\""
             ));
         }
+
+        // For each event of the write, the triggers must cancel. The undo of a DELETE must also insert the same copy again.
         let copy = KeptTable { entry, table, name: &name };
         let why = firing.by_write.iter().find_map(|event| {
             copy.fixed_columns(*event).err().or_else(|| (*event == Verb::Delete).then(|| copy.lost_default(fired))?)
@@ -59,7 +73,8 @@ pub(super) fn unrestored_copy(fired: &Fired<'_>) -> Option<String> {
     })
 }
 
-/// Whether the trigger may see a row that is not stored so. A row that is about to be deleted is final, unless the write has IGNORE.
+/// Whether a BEFORE trigger may see a row that is then skipped, or stored with other values. A row that is about to be deleted is
+/// final, unless the write has IGNORE. For a DELETE, `relies_on_unique_values` means that it has.
 pub(super) fn fires_too_early(trigger: &Trigger, firing: &Firing) -> bool {
     let may_skip_delete = firing.relies_on_unique_values && firing.by_write == [Verb::Delete];
     trigger.source.as_ref().is_some_and(|source| source.fires_before())
@@ -67,7 +82,8 @@ pub(super) fn fires_too_early(trigger: &Trigger, firing: &Firing) -> bool {
 }
 
 impl Entry {
-    /// The triggers that may convert a time to the session's zone for a copy, as in `SET day = DATE(NEW.paid)`.
+    /// The triggers that may convert a time to the session's zone for a copy, as in `SET day = DATE(NEW.paid)`. The undo must
+    /// fire them in the writer's time zone. They are found by a search of the body's text, which may find too many.
     pub(crate) fn zoned_triggers(&self) -> Vec<ZonedExpression> {
         let Ok(table) = &self.table else { return Vec::new() };
         let zoned = |trigger: &Trigger| {
@@ -77,6 +93,9 @@ impl Entry {
             let inputs = BTreeSet::from_iter(
                 instants.map(|column| column.name.clone()).filter(|name| body.contains(&name.to_lowercase())),
             );
+
+            // These two functions convert times that are in no TIMESTAMP column. Otherwise only the columns in `inputs` are
+            // converted.
             let converts =
                 if ["from_unixtime", "unix_timestamp"].iter().any(|function| body.contains(function)) {
                     Converts::AnyTime
@@ -85,6 +104,8 @@ impl Entry {
                 } else {
                     Converts::TimestampColumns
                 };
+
+            // No query can evaluate a trigger, which `(NULL)` stands for.
             Some(ZonedExpression {
                 name: identifier(&trigger.name),
                 role: Role::Copied,
@@ -96,7 +117,9 @@ impl Entry {
         self.analyzed_triggers().iter().filter_map(zoned).collect()
     }
 
-    /// The columns that an UPDATE must leave as they are, each with a trigger that finds its row of a copy by only one of their versions.
+    /// The columns that an UPDATE must leave as they are, each after the name of the trigger that requires it. Such a trigger
+    /// finds its row of a copy by only one version of the column, as in `WHERE id = NEW.parent`. After a change of `parent`, the
+    /// undo would reach another row than the write.
     pub fn locating_columns(&self) -> Vec<(&str, String)> {
         let Ok(table) = &self.table else { return Vec::new() };
         let mut found = Vec::new();
@@ -113,7 +136,8 @@ impl Entry {
     }
 }
 
-/// One table that the triggers of `entry` maintain.
+/// One table that the triggers of `entry` maintain. `table` describes the triggers' own table, and `name` is the `schema.table`
+/// of the copy.
 struct KeptTable<'a> {
     entry: &'a Entry,
     table: &'a Table,
@@ -125,11 +149,12 @@ fn exchanged(term: &Term) -> Term {
     term.with_versions(|version| if version == RowVersion::Old { RowVersion::New } else { RowVersion::Old })
 }
 
-/// An expression for a row whose two versions agree in its columns.
+/// An expression with `OLD` replaced by `NEW`. It has the same value if the write has not changed its columns.
 fn unified(term: &Term) -> Term {
     term.with_versions(|_| RowVersion::New)
 }
 
+/// The columns of `OLD` and `NEW` that an expression reads.
 fn names(term: &Term) -> impl Iterator<Item = String> {
     term.columns().map(|(_, name)| name.clone())
 }
@@ -174,7 +199,8 @@ impl KeptTable<'_> {
         Ok(fixed)
     }
 
-    /// Fails unless a write has a form that another can take back. Adds the columns that must not change for that.
+    /// Fails unless a trigger's statement has a form that another can take back. Adds to `fixed` the columns that the write must
+    /// not change for that.
     fn check_form(
         &self,
         change: &RowChange,
@@ -194,6 +220,9 @@ impl KeptTable<'_> {
         for (column, assigned) in &change.assignments {
             match assigned {
                 Assigned::Sum(_) | Assigned::Query(_) if change.action == Action::Update => {}
+
+                // A value from the row is restored when the undo's UPDATE fires the same trigger. A REPLACE or upsert writes a
+                // whole copy.
                 Assigned::Value(value)
                     if event == Verb::Update && value.columns().next().is_some()
                         || change.action == Action::Overwrite =>
@@ -203,6 +232,7 @@ impl KeptTable<'_> {
                 Assigned::Sum(_) => {
                     return Err("an upsert leaves the row that it has made for a sum".to_owned());
                 }
+                // Nothing would bring back the value that this overwrites, as with `SET changed = 1`.
                 Assigned::Value(_) | Assigned::Query(_) | Assigned::Unknown => {
                     return Err(format!("its {column} loses its old value"));
                 }
@@ -222,7 +252,10 @@ impl KeptTable<'_> {
         if read().any(|(version, name)| version == RowVersion::Old && !key.contains(name)) {
             return Err("it gets values of OLD".to_owned());
         }
-        // A copy follows a new key only if it is found by the old one, and is given the new one.
+
+        // A copy follows a new key only if it is found by the old one and is given the new one, as in
+        // `SET id = NEW.id WHERE id = OLD.id`. Otherwise the key must not change. Neither must the columns of the guard, or the
+        // statement might run in only one of the write and its undo.
         let follows_key = |column: &String| {
             change.condition.columns().any(|found| found == (RowVersion::Old, column))
                 && read().any(|set| set == (RowVersion::New, column))
@@ -308,9 +341,13 @@ impl KeptTable<'_> {
 }
 
 /// Whether the undo's changes cancel those of the write. `locate` is applied to the expressions that say which rows they reach.
+/// It is `Term::clone` for an exact comparison, or `unified` to assume that the write leaves their columns alone.
 fn cancel(done: &[&RowChange], undone: &[&RowChange], event: Verb, locate: fn(&Term) -> Term) -> bool {
     // For each guard, set of rows, column and term: how often the term is added in all. The changes cancel if all counts are
     // zero.
+    //
+    // `of_write` expresses a term by the write's row. In the header's example, the write counts +1 for `NEW.qty`. The undo's
+    // `- OLD.qty` becomes `- NEW.qty`, and counts -1. A query has no sign, so it counts +1 in the write and -1 in the undo.
     let mut balance = BTreeMap::new();
     for (changes, of_write, direction) in
         [(done, Term::clone as fn(&Term) -> Term, 1), (undone, exchanged, -1)]
@@ -326,7 +363,9 @@ fn cancel(done: &[&RowChange], undone: &[&RowChange], event: Verb, locate: fn(&T
                     ))
                     .or_insert(0) += count;
             };
-            // The copy of the row counts as one more sum. An UPDATE's REPLACE finds it there already.
+
+            // The number of rows in the copy counts as one more sum, under an empty column name. A REPLACE that an UPDATE fires
+            // finds its row there already, and adds none.
             let copies = match change.action {
                 Action::Overwrite if event == Verb::Update => 0,
                 Action::Insert | Action::Overwrite => 1,

@@ -1,6 +1,11 @@
-//! The rules for the tables that a trigger writes. Each function returns an obstacle, as a text that can follow "it".
+//! The rules for the tables that a MySQL trigger writes.
 //!
-//! Such a table is a *history*, to which triggers only append, or a *copy*, whose rows they also update or delete.
+//! Those writes are not captured, so each such table must be *excluded*: listed in `exclude_tables`, and never locked or undone.
+//! It is a *history*, to which triggers only append, or a *copy*, whose rows they also update or delete. An undo fires the
+//! triggers too, so their writes must not make it fail.
+//!
+//! A rule returns an *obstacle*: the reason for refusing the application's write, as a text that can follow "it". `Fired` is one
+//! trigger as one write fires it, and `own` is the trigger's own table.
 
 use super::Fired;
 use crate::catalog::entry::Entry;
@@ -23,7 +28,7 @@ fn written<'a>(trigger: &'a Trigger, own: &'a Table) -> impl Iterator<Item = Str
     trigger.written(&own.schema).map(|(schema, name)| format!("{schema}.{name}"))
 }
 
-/// A write that would need an undo of its own.
+/// The obstacle, if the trigger may write a table that is not excluded. That write would need an undo of its own.
 pub(super) fn uncaptured_write(trigger: &Trigger, own: &Table, rules: &WriteRules) -> Option<String> {
     if let Err(why) = &trigger.effects {
         return Some(format!(
@@ -37,7 +42,8 @@ pub(super) fn uncaptured_write(trigger: &Trigger, own: &Table, rules: &WriteRule
     ))
 }
 
-/// An excluded table through which the write reaches protected ones.
+/// The obstacle, if the trigger writes an excluded table through which it may reach protected ones: by a view, a trigger, a
+/// cascade or a foreign key.
 pub(super) fn unsuitable_table(fired: &Fired<'_>) -> Option<String> {
     written(fired.trigger, fired.table).find_map(|name| {
         let Some(entry) = fired.context.tables.get(&*name).filter(|entry| entry.writes_only_itself()) else {
@@ -45,6 +51,8 @@ pub(super) fn unsuitable_table(fired: &Fired<'_>) -> Option<String> {
                 "writes {name}, which is a view or has triggers or cascades of its own. Set mode = \"xa\""
             ));
         };
+
+        // Without an undo, a foreign key can block nothing.
         if fired.firing.by_undo.is_empty() {
             return None;
         }
@@ -76,14 +84,16 @@ pub(super) fn inserted_values<'a>(
     named.filter_map(|(at, (column, value))| Some((column.as_ref().or(table.insert_order.get(at))?, value)))
 }
 
-/// An INSERT that may meet the row of an earlier firing, when the undo fires it.
+/// The obstacle, if an INSERT of the trigger may get a duplicate-key error when the undo fires it. For example, a history with
+/// the key `(id, version)` already has the row for the version that the undo restores.
 pub(super) fn possible_duplicate(fired: &Fired<'_>) -> Option<String> {
     let Fired { trigger, entry, table, firing, context } = fired;
     trigger.writes().iter().find_map(|write| {
         let TriggerWriteKind::Insert { columns, values } = &write.kind else { return None };
         let name = target(table, &write.table);
 
-        // A copy has lost that row again: by this trigger, or by the one of the DELETE that is being undone.
+        // There is no duplicate if the earlier row has been deleted: by this trigger, or by the trigger of the DELETE that is
+        // being undone. A cascade has fired no such trigger.
         let deletes = |other: &Trigger| {
             other
                 .writes()
@@ -99,6 +109,8 @@ pub(super) fn possible_duplicate(fired: &Fired<'_>) -> Option<String> {
         let history = context.tables.get(&*name)?.table.as_ref().ok()?;
         let columns = columns.as_ref().unwrap_or(&history.insert_order);
         let mut keys = history.uniques.iter().chain([&history.key]).filter(|key| !key.parts.is_empty());
+
+        // A key is safe if one of its columns gets a new value each time.
         let key = keys
             .find(|key| !key.parts.iter().any(|part| is_always_new(history, part.column, columns, values)))?;
         Some(format!(

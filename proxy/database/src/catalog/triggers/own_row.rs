@@ -3,6 +3,13 @@
 //! MySQL cannot switch triggers off, so an undo fires them too. A trigger such as `SET NEW.total = NEW.price * NEW.qty` could
 //! then overwrite the value that the undo restores. `InUndo` lists the cases in which that is harmless. An *obstacle* is the
 //! reason for refusing a write, as a text that can follow "it".
+//!
+//! `Fired` is one trigger as one write fires it, and a `Firing` lists the events of that write and of its undo. A trigger that
+//! *skips the undo* tests for it and then does nothing. A `NewAssignment` is one `SET NEW.column = value`, with two properties:
+//!
+//! * Its `inputs` are only the new row (`NewRow`), also the time, a UUID or the user (`Environment`), or anything.
+//! * Its `effect` may be to set the current time (`Stamps`), to add to the old value (`Increments`), to set a missing value
+//!   (`FillsNull`, `FillsEmpty`), or to compute the column from itself (`Transforms`).
 
 use super::{Fired, Firing};
 use crate::catalog::entry::Entry;
@@ -44,6 +51,7 @@ fn has_column(table: &Table, key: &Key, column: &str) -> bool {
     key.parts.iter().any(|part| Some(part.column) == table.column(column))
 }
 
+/// Whether a unique key other than the row key depends on this column, directly or through an expression.
 fn is_unique(table: &Table, column: &String) -> bool {
     table.uniques.iter().any(|key| has_column(table, key, column))
         || table.derived.iter().any(|index| index.from.contains(column))
@@ -67,10 +75,14 @@ impl Trigger {
 /// The obstacle, if the trigger sets a column by which the write's rows are found or locked.
 pub(super) fn changed_key(trigger: &Trigger, table: &Table, firing: &Firing) -> Option<String> {
     trigger.set_columns().into_iter().find_map(|column| {
+        // Rows are found or locked by all columns of a table without a key, and otherwise by the row key and both ends of foreign
+        // keys. Some writes also use the unique values in their text.
         let links = table.referenced.iter().chain(table.parents.iter().map(|parent| &parent.key));
         let is_needed = table.is_keyless()
             || links.chain([&table.key]).any(|key| has_column(table, key, column))
             || firing.relies_on_unique_values && is_unique(table, column);
+
+        // A trigger that only fills in a missing key changes nothing if the write gives that key.
         let only_fills = trigger.only_fills_key(table, column);
         if !is_needed || only_fills && !firing.may_omit_key {
             return None;
@@ -124,7 +136,9 @@ impl Entry {
     /// Classifies what this assignment does when an undo fires its trigger.
     fn in_undo(&self, table: &Table, trigger: &Trigger, assignment: &NewAssignment) -> InUndo {
         let NewAssignment { column, inputs, reads, .. } = assignment;
-        // A BEFORE trigger does not see the final value of a generated column.
+
+        // The confirmation is valid only if the trigger will see each column as it is in the before image. A BEFORE trigger does
+        // not see the final value of a generated column, and an advancing column will have moved on.
         let is_as_stored = |read: &String| {
             table.column(read).is_some() && (trigger.event == Verb::Insert || !self.advances(table, read))
         };
@@ -151,6 +165,9 @@ impl Entry {
             .flat_map(Trigger::assignments)
             .any(|other| other.column == *column && other.effect == AssignmentEffect::Increments);
         let may_violate_check = self.related_by_check.iter().any(|name| name.to_lowercase() == *column);
+
+        // The value must need no other row or variable, and must not be computed from the column itself. An assignment that
+        // always runs replaces the restored value for a while, which must neither restart a count nor violate a CHECK.
         *inputs <= Inputs::Environment
             && *effect != AssignmentEffect::Transforms
             && (fills(assignment) || !restarts_count && !may_violate_check)
@@ -191,7 +208,8 @@ impl Entry {
         columns
     }
 
-    /// Whether the trigger refuses the write of a row that it would change.
+    /// Whether one of the trigger's assignments needs confirmation. A write is then refused if the trigger would change the
+    /// before image of one of its rows.
     pub(crate) fn needs_confirmation(&self, trigger: &Trigger) -> bool {
         self.confirmations(trigger).next().is_some()
     }
