@@ -24,10 +24,11 @@ pub struct PrimaryInfo {
 
 /// The current primary and its connection pools.
 pub(crate) struct Primary<P> {
+    /// The result of the last probe, and the pools to that server.
     now: Mutex<(PrimaryInfo, P)>,
     /// Serializes probes, so that the last to finish is the newest.
     turn: Semaphore,
-    /// Gets the result of each probe before the proxy uses it. With it, the probed address.
+    /// The coordinator's client, and the probed address. The coordinator gets the result of each probe before the proxy uses it.
     coordinator: OnceLock<(Client, String)>,
 }
 
@@ -112,8 +113,8 @@ pub(crate) trait Server: Sync {
         });
     }
 
-    /// Probes the address, unless `unless` holds once this probe's turn comes: a concurrent probe may have
-    /// been enough.
+    /// Probes the address, and replaces the pools if the server has changed. It skips the probe if `unless` holds for the last
+    /// result once this probe's turn comes, because a concurrent probe may have been enough.
     fn probe(
         &self,
         unless: impl Fn(&PrimaryInfo) -> bool + Send + Sync,
@@ -126,7 +127,8 @@ pub(crate) trait Server: Sync {
                 return Ok(before);
             }
 
-            // Probe, and note the leader's round first, so that the leader can tell whether the result is newer than its request.
+            // The *round* is a number that the leader gives out when it asks for a probe. It is noted before the probe, so that
+            // the leader can tell whether the result is newer than its request.
             let round = primary.coordinator.get().map_or(0, |(coordinator, _)| coordinator.probe_round(name));
             let primary_info = match self.probe_server(&before).await {
                 Err(error) if error.is_too_many_connections() && self.is_still_primary(&before).await => {

@@ -1,4 +1,5 @@
-//! A query of the server's lock views that all sessions share. Those views are slowest when the server is busiest.
+//! A query whose result concurrent callers share, so that at most one runs at a time. It serves the server's views of lock waits,
+//! which are slowest when the server is busiest, and the list of enlisted tables.
 
 use std::time::Duration;
 use tokio::{sync::Mutex, time::Instant};

@@ -51,6 +51,7 @@ impl Signer<'_> {
         let matches =
             |key, tag, record| constant_time::verify_slices_are_equal(self.tag(key, record).as_ref(), tag);
         match (self.key, signed) {
+            // A record without a signature is accepted only if the branch has no key to check it with.
             (SigningKey::Unsigned | SigningKey::Lost, None) => Ok(stored),
             (SigningKey::Lost, Some((_, record))) => Ok(record),
             (SigningKey::Known(key), Some((tag, record))) if matches(key, tag, record).is_ok() => Ok(record),
@@ -63,7 +64,7 @@ impl Signer<'_> {
         self.decode_with_environment(parts).map(|(record, _)| record)
     }
 
-    /// Like [`Self::decode`], for an undo.
+    /// Like [`Self::decode`], and also returns the writer's session settings, which an undo needs.
     pub fn decode_with_environment(
         &self,
         parts: Vec<(u16, Vec<u8>)>,

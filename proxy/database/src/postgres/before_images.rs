@@ -1,4 +1,10 @@
 //! Reads the last committed versions of rows. While a local transaction holds their row locks, these are its before images.
+//!
+//! The read runs on a connection of the service account, which does not see the client's uncommitted changes. Even a SELECT can
+//! run code of the table's owner, such as a function in an index expression. So it runs as the service account only if the owner
+//! is *trusted* (`super::owners`). Otherwise it runs inside a temporary SECURITY DEFINER function that belongs to the owner.
+//!
+//! `Entry` is the catalog's description of the table. `Captured` is a row image with its lock keys.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -21,7 +27,8 @@ const BATCHED_KEYS: usize = 32;
 /// The types of the columns that the query for the images returns.
 const COLUMNS: &[&str] = &["oid", "bytea"];
 
-/// A connection that holds an advisory lock until its read has ended.
+/// A connection that holds an advisory lock until its read has ended. The client's session *awaits* the read by waiting for that
+/// lock.
 pub struct AwaitedReader {
     session: Session,
     /// The key of the lock.
@@ -29,7 +36,7 @@ pub struct AwaitedReader {
 }
 
 impl Postgres {
-    /// Takes no row locks. Missing rows are omitted.
+    /// Reads the committed version of each of `rows`, by its key. It takes no row locks. Missing rows are omitted.
     #[dyn_future]
     pub async fn before_images(
         &self,
@@ -52,7 +59,7 @@ impl Postgres {
         Ok(AwaitedReader { session, key })
     }
 
-    /// Like [`Self::before_images`].
+    /// Like [`Self::before_images`], but on the connection of `reader`. The end of the read releases its advisory lock.
     #[dyn_future]
     pub async fn before_images_by(
         &self,
@@ -74,7 +81,8 @@ impl Postgres {
         let key = |row: &&Captured| table.key_of(&row.row);
         let wanted: Vec<Vec<Datum>> = rows.iter().map(key).collect();
 
-        // Try a single round trip, if the keys are few and the table has no code.
+        // Try a single round trip, if the keys are few and no expression of the table calls a function that may run SQL. That way
+        // begins and ends its own transaction, so it does not suit an `AwaitedReader`, whose transaction is open already.
         if entry.as_postgres().dependence < Dependence::Code
             && wanted.len() <= BATCHED_KEYS
             && !session.in_transaction()
@@ -89,10 +97,12 @@ impl Postgres {
             match read {
                 Ok(Some(found)) => return self.decode(&mut session, entry, &found).await,
                 Ok(None) => {}
-                // The table or the owner's function has changed.
+                // The table or the owner's function has changed. The slower way below looks both up again.
                 Err(error) if error.refusal().is_some() || session.is_spoiled && error.is_permanent() => {}
                 Err(error) => return Err(error),
             }
+
+            // A spoiled connection is in an unknown state, and is closed when it is dropped.
             if session.is_spoiled {
                 drop(session);
                 session = self.query_connection().await?.0;
@@ -111,7 +121,8 @@ impl Postgres {
         self.decode(&mut session, entry, &found).await
     }
 
-    /// Reads the rows with these keys as the table's owner, in one round trip. `None` if they must be read by single steps.
+    /// Reads the rows with these keys as the table's owner, in one round trip. Returns `None` if the caller must take the slower
+    /// way, with one statement after the other.
     async fn read_as_owner(
         &self,
         session: &mut Session,
@@ -143,6 +154,9 @@ impl Postgres {
 
         // The rollback takes back all that the owner's code may have done to the session, except for what the check covers.
         let table_name = qualified(&table.schema, &table.name);
+
+        // The rollback takes back all that the owner's code may have done to the session, except for advisory locks and prepared
+        // statements. `CHECK_SESSION` covers these two. The rows are the result of the third request.
         let requests = [
             Request::command(format!("{BEGIN}; LOCK TABLE {table_name} IN ACCESS SHARE MODE")),
             assert_owner(entry, &table_name, owner, &self.trusted_owners),

@@ -1,7 +1,10 @@
-//! Table descriptions, cached for a second.
+//! The caches of PostgreSQL's catalog. The main one has the table descriptions (*entries*), each for a second (`TTL`).
 //!
 //! After that second, one query reads the *versions* of several tables in use. Those are cheap digests of their definitions
 //! (`super::version`). An entry whose versions are unchanged is *renewed* without being read again.
+//!
+//! This file only stores. `Postgres::entry` runs the queries. A parameter named `asked` is the time at which the query was sent,
+//! from which the age of its result is counted.
 
 use super::{footprint::CatalogObject, knock_on::KnockOn, neighborhoods::Neighborhoods};
 use crate::{
@@ -25,26 +28,31 @@ use std::{
 /// How many tables one query renews.
 const IN_USE: usize = 16;
 
-/// The version of a table, and that of its surroundings.
+/// The version of a table, and that of its *surroundings*, which are the other objects on which its entry depends.
 type Versions = [Option<Version>; 2];
 
+/// The caches of one database, shared by all sessions. `forget` clears those that expire by time. It keeps `oids`, `expressions`
+/// and `for_undo`, which hold what was last known, however old.
 pub(super) struct Catalog {
     /// The entries by OID. An entry is `None` if the table does not exist or is temporary.
     tables: TableCache<u32, (Option<Arc<Entry>>, Versions)>,
     /// The OID that each schema and name had last.
     oids: Cache<(String, String), u32>,
-    /// The tables that were last found expired.
+    /// The tables that were last found expired, the most recent first. They are the candidates for a renewal.
     in_use: Mutex<VecDeque<u32>>,
+    /// Lets one session read an expired entry, while the others wait for its result.
     pub turns: LoadTurns,
     /// The last known expressions of each table's unique indexes.
     expressions: Cache<u32, IndexValues>,
     /// Whether any trigger is deferrable, and when that was asked.
     deferrable: Mutex<Option<(Instant, bool)>>,
+    /// For each table name: the tables that foreign keys connect with a table of that name.
     pub neighborhoods: Neighborhoods,
     /// For each table: the tables that its triggers and cascades may write.
     pub knock_on: TableCache<u32, KnockOn>,
     /// The entries that undos have read while they held the table's lock.
     pub for_undo: Arc<UndoEntries<u32>>,
+    /// The procedures with the words of their bodies, which show whether a CALL may commit.
     pub procedures: TtlCache<Vec<CatalogObject>>,
 }
 
@@ -66,6 +74,7 @@ impl Catalog {
         }
     }
 
+    /// The entry, if it was read or renewed within `TTL`. `Some(None)` means that the table does not exist or is temporary.
     pub(crate) fn recent(&self, oid: u32) -> Option<Option<Arc<Entry>>> {
         self.tables.recent(&oid).map(|(entry, _)| entry)
     }
@@ -74,7 +83,8 @@ impl Catalog {
         self.oids.get(&(schema.to_owned(), table.to_owned()))
     }
 
-    /// This table, and those that are likely to be needed next.
+    /// The tables whose versions to read now that the entry of `oid` has expired: `oid` itself, and the tables in use whose
+    /// entries are more than half expired. It also records `oid` as in use.
     pub(crate) fn in_use_with(&self, oid: u32) -> Vec<u32> {
         let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
         in_use.retain(|other| *other != oid && self.renewable(*other).is_some());
@@ -86,7 +96,7 @@ impl Catalog {
     }
 
     /// The time since the entry's last renewal, if its versions may renew it. Only the entry of a table without code or index
-    /// expressions follows from its versions.
+    /// expressions follows from its versions. Any other entry is read again in full.
     fn renewable(&self, oid: u32) -> Option<Duration> {
         let is_plain = |entry: &Arc<Entry>| {
             entry.as_postgres().self_contained
@@ -99,6 +109,7 @@ impl Catalog {
         entry.as_ref().is_some_and(is_plain).then_some(age)
     }
 
+    /// Makes the entry valid for another `TTL`, if it is renewable and `versions` equal those that it was stored with.
     pub(crate) fn renew(&self, oid: u32, asked: Instant, versions: Versions) {
         if self.renewable(oid).is_some() {
             self.tables.renew(oid, asked, |(_, known)| *known == versions);
@@ -114,6 +125,7 @@ impl Catalog {
         self.expressions.insert(oid, fetched.clone());
     }
 
+    /// Stores an entry that has just been read, with the versions that were read before it.
     pub(crate) fn remember(&self, oid: u32, asked: Instant, entry: Option<Arc<Entry>>, versions: Versions) {
         if let Some(Ok(table)) = entry.as_ref().map(|entry| &entry.table) {
             self.oids.insert((table.schema.clone(), table.name.clone()), oid);
@@ -121,6 +133,7 @@ impl Catalog {
         self.tables.insert(oid, (entry, versions), asked);
     }
 
+    /// Clears the caches that expire by time, because the catalog is known to have changed.
     pub(crate) fn forget(&self) {
         self.tables.clear();
         self.procedures.forget();
@@ -129,6 +142,7 @@ impl Catalog {
         *self.deferrable() = None;
     }
 
+    /// Whether the database has a deferrable trigger or constraint. `None` if that was not asked within `TTL`.
     pub(crate) fn recently_deferrable(&self) -> Option<bool> {
         self.deferrable().filter(|(asked, _)| asked.elapsed() < TTL).map(|(_, some)| some)
     }

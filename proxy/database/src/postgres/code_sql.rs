@@ -3,6 +3,10 @@
 //! They are macros, so that `concat!` can build constant queries from them. The letter in a macro's name, as in `y_has_code`, is
 //! the alias that the surrounding query must define. OIDs below 16384 belong to built-in objects, and the languages 12 and 13 are
 //! `internal` and `c`.
+//!
+//! *Code* is a function that may run arbitrary SQL or have side effects. Such a function must not run with the service account's
+//! privileges unless its author is trusted (`super::owners`). The catalog stores an expression as the text of a node tree, which
+//! has parts like `:funcid 1234` and `:vartype 23`. Regular expressions extract the OIDs from that text.
 
 /// A condition on `pg_proc p`: the function may run arbitrary SQL or have side effects. Only compiled immutable
 /// functions and the built-in date and time functions certainly do not. `query_to_xml` is built in too.
@@ -13,7 +17,7 @@ macro_rules! is_code {
     };
 }
 
-/// The functions in the stored expression `x`. `pg_depend` omits built-in ones.
+/// A part of a FROM clause that gives, as `p`, each function in the stored expression `x`. `pg_depend` would omit built-in ones.
 macro_rules! functions_in_x {
     () => {
         "regexp_matches(x, 'funcid ([0-9]+)', 'g') m JOIN pg_proc p ON p.oid = m[1]::oid"
@@ -31,7 +35,7 @@ macro_rules! parts_of_y {
     };
 }
 
-/// A condition on the type `y`: receiving a value of it runs code.
+/// A condition on the type `y`: receiving a value of it runs code, because it is a domain whose CHECK calls such a function.
 macro_rules! y_has_code {
     () => {
         concat!(
@@ -44,7 +48,9 @@ macro_rules! y_has_code {
     };
 }
 
-/// A condition on `pg_class t`: it has no place for code, apart from defaults and triggers. This costs far less than [`QUERY`].
+/// A condition on `pg_class t`: it has no place for code, apart from defaults and triggers. So it is an ordinary table without
+/// inheritance children, CHECKs, user types, generated columns, index expressions, partial indexes and extended statistics. This
+/// costs far less than a search for code with `expressions_and_types!`.
 macro_rules! t_is_simple {
     () => {
         "(t.relkind = 'r' AND NOT t.relhassubclass AND NOT t.relispartition AND t.relchecks = 0 AND NOT EXISTS ( \
@@ -56,6 +62,9 @@ macro_rules! t_is_simple {
 
 /// Two recursive WITH queries: the stored `expressions` of the tables in `family`, and the user `types` that they or the columns of
 /// this table use.
+///
+/// The surrounding query must define `family`, with a column `oid`. `$table` is the SQL for the OID of "this table". The
+/// expressions are those of constraints, indexes, generated columns, statistics and partition keys.
 macro_rules! expressions_and_types {
     ($table:literal) => {
         concat!(
@@ -78,7 +87,8 @@ macro_rules! expressions_and_types {
     };
 }
 
-/// A condition on the results of `expressions_and_types!`: one of them runs code.
+/// A condition on the results of `expressions_and_types!`: one of them runs code. For a type, that may be a domain's CHECK, a
+/// cast from the type, or the difference function of a range.
 macro_rules! family_has_code {
     () => {
         concat!(

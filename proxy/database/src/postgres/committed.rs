@@ -1,5 +1,12 @@
-//! Queries on the last committed rows, while a local transaction is changing them: the children of a cascade, and
-//! whether old rows satisfy their constraints.
+//! Queries on the last committed rows, while a local transaction is changing them: the children of a cascade, and whether old
+//! rows satisfy their constraints.
+//!
+//! The proxy runs them at the local commit, on a connection of the service account, which does not see the client's changes. An
+//! old row may violate a constraint that was added with NOT VALID. The undo could not write such a row back, so it is looked for
+//! here.
+//!
+//! `Postgres::reader` gives the connection and a `Runner`, which is the role and the settings under which statements on the table
+//! run. `Matching` is a WHERE condition with its parameters, which finds the given rows.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -21,8 +28,10 @@ use atone_undo_log::{
 };
 use tokio_postgres::types::Type;
 
-/// The constraints that were added with NOT VALID: name, a condition that holds for a violating row or else fails, and
-/// the column if the constraint is a domain's.
+/// The constraints that were added with NOT VALID to the table `$1`, its partitions or its columns' domains. It follows `TREE`.
+///
+/// Each row has the name, a condition on the row `t`, and the column if the constraint is a domain's. For a violating row, the
+/// condition of a CHECK or NOT NULL is true. That of a domain is never true, but its cast to the domain raises an error.
 const UNVALIDATED: &str = "SELECT k.conname::text, format('t.tableoid = %s AND %s', k.conrelid, CASE k.contype \
         WHEN 'c' THEN 'NOT (' || pg_get_expr(k.conbin, k.conrelid) || ')' ELSE (SELECT format('num_nulls(t.%I) = 1', a.attname) \
         FROM pg_attribute a WHERE a.attrelid = k.conrelid AND a.attnum = k.conkey[1]) END), NULL \
@@ -64,7 +73,8 @@ impl Postgres {
         self.decode(&mut session, child, &found).await
     }
 
-    /// The name of a NOT VALID constraint that would reject one of these before images. Each comes with its after image.
+    /// The name of a NOT VALID constraint that would reject one of these before images. Each of `rows` is a before image with its
+    /// after image, which is `None` for a deleted row. `environment` has the session settings that the undo would have.
     #[dyn_future]
     pub async fn violated(
         &self,
@@ -92,6 +102,7 @@ impl Postgres {
                 let query = Query { sql: &sql, params: &bound(&params), columns: &["bool"] };
                 let violated = match session.query_as(&runner, query).await {
                     Ok(found) => found.iter().any(|row| row.try_get(0).unwrap_or(true)),
+                    // A permanent error also counts as a violation. That is how a domain's constraint shows one.
                     Err(error) if error.refusal().is_some() => return Ok(Some(name)),
                     Err(error) => return Err(error),
                 };
@@ -142,7 +153,8 @@ impl Postgres {
     }
 }
 
-/// The query that returns the numbers of those among `count` foreign key values that have no parent.
+/// The query that returns the numbers, from 0, of those among `count` foreign key values that have no parent. Each row of its
+/// VALUES list has that number as `column1`, and the key's columns from `column2` on.
 fn without_parent(table: &Table, key: &Parent, columns: &[usize], count: usize) -> String {
     let kind = |at: usize| match &table.columns[columns[at]].kind {
         ColumnKind::Postgres(kind) => kind.as_str(),

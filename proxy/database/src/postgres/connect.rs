@@ -47,7 +47,7 @@ pub(crate) struct Connector {
     name: String,
     account: Arc<Account>,
     tls: Tls,
-    /// One login at a time may read its rules on a connection outside the pools.
+    /// Has one permit, so that only one client login at a time reads its `pg_hba.conf` rules on a connection outside the pools.
     pub(super) unpooled_lookups: Arc<Semaphore>,
 }
 
@@ -65,7 +65,8 @@ impl Connector {
         }
     }
 
-    /// As in libpq, `prefer` also tries plain text if the TLS handshake fails or `pg_hba.conf` wants none.
+    /// Opens a connection. As in libpq, `prefer` also tries plain text if the TLS handshake fails or `pg_hba.conf` wants none. If
+    /// that fails too, the first error is returned.
     async fn open(&self) -> Result<(Client, Connection<Socket, Encrypted>), Error> {
         let mut config = config(&self.account);
         let first = match config.connect(self.tls.clone()).await {
@@ -98,6 +99,7 @@ impl Connector {
     }
 }
 
+/// Whether a connection without TLS might succeed: `pg_hba.conf` has rejected this one, or its TLS handshake has failed.
 fn may_be_about_tls(error: &Error) -> bool {
     let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
     error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
@@ -106,7 +108,8 @@ fn may_be_about_tls(error: &Error) -> bool {
 
 fn config(account: &Account) -> Config {
     let mut config = Config::new();
-    // The driver takes the socket's directory, and finds the file by the port.
+
+    // The driver takes the socket's directory, and finds the file by the port. The port is the extension in `.s.PGSQL.5432`.
     let socket = account
         .socket
         .as_ref()
@@ -164,6 +167,7 @@ impl TlsConnect<Socket> for Tls {
     }
 }
 
+/// A TLS stream, with the traits that the driver needs.
 struct Encrypted(Box<TlsStream<Socket>>);
 
 impl tls::TlsStream for Encrypted {

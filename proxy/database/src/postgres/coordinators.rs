@@ -2,6 +2,10 @@
 //!
 //! That table has one row. It names the coordinator cluster that *owns* the database, the position that its Raft log has reached,
 //! and when a proxy last confirmed that. A proxy uses it to refuse a foreign cluster, or one whose log has gone back.
+//!
+//! A *run* is the random id of one period of leadership. In a `LogPosition`, `entry` is the last log index that the leader has
+//! applied, and `since` is the index at which its run began. The columns `run` and `entry` store the newest position that is
+//! known.
 
 use super::Postgres;
 use crate::{
@@ -12,7 +16,8 @@ use atone_protocol::log_position::LogPosition;
 use tokio_postgres::{Error, Row, types::Type};
 
 impl Postgres {
-    /// Reads the row. `asker` is the cluster that wants to use the database.
+    /// Reads the row. `asker` is the cluster that wants to use the database. In the result, `alive` says that a proxy has
+    /// refreshed the row within `EXPIRY`. `open` says that the owner is another cluster, and that undo records still exist.
     pub(crate) async fn coordinators(&self, asker: &str) -> Result<Option<Known>, BackendError> {
         let query = format!(
             "SELECT cluster, run, entry, seen > now() - interval '{} s' AS is_alive, CASE WHEN cluster <> $1 \
@@ -35,7 +40,8 @@ impl Postgres {
         session.finish(rows.first().map(known).transpose())
     }
 
-    /// Records the owner, unless the row has changed from `before` or was refreshed meanwhile.
+    /// Records the cluster of `now` as the owner, and returns whether it did. `before` is the owner that the caller has read, or
+    /// `None` if there was no row. Nothing changes if the row names another owner by now, or was refreshed meanwhile.
     pub async fn trust(&self, now: &LogPosition, before: Option<&str>) -> Result<bool, BackendError> {
         let insert = format!(
             "INSERT INTO atone.coordinators (one, cluster, run, entry, seen) VALUES (1, $1, $2, $3, now()) \
@@ -56,11 +62,15 @@ impl Postgres {
 
     /// Refreshes the row with the owner's log position. Returns false if this cluster is not the owner.
     pub(crate) async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
+        // A proxy that reaches no leader dates the row back. So a newer date shows that another proxy does reach one.
         let seen = match self.primary.has_leader() {
             true => "now()".to_owned(),
             false => format!("greatest(seen, now() - interval '{LEADERLESS_LAG_S} s')"),
         };
-        // An old leader's position never overwrites a newer leader's.
+
+        // An old leader's position never overwrites a newer leader's. A run begins at an index (`$2`) that is at least as high as
+        // any that an earlier leader has reported. So a stored `entry` above it comes from this run or a later one, and only the
+        // same run (`$3`) may raise it.
         let update = format!(
             "UPDATE atone.coordinators SET run = CASE WHEN entry <= $2 THEN $3 ELSE run END, \
             entry = CASE WHEN entry <= $2 OR run = $3 THEN greatest(entry, $4) ELSE entry END, seen = {seen} WHERE cluster = $1"
@@ -77,6 +87,7 @@ impl Postgres {
     }
 }
 
+/// The log index, as a value for a `bigint` column.
 fn entry(log: &LogPosition) -> i64 {
     i64::try_from(log.entry).unwrap_or(i64::MAX)
 }

@@ -2,6 +2,10 @@
 //!
 //! DDL must not break the undo of an undecided change. So it waits for the global transactions on its tables, unless it only
 //! *extends* a table, as a new column or index may. This file decides that, and finds the tables that other DDL affects.
+//!
+//! An `Extension` is the parser's summary of such a statement: the types of the columns that it adds, the columns that it
+//! redefines, the index or the partition that it creates. It comes with a table name but no schema, so every table of that name
+//! must pass.
 
 use super::plain::is_plain_type;
 use super::{BackendError, Postgres};
@@ -10,7 +14,10 @@ use atone_sql::{alter::Extension, postgres::tokens};
 use std::collections::BTreeSet;
 use tokio_postgres::{Error, Row, types::Type};
 
-/// For each table named `$1` in any schema: whether it has a primary key and no other table stores its rows as values, and the type of its column `$2` unless a key uses that.
+/// Returns two columns for each table named `$1`, in any schema:
+///
+/// 1. Whether it has a primary key, has no inheritance children, and no other table or type uses its row type.
+/// 2. The type of its column `$2`. That is NULL if a foreign key, an exclusion constraint or a unique index may use the column.
 const COLUMN: &str = "SELECT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary) \
     AND (c.relkind = 'p' OR NOT c.relhassubclass) AND NOT EXISTS (SELECT FROM pg_type y JOIN pg_depend d \
       ON d.refclassid = 'pg_type'::regclass AND d.refobjid IN (y.oid, y.typarray) AND d.deptype = 'n' \
@@ -21,7 +28,11 @@ const COLUMN: &str = "SELECT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid
     AND (a.attnum = ANY (indkey) OR indexprs IS NOT NULL))) \
     FROM pg_class c WHERE relname = $1::name AND relkind IN ('r', 'p') AND relpersistence = 'p'";
 
-/// Returns a row if a table named `$1` may have old rows that a B-tree on the columns `$2` rejects. An entry has at most 2,704 bytes.
+/// Returns a row if a table named `$1` may have old rows that a B-tree on the columns `$2` rejects. An entry has at most 2,704
+/// bytes.
+///
+/// The query adds up the largest size of each column, with 4 bytes for a character and 8 bytes of overhead for a column. 9999
+/// stands for a size without a known limit. A name in `$2` that is no column of the table also counts as too wide.
 const TOO_WIDE: &str = "SELECT FROM pg_class c, LATERAL (SELECT count(*), sum(CASE WHEN attlen > 0 THEN attlen \
     WHEN atttypmod < 0 THEN 9999 WHEN atttypid IN ('varchar'::regtype, 'bpchar'::regtype) THEN 4 * atttypmod \
     WHEN atttypid = 'numeric'::regtype THEN 1000 ELSE 9999 END + 8) FROM unnest($2) name \
@@ -32,7 +43,7 @@ const TOO_WIDE: &str = "SELECT FROM pg_class c, LATERAL (SELECT count(*), sum(CA
 const HAS_DEFAULT_PARTITION: &str = "SELECT FROM pg_class c JOIN pg_partitioned_table p ON p.partrelid = c.oid \
     WHERE c.relname = $1::name AND p.partdefid <> 0";
 
-/// The kind and the send function of each type that a definition may mean by the word `$1`.
+/// For each type that a column definition may mean by the word `$1`: whether it is a base type or an enum, and its send function.
 const TYPES_NAMED: &str = "SELECT y.typtype IN ('b', 'e'), coalesce((SELECT prosrc FROM pg_proc WHERE oid = y.typsend), '') \
     FROM pg_type y WHERE y.typname = $1::name";
 
@@ -51,7 +62,11 @@ const TYPE_KEYWORDS: [(&str, &str); 11] = [
     ("dec", "numeric"),
 ];
 
-/// The tables among these relations or under these indexes, with those that store their rows as values. Then the tables that reference those, and the tables that they reference.
+/// Returns three arrays of OIDs for the relations `$1`:
+///
+/// 1. The tables themselves, where an index stands for its table, and the tables that store their rows as column values.
+/// 2. The tables whose foreign keys reference a table of the first array.
+/// 3. The tables that a foreign key of a table in the first array references.
 const RELATED: &str = "WITH RECURSIVE named AS (SELECT c.oid, c.reltype FROM unnest($1) r LEFT JOIN pg_index i ON i.indexrelid = r \
     JOIN pg_class c ON c.oid = coalesce(i.indrelid, r) WHERE c.relpersistence = 'p'), \
     types (oid) AS (SELECT reltype FROM named UNION SELECT coalesce(c.reltype, d.objid) FROM types y \
@@ -63,7 +78,7 @@ const RELATED: &str = "WITH RECURSIVE named AS (SELECT c.oid, c.reltype FROM unn
     SELECT ARRAY(TABLE t), ARRAY(SELECT conrelid FROM pg_constraint WHERE confrelid IN (TABLE t)), \
     ARRAY(SELECT confrelid FROM pg_constraint WHERE conrelid IN (TABLE t) AND contype = 'f')";
 
-/// The tables that lock keys name so.
+/// The OIDs of the tables `$1`, which are given as `schema.table`, as in lock keys.
 const NAMED: &str = "SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE c.relkind IN ('r', 'p') AND n.nspname || '.' || c.relname = ANY ($1)";
 
@@ -80,12 +95,15 @@ const USERS: &str = "SELECT DISTINCT l.virtualtransaction FROM pg_locks l JOIN p
 #[derive(Debug, Default)]
 pub struct Family {
     pub tables: BTreeSet<String>,
+    /// The tables whose foreign keys reference one of `tables`.
     pub children: BTreeSet<String>,
+    /// The tables that a foreign key of one of `tables` references.
     pub parents: BTreeSet<String>,
 }
 
 impl Postgres {
-    /// Whether the tables with this name keep their lock keys and values, and take every old row back, if they are extended so.
+    /// Whether this extension is harmless to undecided changes. It is if all tables with this name keep their lock keys and their
+    /// values, and still accept every old row that an undo may write back.
     #[dyn_future]
     pub async fn may_extend(&self, table: &str, extension: &Extension) -> Result<bool, BackendError> {
         let (mut session, _) = self.query_connection().await?;
@@ -107,7 +125,7 @@ impl Postgres {
             });
         }
 
-        // A new column must have a type that is listed as safe.
+        // A new column must have a type that `super::plain` lists as safe, whichever type of that name is meant.
         for word in added_types {
             let name = TYPE_KEYWORDS
                 .iter()
@@ -121,8 +139,8 @@ impl Postgres {
             }
         }
 
-        // The table must have a primary key, and each redefined column must only become wider. The last round checks the key
-        // alone.
+        // The table must have a primary key, and each redefined column must only become wider. The last round, with `None`,
+        // checks only the key, because there may be no redefined column.
         for new in redefined.iter().map(Some).chain([None]) {
             let column = new.map_or("", |new| &new.column);
             for row in session.query(COLUMN, &[(&table, Type::TEXT), (&column, Type::TEXT)]).await? {
@@ -138,7 +156,9 @@ impl Postgres {
         Ok(true)
     }
 
-    /// The ids of the open transactions that use these tables, or any if there are none, and could end before that of `session`.
+    /// The virtual ids of the open transactions that use one of `tables`, or any table if `tables` is empty. `session` is the
+    /// process id of a server connection. Its own transaction is left out, and so are those that wait for it, since they cannot
+    /// end before it does.
     #[dyn_future]
     pub async fn transactions_using(
         &self,

@@ -1,6 +1,10 @@
 //! Builds a table's *entry* from `pg_catalog`: all that the proxy must know to capture, lock and restore its rows.
 //!
 //! A table that cannot be captured gets an entry too. That has the reason, and what the checks of local writes need.
+//!
+//! An entry is built in two steps. `basic_entry` has what is known of every table, such as its triggers. `Entry::table` then gets
+//! either the columns and keys, or the reason why the table cannot be captured. The rows of each catalog query are read by the
+//! module that holds its text.
 
 use super::{
     foreign_keys::{self, AllForeignKeys},
@@ -93,7 +97,8 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
     let indexes = keys::read(&indexes)?;
     let foreign_keys = foreign_keys::read(&children, &parents)?;
 
-    // Build the part that every table has. Some hosted services allow a setting without showing that in the catalog, so it is tried.
+    // Build the part that every table has. An undo suppresses triggers by setting `session_replication_role`. Some hosted
+    // services allow that without showing it in the catalog, so each connection tries it once.
     let may_suppress_triggers = facts.may_set_replication_role
         || *client.can_suppress_triggers.get_or_try_init(|| can_suppress_triggers(client)).await?;
     let mut entry = basic_entry(&facts, &foreign_keys, may_suppress_triggers);
@@ -112,6 +117,8 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
             return Ok(Some(entry));
         }
     };
+
+    // Note the types and properties that are *unlisted*, which means beyond the list of a plain table (`super::plain`).
     let stored_types = columns
         .fields
         .iter()
@@ -151,7 +158,8 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
 
 /// An entry with the table's triggers, policies and foreign keys, but without its columns.
 fn basic_entry(facts: &TableFacts, foreign_keys: &AllForeignKeys, may_suppress_triggers: bool) -> Entry {
-    // An undo fires the triggers that it cannot suppress. Suppressing them also turns off the checks of foreign keys.
+    // An undo fires the triggers that it cannot suppress. Suppressing them also turns off the checks of foreign keys. So nothing
+    // is suppressed if the table has a constraint that the undo cannot verify by itself.
     let suppresses_triggers = may_suppress_triggers && !facts.has_unverifiable_constraint;
     let mut triggers = facts.always_enabled_triggers.clone();
     if !suppresses_triggers {
@@ -164,6 +172,8 @@ fn basic_entry(facts: &TableFacts, foreign_keys: &AllForeignKeys, may_suppress_t
     });
     // A policy may call functions.
     let has_code_only_in_triggers = facts.has_code_only_in_triggers && !facts.has_row_security;
+
+    // Each text is a collation and a column name, with a space between them.
     let collations = facts.nondeterministic_collations.iter().filter_map(|text| text.split_once(' '));
     Entry {
         name: facts.locked_as(),

@@ -1,4 +1,8 @@
-//! The checks of `doctor` and `check` for PostgreSQL.
+//! The PostgreSQL side of the commands `atone doctor`, which checks a database's setup, and `atone check`, which reports on its
+//! tables.
+//!
+//! These functions open their own connections, since no proxy needs to be running. `name` is the database's name in the
+//! configuration. A `Finding` is one line of the report.
 
 use super::{
     BackendError, Connector, IdentityQuery, PoolLimits, Pools, Postgres, Publications, owners, requirements,
@@ -17,7 +21,8 @@ const ABOUT: &str = "SELECT pg_catalog.current_setting('server_version'), \
 const OWNER_READS: &str = "SELECT pg_has_role(datdba, current_user, 'USAGE') OR pg_has_role(datdba, 'pg_read_all_data', 'USAGE') \
     FROM pg_database WHERE datname = current_database()";
 
-/// The tables of applications. Those that belong to an extension are left out.
+/// The OID and the size in bytes of each table of an application. Partitions count toward their root. Tables that belong to an
+/// extension are left out.
 pub(super) const TABLES: &str = "SELECT c.oid, \
     coalesce((SELECT sum(pg_relation_size(relid))::int8 FROM pg_partition_tree(c.oid)), pg_relation_size(c.oid)) \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
@@ -69,6 +74,7 @@ impl Postgres {
         rows.iter().map(|row| row.try_get(0).map_err(database)).collect()
     }
 
+    /// The rights that the service account lacks, including optional ones.
     pub async fn missing_grants(name: &str, account: &Account) -> Result<Vec<Grant>, BackendError> {
         let client = Connector::new(name, account).connect().await?;
         requirements::missing_grants(&client, account)

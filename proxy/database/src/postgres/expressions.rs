@@ -2,6 +2,9 @@
 //!
 //! A CHECK, index or generated column may depend on the time, a setting or a function. It may then reject the before image when
 //! the undo writes it back. Phase one runs this check, so that such a write fails before its local commit.
+//!
+//! A `Runner` is that role with those settings. The settings come from the `Environment` that the undo record stores, such as the
+//! writer's time zone.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -21,8 +24,15 @@ use atone_undo_log::{
 };
 use tokio_postgres::types::Type;
 
-/// For each CHECK, index and stored generated column: what it is, a condition that holds or fails if it would not restore a row,
-/// and whether that needs the stored row. An image has neither generated columns nor a partition.
+/// Returns a row for each CHECK, index expression and stored generated column of the table `$1` and its partitions. It follows
+/// `TREE`.
+///
+/// * `name` is the description for the error message.
+/// * `fails` is a condition that is true, or raises an error, if the undo would not restore a row. `num_nulls(…) < 0` is never
+///   true, and only makes the server evaluate an expression. A generated column has a second condition, which compares its
+///   recomputed value with the stored one.
+/// * The third column says whether the condition must run on the stored row, and not on the image. An image has neither generated
+///   columns nor a partition.
 const CONDITIONS: &str = "SELECT e.name, CASE WHEN tree.oid = $1 THEN e.fails \
         ELSE format('CASE WHEN tableoid = %s THEN %s END', tree.oid, e.fails) END, tree.oid <> $1 OR e.needs_row \
     FROM tree CROSS JOIN LATERAL ( \
@@ -86,6 +96,9 @@ impl Session {
         let conditions: Vec<(String, String, bool)> = self.finish(
             found.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?))).collect(),
         )?;
+
+        // Builds a CASE that gives the index of the first failing condition, or NULL. It has either the conditions that run on
+        // the stored row, or those that run on the image. `WHEN false` keeps it valid if there is none.
         let first_failing = |of_stored_row: bool| {
             let own =
                 conditions.iter().enumerate().filter(|(_, (_, _, needs_row))| *needs_row == of_stored_row);

@@ -1,4 +1,7 @@
 //! Cache of case-folded citext values, shared by the connection pools of one server.
+//!
+//! The *folded* form of a value is the one that all its spellings in upper and lower case share. Only the server can compute it
+//! (`super::folding`).
 
 use atone_undo_log::images::postgres::Folds;
 use quick_cache::sync::Cache;
@@ -8,6 +11,7 @@ use std::{collections::BTreeSet, sync::Arc};
 const CAPACITY: usize = 10_000;
 const LONGEST: usize = 256;
 
+/// Maps a value to its folded form.
 #[derive(Clone)]
 pub(super) struct FoldCache(Arc<Cache<Vec<u8>, Vec<u8>>>);
 

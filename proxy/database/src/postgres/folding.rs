@@ -3,6 +3,9 @@
 //!
 //! Two `citext` values that differ only in case are equal, so they must get the same global lock. Their lock key has the *folded*
 //! form.
+//!
+//! `records` are rows in the server's binary record format. `Folds` holds what the server has computed for them, which the
+//! decoder needs to build their lock keys.
 
 use super::{BackendError, Entry, Postgres, pool::Session};
 use atone_undo_log::images::postgres::{FOLD, Folds};
@@ -49,7 +52,8 @@ impl Postgres {
         session.folds(entry, records).await
     }
 
-    /// Like [`Self::folds`], plus the rows' unique index values. The rows must be complete.
+    /// Like [`Self::folds`], plus the values that the expressions of the table's unique indexes give for each row. The rows must
+    /// be complete.
     pub async fn folds_and_index_values(
         &self,
         entry: &Entry,

@@ -1,7 +1,10 @@
-//! The tables that a statement may write, for statements that cannot be checked afterwards.
+//! The tables that a statement may write, for statements that cannot be checked afterwards. An example is a CALL of a procedure
+//! that commits. The proxy fences these tables before it runs the statement.
 //!
-//! It follows the statement's words through every object that they may name. Routine bodies can be in any
-//! language, so nothing is parsed, and strings and comments count too. The result over-approximates.
+//! The search follows the statement's words through every object that they may name. For `CALL pay()`, the word `pay` reaches
+//! that procedure and adds the words of its body. If `orders` is among them, it reaches that table, and then the table's trigger
+//! functions, until no further object is reached. Routine bodies can be in any language, so nothing is parsed, and strings and
+//! comments count too. The result over-approximates.
 //!
 //! The result is the statement's *reach*. A *lock name* is a table's name in lock keys, which for a partition is that of its
 //! root.
@@ -13,9 +16,12 @@ use atone_protocol::dyn_future;
 use std::collections::BTreeSet;
 use tokio_postgres::{Error, Row, types::Type};
 
-/// `rel`: user relations, with their lock names. `named`: relations and routines, as SQL would name them.
-/// `routine`: routines with their bodies. A compiled procedure has no readable body, and may write and commit
-/// anything.
+/// The WITH queries that the queries below share.
+///
+/// * `rel` has the users' tables and views. `locked` is the lock name of a table, and `space` the OID of its schema.
+/// * `named` has those relations and the users' routines, with the schema and name by which SQL would name them.
+/// * `routine` has routines with their bodies. A compiled procedure has no readable body, and may write and commit anything. So
+///   it gets the body `EXECUTE COMMIT`, which has the words that stand for both.
 const WITH: &str = concat!(
     "WITH rel AS (SELECT c.oid, c.relnamespace AS space, c.relname AS name, \
         CASE WHEN c.relkind IN ('r', 'p') THEN n.nspname || '.' || r.relname END AS locked \
@@ -29,11 +35,14 @@ const WITH: &str = concat!(
     " p JOIN pg_language l ON l.oid = p.prolang)"
 );
 
-/// Each of these queries returns objects: schema, name, written table, referenced table, and text to follow.
+/// The procedures, with their bodies.
+///
+/// This query and the next three return the columns of a `CatalogObject`: schema, name, written table, referenced table, and the
+/// text to follow. One object may have several rows.
 const PROCEDURES: &str = "SELECT pronamespace, proname, NULL, NULL, body FROM routine WHERE prokind = 'p'";
 
-/// Routine bodies, and the targets of triggers, cascades, inheritance, views, rules, defaults and
-/// SQL-standard bodies.
+/// The objects for `Follow::Writes`: tables, routine bodies, foreign keys, and the targets of triggers, cascades, inheritance,
+/// views, rules, defaults and SQL-standard bodies. In `way`, reaching the object `here` adds the name of the object `there`.
 const WRITES: &str = "SELECT space, name, locked, NULL, '' FROM rel \
     UNION ALL SELECT pronamespace, proname, NULL, NULL, concat(body, ' ', proconfig) FROM routine WHERE oid >= 16384 \
     UNION ALL SELECT c.space, c.name, NULL, p.locked, '' FROM pg_constraint k JOIN rel c ON c.oid = k.conrelid \
@@ -48,7 +57,8 @@ const WRITES: &str = "SELECT space, name, locked, NULL, '' FROM rel \
             WHERE d.objid >= 16384 AND d.classid IN ('pg_rewrite'::regclass, 'pg_attrdef'::regclass, 'pg_proc'::regclass) \
         ) way (here, there) JOIN named a ON a.oid = way.here JOIN named b ON b.oid = way.there";
 
-/// Tables by their own name, their unique indexes' names, and the names of their column or element types.
+/// The objects for `Follow::Parts`: tables by their own name, their unique indexes' names, and the names of their column or
+/// element types.
 const PARTS: &str = "SELECT space, name, locked, NULL, '' FROM rel \
     UNION ALL SELECT t.space, x.relname, t.locked, NULL, '' FROM rel t \
         JOIN pg_index i ON i.indrelid = t.oid AND (i.indisunique OR i.indisexclusion) JOIN pg_class x ON x.oid = i.indexrelid \
@@ -56,6 +66,7 @@ const PARTS: &str = "SELECT space, name, locked, NULL, '' FROM rel \
         JOIN pg_attribute a ON a.attrelid = t.oid AND a.atttypid >= 16384 JOIN pg_type y ON y.oid = a.atttypid \
         JOIN pg_type e ON e.oid IN (y.oid, y.typelem, y.typbasetype)";
 
+/// The objects for `Follow::Schemas`: each table under the name of its schema.
 const SCHEMAS: &str =
     "SELECT space, n.nspname, locked, NULL, '' FROM rel JOIN pg_namespace n ON n.oid = space";
 
@@ -91,6 +102,7 @@ impl Postgres {
     /// them.
     #[dyn_future]
     pub async fn commits(&self, text: &str) -> Result<bool, BackendError> {
+        // The called name is the last word before the first parenthesis. If no cached procedure has it, the cache is reloaded.
         let called = text.split_once('(').and_then(|(head, _)| each_word(head).last());
         let missing = |all: &Vec<CatalogObject>| {
             called
@@ -114,7 +126,8 @@ impl Postgres {
         };
         let (seen_words, tables) = follow(&self.objects(query).await?, text, path);
 
-        // Dynamic SQL may name any table.
+        // Dynamic SQL may name any table. For `Follow::Writes`, any EXECUTE counts as that. Otherwise it counts only if the text
+        // may also be built, with `format` or `||`.
         let builds = seen_words.contains("format") || text.contains("||");
         let dynamic = (how == Follow::Writes || builds) && seen_words.contains("execute");
         Ok(if dynamic { Reach::Everything } else { Reach::Tables(tables) })
@@ -154,7 +167,8 @@ impl Postgres {
 /// All words reachable from a text, and the tables found on the way.
 fn follow(objects: &[CatalogObject], text: &str, path: Option<&str>) -> (WordSet, Tables) {
     let (mut seen_words, mut tables, path) = (words(text), Tables::default(), path.map(words));
-    // The text is in a different encoding.
+
+    // The text is in a different encoding. Any name that is not ASCII may then be in it.
     let garbled = text.contains(char::REPLACEMENT_CHARACTER);
     let mut left: Vec<&CatalogObject> = objects.iter().collect();
     loop {
@@ -162,7 +176,9 @@ fn follow(objects: &[CatalogObject], text: &str, path: Option<&str>) -> (WordSet
             path.as_ref()
                 .is_none_or(|path| object.schema.is_subset(path) || object.personal && path.contains("user"))
         };
-        // A routine may change the search path.
+
+        // An object can be found if its schema is on the search path or among the words. A routine may also change the search
+        // path, with `set_config`.
         let found = |object: &CatalogObject| {
             on_path(object) || object.schema.is_subset(&seen_words) || seen_words.contains("set_config")
         };

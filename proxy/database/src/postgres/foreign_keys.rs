@@ -3,6 +3,9 @@
 //! A row that starts to reference a parent takes a shared global lock on the referenced value, and the parent's deletion takes it
 //! exclusively. So both tables must compute the same bytes for that value. A *plain* key takes them from the row's image. A
 //! *derived* key needs a cast or the server's help. A *lock name* is a table's name in lock keys.
+//!
+//! A column's *form* is the rule that gives its equal values the same bytes (`super::forms`). A list of `forms` has one for each
+//! stored column, or `None` where no such rule is known.
 
 use super::partition_tree::TREE;
 use crate::{ForeignKeys, Parent, Reference};
@@ -12,7 +15,10 @@ use atone_sql::table::{
 use atone_undo_log::images::postgres::{Field, Form};
 use tokio_postgres::{Error, Row, types::Type};
 
-/// One row per column pair of each foreign key whose side `here` is the table or one of its partitions.
+/// Builds a query with one row per column pair of each foreign key that has the table `$1`, or one of its partitions, on one
+/// side. `here` is the column of `pg_constraint` for that side, and `there` the one for the other side. `and` is a further
+/// condition.
+///
 /// `OFFSET 0` keeps the server from converting every foreign key of the database to JSON.
 fn query(here: &str, there: &str, and: &str) -> String {
     format!(
@@ -56,7 +62,7 @@ pub(super) struct AllForeignKeys {
     pub keys: ForeignKeys,
     /// At least one cascades to another table.
     pub cascades: bool,
-    /// Includes those of single partitions, which are treated as applying to all rows.
+    /// All foreign keys, as they are locked. They include those of single partitions, which are treated as applying to all rows.
     links: Vec<Link>,
 }
 
@@ -95,6 +101,7 @@ const INTEGERS: [u32; 3] = [20, 21, 23];
 
 /// Whether equal values of the two types have the same canonical bytes.
 fn alike(child: u32, parent: u32) -> bool {
+    // The second family is `text`, `character` and `varchar`.
     let families = [INTEGERS, [25, PADDED, 1043]];
     child == parent || families.iter().any(|all| all.contains(&child) && all.contains(&parent))
 }
@@ -122,13 +129,18 @@ impl Pair {
     /// Whether both columns are in their tables' images and are compared as their own types.
     fn is_plain(&self) -> bool {
         let Self { child, parent, deterministic } = self;
+
+        // The referenced `character(n)` ignores trailing spaces, but the bytes of a referencing `text` keep them.
         let pads = parent.kind == PADDED && child.kind != PADDED;
         *deterministic && !child.generated && !parent.generated && alike(child.kind, parent.kind) && !pads
     }
 
-    /// The type as which one column is compared with the other, if known.
+    /// The type as which the values of `own`, which is one of the two columns, get their lock key. `None` if it is not known that
+    /// equal values of both columns then have the same bytes.
     fn compared_as(&self, own: &End) -> Option<Type> {
         let (child, parent) = (self.child.base, self.parent.base);
+
+        // The types can be compared if they are alike, or if an integer references a `numeric`.
         let meet = alike(child, parent) || INTEGERS.contains(&child) && parent == Type::NUMERIC.oid();
         let known = self.deterministic && meet && SIMPLE.contains(&own.base);
         Type::from_oid(if self.parent.base == PADDED { PADDED } else { own.base }).filter(|_| known)
@@ -153,6 +165,7 @@ impl Link {
 
     /// The lock for a foreign key on generated columns, domains, or types that only the server can compare.
     fn derived(&self) -> Derived {
+        // The key sorts the columns by their names in the parent, so that both sides agree. Its parts are indexes into `pairs`.
         let key =
             referenced_key(self.pairs.iter().map(|pair| pair.parent.name.clone()).zip(0..).collect(), false);
         let part = |pair: &Pair| {
@@ -160,6 +173,8 @@ impl Link {
             let kind = Some(ColumnKind::Postgres(format!("pg_catalog.{}", kind.name())));
             DerivedPart { value: self.own(pair).name.clone(), kind, prefix: None }
         };
+
+        // If a column cannot be compared, `ANY_VALUE` makes all values of the key share one lock.
         let exact = self.pairs.iter().all(|pair| pair.compared_as(self.own(pair)).is_some());
         Derived {
             name: key.name + if exact { "" } else { ANY_VALUE },
@@ -209,7 +224,7 @@ pub(super) fn read(children: &[Row], parents: &[Row]) -> Result<AllForeignKeys, 
 }
 
 impl AllForeignKeys {
-    /// Whether a column's comparison rules must be read from the catalog.
+    /// Whether the table has a column in a foreign key whose type is not `SIMPLE`. Its form must then be read from the catalog.
     pub(super) fn unclear(&self, columns: &[Column], fields: &[Field]) -> bool {
         let mut all = self.links.iter().flat_map(|link| link.pairs.iter().map(|pair| link.own(pair)));
         let simple = |at| fields.iter().any(|f| f.column == Some(at) && SIMPLE.contains(&f.kind));
@@ -237,6 +252,7 @@ impl AllForeignKeys {
     }
 }
 
+/// The index of the stored column with this name.
 fn place(columns: &[Column], name: &str) -> Option<usize> {
     columns.iter().position(|column| column.name == name)
 }

@@ -12,9 +12,11 @@ use atone_undo_log::images::postgres::{Field, Form};
 use std::collections::BTreeMap;
 use tokio_postgres::{Error, Row};
 
-/// The column types and their component types. A base type is `sure` if its default operator class compares
-/// bytewise. A container type is `sure` if it uses only deterministic collations and default operator
-/// classes.
+/// The column types of the table `$1`, and their component types. A base type is `sure` if its default operator class compares
+/// bytewise. A container type is `sure` if it uses only deterministic collations and default operator classes.
+///
+/// B-tree support function 4 is `equalimage`, which says that equal values have equal bytes. Function 1 is the comparison, by
+/// which the types of the extensions citext, hstore and ltree are recognized.
 pub(super) const QUERY: &str = "WITH RECURSIVE types(oid) AS (SELECT a.atttypid FROM pg_attribute a \
     WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped \
     UNION SELECT p.oid FROM types t JOIN pg_type y ON y.oid = t.oid CROSS JOIN LATERAL \
@@ -53,7 +55,9 @@ const DEPTH_LIMIT: usize = 16;
 struct Type {
     /// Its `typtype`: `b`ase, `e`num, `d`omain, `r`ange, `m`ultirange or `c`omposite. An array has `a`.
     kind: String,
+    /// The OIDs of its component types: a domain's base type, an array's element, a range's subtype, or a composite's fields.
     parts: Vec<u32>,
+    /// See `QUERY`.
     sure: bool,
     /// Set for a known extension type.
     extension: Option<Form>,
@@ -84,10 +88,13 @@ pub(super) fn known(fields: &[Field]) -> Vec<Option<Form>> {
     stored(fields).map(|oid| Form::of_base(oid, true)).collect()
 }
 
+/// The type OIDs of the columns that are not generated.
 fn stored(fields: &[Field]) -> impl Iterator<Item = u32> {
     fields.iter().filter(|field| field.column.is_some()).map(|field| field.kind)
 }
 
+/// The form of a type, built from those of its components. `None` if it or a component has no known form, or if it is nested
+/// deeper than `depth`.
 fn form(oid: u32, types: &BTreeMap<u32, Type>, depth: usize) -> Option<Form> {
     let depth = depth.checked_sub(1)?;
     let found = types.get(&oid)?;

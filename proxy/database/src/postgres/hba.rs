@@ -23,14 +23,16 @@ const RULES: &str = "SELECT line_number, type, database, user_name, address, net
 /// The rules, as they apply to one user.
 pub struct Hba {
     pub rules: Vec<Rule>,
-    /// None on a Unix socket.
+    /// The proxy's address, as the server sees it. None on a Unix socket.
     proxy: Option<IpAddr>,
+    /// The user, and the roles that it is a member of.
     roles: Vec<String>,
 }
 
 /// One line of the file.
 pub struct Rule {
     pub line: i32,
+    /// The connection type, such as `local` or `hostssl`.
     pub kind: String,
     databases: Vec<String>,
     pub users: Vec<String>,
@@ -42,7 +44,7 @@ pub struct Rule {
 
 /// A connection that the client might have made directly.
 pub struct Attempt<'a> {
-    /// None for the proxy's own address or socket.
+    /// The client's address. None if the attempt counts as coming from the proxy's own address or socket.
     pub address: Option<IpAddr>,
     pub tls: bool,
     pub database: &'a str,
@@ -54,6 +56,7 @@ pub struct Attempt<'a> {
 /// What the server would do with an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HbaVerdict {
+    /// It would let the client in without credentials.
     Trusted,
     /// It would ask for credentials.
     Challenged,
@@ -63,7 +66,8 @@ pub enum HbaVerdict {
 }
 
 impl Hba {
-    /// The first matching rule decides.
+    /// What the server would do with the attempt. The first matching rule decides. Each of a rule's three parts matches, does not
+    /// match, or is `None` if the proxy cannot evaluate it.
     pub fn verdict(&self, attempt: &Attempt<'_>) -> HbaVerdict {
         for rule in &self.rules {
             let parts =
@@ -95,6 +99,7 @@ impl Hba {
             _ if !fits => Some(false),
             (Some(network), _) => Some(network.contains(&address.to_canonical())),
             (None, "all") => Some(true),
+            // The attempt has an address only if that is not the proxy's own, so it does not count as `localhost`.
             (None, "localhost") if attempt.address.is_some() => Some(false),
             (None, _) => None,
         }
@@ -144,7 +149,8 @@ impl Postgres {
             .map_err(|error| BackendError::database(&self.name, error))
     }
 
-    /// The rules, for `doctor`. The outer None: the server cannot be reached.
+    /// The rules, for `doctor`. The outer `None` means that the server cannot be reached, and the inner one that the service
+    /// account may not read the rules.
     pub async fn all_hba(name: &str, account: &Account) -> Option<Result<Option<Hba>, BackendError>> {
         let client = Connector::new(name, account).connect().await.ok()?;
         Some(read(&client, "").await.map_err(|error| BackendError::database(name, error)))

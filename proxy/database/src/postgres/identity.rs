@@ -5,6 +5,9 @@
 //! recovery prefetch statistics, but `pg_stat_reset_shared()` changes that too. So the first identity of each
 //! run is pinned in an unlogged table, which a crash empties. It remains the server's name after a reset, and
 //! all proxies agree on it.
+//!
+//! A *run* is the time from one start or crash recovery of the server to the next. To *pin* an identity is to store it in the
+//! table `atone.server`.
 
 use crate::Finding;
 use std::sync::Arc;
@@ -43,10 +46,12 @@ const CREATE: &str = "CREATE UNLOGGED TABLE IF NOT EXISTS atone.server ( \
         identity text COLLATE \"C\" NOT NULL); \
     COMMENT ON TABLE atone.server IS 'The name under which proxies know the current run of this server.'; \
     REVOKE ALL ON atone.server FROM PUBLIC";
-/// A standby cannot read an unlogged table.
+/// A condition: `atone.server` exists and can be read. A standby cannot read an unlogged table.
 const CAN_PIN: &str = "NOT pg_is_in_recovery() AND EXISTS (SELECT FROM pg_class \
     WHERE relnamespace = to_regnamespace('atone') AND relname = 'server' AND has_table_privilege(oid, 'SELECT'))";
+/// The pinned identity, if it was stored since the server started.
 const PINNED: &str = "SELECT identity FROM atone.server WHERE started = pg_postmaster_start_time()";
+/// Pins the identity `$1`, unless another proxy has pinned one since the server started.
 const PIN: &str = "INSERT INTO atone.server AS s VALUES (1, pg_postmaster_start_time(), $1::text) \
     ON CONFLICT (one) DO UPDATE SET started = excluded.started, identity = excluded.identity \
     WHERE s.started <> excluded.started";
@@ -81,6 +86,7 @@ impl IdentityQuery {
         self.0
     }
 
+    /// Reads the current identity of the connection's server, and the pinned one if there is any.
     pub(super) async fn identify(self, client: &Client) -> Result<Identity, Error> {
         let row = client.query_typed_one(&format!("SELECT ({}), {CAN_PIN}", self.0), &[]).await?;
         let (current, can_pin): (Arc<str>, bool) = (row.try_get::<_, &str>(0)?.into(), row.try_get(1)?);

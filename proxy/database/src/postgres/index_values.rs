@@ -3,6 +3,10 @@
 //!
 //! If the service account cannot evaluate an index, it could not restore the row either. So such a write is refused in
 //! a global transaction.
+//!
+//! An *index value* is the result of one expression or predicate of an index for one row. With a unique index on `lower(email)`,
+//! a row with `Ann@x.org` takes the global lock on `ann@x.org`. `IndexValues` has the SQL of a table's expressions, and `Folds`
+//! collects the results for the decoder of the rows. A *derived* key is the lock key of such an index (`super::keys`).
 
 use super::{
     BackendError, Entry, Postgres,
@@ -25,15 +29,21 @@ use tokio_postgres::types::Type;
 
 const ROWS_PER_QUERY: usize = 200;
 
-/// A row of [`EXPRESSIONS`].
+/// A row of [`EXPRESSIONS`]. Its fields are:
+///
+/// * 0: the name of the index, or of the column whose collation the row gives.
+/// * 1: the expression's position in the index. `None` stands for the index's predicate, and -1 for a column's collation.
+/// * 2: the SQL of the expression, predicate or collation.
+/// * 3: whether the expression may fail for rows that the index has never seen.
+/// * 4: the partition's constraint, if the index belongs to a single partition.
 type Expression = (String, Option<i32>, Option<String>, bool, Option<String>);
 
 /// The OID of a column's type, and its value in binary form.
 type Value<'r> = (u32, Option<&'r [u8]>);
 
 impl Postgres {
-    /// The expressions to evaluate for a table's rows. Falls back to the last known ones if the server
-    /// returns an error.
+    /// The expressions to evaluate for a table's rows. Falls back to the last known ones if the server returns an error. That
+    /// happens when the query times out, because the client's own session has locked the table.
     pub(super) async fn index_values(
         &self,
         session: &mut Session,
@@ -114,6 +124,8 @@ impl Session {
                 ))
             },
         );
+
+        // Also keep the expressions as the indexes have them. Only in that form can the server use an index for a search.
         let indexed = fetched
             .iter()
             .filter(|fetched| fetched.1 != Some(-1) && fetched.4.is_none())
@@ -121,10 +133,12 @@ impl Session {
                 Some((index_value(index, at.and_then(|at| usize::try_from(at).ok())), text.clone()?))
             });
         let values = IndexValues::new(&table.schema, &columns, asked).with_indexed(indexed);
+
+        // Expressions that may fail are not added to the client's writes.
         Ok(if fetched.iter().any(|fetched| fetched.3) { values.apart_from_writes() } else { values })
     }
 
-    /// Adds the unique index values of these rows to `folds`.
+    /// Adds the unique index values of these rows to `folds`. `records` are complete rows in the server's binary format.
     #[dyn_future]
     pub(crate) async fn load_index_values(
         &mut self,
@@ -140,7 +154,8 @@ impl Session {
             return Ok(());
         }
 
-        // Group the rows by the values that the expressions read, and take the known results from the cache.
+        // Group the rows by the values that the expressions read, and take the known results from the cache. `open` keeps the
+        // groups whose results are still missing.
         let answers = self.answers();
         answers.start(layout.oid, asked);
         let mut open: BTreeMap<_, Vec<&[u8]>> = BTreeMap::new();
@@ -185,7 +200,8 @@ impl Session {
         Ok(())
     }
 
-    /// Who evaluates expressions with user-defined names or types.
+    /// The role and the settings under which expressions with user-defined names or types are evaluated. It fails with
+    /// `Uncomputed` if no role may run the table's code.
     async fn evaluator(&mut self, entry: &Entry, trusted: &TrustedOwners) -> Result<Runner, BackendError> {
         let (Ok(table), Some(_)) = (&entry.table, &entry.as_postgres().layout) else {
             return Ok(Runner::default());

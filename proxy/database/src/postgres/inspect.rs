@@ -14,6 +14,8 @@ use tokio_postgres::types::Type;
 const VALUES_PER_QUERY: usize = 200;
 
 impl Tx {
+    /// Reads the undo record of a branch: its status, and its parts, each with the expected number of parts. `None` if the branch
+    /// has no row in the undo log.
     pub(crate) async fn read_record(
         &mut self,
         xid: Xid,
@@ -35,6 +37,8 @@ impl Tx {
         &mut self,
         values: &[(&ColumnKind, &[u8])],
     ) -> Result<Vec<String>, BackendError> {
+        // `words` gets a text for each value, at first its bytes if the server must print it. Such a value is also `pending`,
+        // with its index, its bytes, the name of its type, and whether to quote the result.
         let mut words = Vec::with_capacity(values.len());
         let mut pending = Vec::new();
         for (at, (kind, value)) in values.iter().enumerate() {
@@ -65,6 +69,8 @@ impl Tx {
             let list: Vec<String> = pending.iter().enumerate().map(print).collect();
             let params: Vec<_> =
                 pending.iter().map(|(_, raw, kind, _)| (raw as _, type_numbered(*kind))).collect();
+
+            // The savepoint keeps an error from aborting the transaction.
             self.session.run("SAVEPOINT words").await?;
             let printed = self.session.query(&format!("SELECT {}", list.join(", ")), &params).await;
             self.session.run("ROLLBACK TO SAVEPOINT words; RELEASE SAVEPOINT words").await?;

@@ -1,11 +1,16 @@
 //! Chooses the unique index that identifies a table's rows, and the other indexes to lock.
 //!
-//! Where equality is not bytewise, the lock is coarser than necessary. Text (with a nondeterministic
-//! collation, or citext in arrays and domains) is locked by the server's hash. Any other such column is left
-//! out of the lock key, as are columns that an exclusion constraint does not compare with `=`.
+//! Every unique value of a written row gets a global lock. Otherwise another transaction could take the value of a deleted row,
+//! and the undo could not insert that row again. So values that an index considers equal must give the same lock key.
 //!
-//! A column's *form* is the rule that gives its equal values the same bytes (`super::forms`). A *derived* key is an index whose
-//! lock key is not simply made of stored columns, such as one on an expression.
+//! Where equality is not bytewise, the lock is coarser than necessary. Text (with a nondeterministic collation, or citext in
+//! arrays and domains) is locked by the server's hash. Any other such column is left out of the lock key, as are columns that an
+//! exclusion constraint does not compare with `=`.
+//!
+//! * A column's *form* is the rule that gives its equal values the same bytes (`super::forms`). `forms` has one for each stored
+//!   column, or `None` where no such rule is known. `described` has all columns, also the generated ones.
+//! * A *derived* key is an index whose lock key is not simply made of stored columns, such as one on an expression.
+//! * `index_value` makes the name under which the server's result for an expression is looked up (`super::index_values`).
 
 use super::columns::{Described, type_in_full};
 use atone_sql::table::{ColumnKind, Derived, DerivedPart, Key, KeyPart, Locked, Table};
@@ -16,6 +21,9 @@ use tokio_postgres::{Error, Row};
 /// partition's index takes the name of its parent index, so that both routes to a row take the same lock.
 ///
 /// The planner expects 1,000 rows from a bare `generate_series`, and would scan whole catalogs for them.
+///
+/// B-tree support function 4 says whether equal values have equal bytes, and strategy 3 is the equality operator. `typsend = 0`
+/// means that a type has no binary format. The table's own indexes come first, beginning with the primary key.
 pub(super) const QUERY: &str = "SELECT i.indexrelid AS index_oid, coalesce(root.relname, x.relname) AS index_name, \
     i.indrelid = $1 AND i.indisvalid AND i.indimmediate AND i.indpred IS NULL AS covers_all_rows, a.attname AS column_name, \
     coalesce(p.amproc = 'btequalimage'::regproc OR ((p.amproc = 'btvarstrequalimage'::regproc \
@@ -46,12 +54,17 @@ pub(super) const QUERY: &str = "SELECT i.indexrelid AS index_oid, coalesce(root.
     WHERE (i.indrelid = $1 OR NOT x.relispartition) AND (i.indisready OR i.indexprs IS NULL) \
     ORDER BY i.indrelid = $1 DESC, i.indisprimary DESC, index_name, i.indexrelid, k.at";
 
-/// The non-column parts of these indexes: one row per expression with its position, one without a position
-/// for a partial index's predicate, and one per column with a non-default collation.
+/// The parts of these indexes that the server must compute. The second column, a position, says what the SQL in the third is:
 ///
-/// Deparsing an expression locks the table, which the client's own session may have locked. The query then
-/// times out. The fourth column marks expressions that may fail, for rows of child tables or rows that an
-/// invalid index has not seen. The last column is the partition constraint.
+/// * NULL: the predicate of a partial index.
+/// * 0 to 99: the expression at that position of the index.
+/// * 100 and above: the hash of the collated part at that position minus `HASH`.
+/// * -1: the non-default collation of a column. The first column then names that column, and not an index.
+///
+/// The fourth column marks expressions that may fail, for rows of child tables or rows that an invalid index has not seen. The
+/// last column is the partition constraint.
+///
+/// Deparsing an expression locks the table, which the client's own session may have locked. The query then times out.
 pub(super) const EXPRESSIONS: &str = "SELECT coalesce(root.relname, x.relname), k.at, \
     CASE WHEN set_config('lock_timeout', '100ms', true) IS NOT NULL THEN CASE WHEN k.at IS NULL \
         THEN pg_get_expr(i.indpred, i.indrelid) WHEN k.at < 100 THEN pg_get_indexdef(i.indexrelid, k.at + 1, false) \
@@ -106,6 +119,7 @@ struct Part {
     kind: (u32, String),
 }
 
+/// Parses the result of `QUERY`, which has one row for each part of an index.
 pub(super) fn read(rows: &[Row]) -> Result<Vec<Index>, Error> {
     let mut indexes: Vec<Index> = Vec::new();
     for row in rows {
@@ -149,7 +163,8 @@ pub(super) fn deferrable(indexes: &[Index]) -> Vec<String> {
     indexes.iter().filter(|index| index.deferrable).map(|index| index.name.clone()).collect()
 }
 
-/// The indexes that are partial, contain more than stored columns, or are not locked by their plain values.
+/// The derived keys: those of the indexes that are partial, back an exclusion constraint, contain more than stored columns, or
+/// are not locked by their plain values.
 pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> Vec<Derived> {
     let derived = |index: &Index| {
         // `stored` stays true if the index is an ordinary key, which needs no derived one.
@@ -161,11 +176,13 @@ pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[De
             };
             let column = found.and_then(|found| found.stored);
             stored &= column.is_some();
+
+            // An expression or a generated column is not in `forms`, so its form follows from its type.
             let other = || Form::of_base(part.kind.0, part.image && part.kind.0 != 0);
             let form = column.map_or_else(other, |column| forms[column].clone());
 
-            // Equal values of this part may differ in their bytes. Text is then locked by its hash, and anything else is left
-            // out.
+            // Equal values of this part may differ in their bytes, or it is computed and has no known form or belongs to an
+            // exclusion constraint. Text in a unique index is then locked by its hash, and anything else is left out.
             if !compares(part, form.as_ref()) || column.is_none() && (form.is_none() || index.excludes) {
                 stored = false;
                 let kind = Some(ColumnKind::Postgres("pg_catalog.int8".into()));
@@ -206,7 +223,8 @@ pub(super) fn exact(indexes: &[Index], table: &Table) -> Vec<String> {
     table.derived.iter().filter(is_exact).map(|key| key.name.clone()).collect()
 }
 
-/// Whether an index may have equal values with different bytes. If so, the catalog may say how they compare.
+/// Whether the forms that are known without a query leave an index on a stored column with equal values of different bytes. If
+/// so, the catalog may say how they compare.
 pub(super) fn unclear(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> bool {
     indexes.iter().flat_map(|index| &index.parts).any(|part| {
         let found = described.iter().find(|d| Some(&d.name) == part.column.as_ref());
@@ -215,7 +233,9 @@ pub(super) fn unclear(indexes: &[Index], forms: &[Option<Form>], described: &[De
     })
 }
 
-/// The key that identifies rows, and the other unique keys. Without such a key, the whole row identifies them.
+/// The key that identifies rows, and the other unique keys. That key is the first index that covers every row and has no nullable
+/// column. Without one, the whole row identifies them. The error says why the table cannot be captured: it has no stored column,
+/// or its only candidates have columns that cannot be compared.
 pub(super) fn choose(
     indexes: &[Index],
     forms: &[Option<Form>],
@@ -246,7 +266,7 @@ pub(super) fn choose(
     }
 }
 
-/// The index as a key, and whether none of its columns can be NULL.
+/// The index as a key of stored columns, and whether none of them can be NULL. The error says why it is no such key.
 fn key(index: &Index, forms: &[Option<Form>], described: &[Described]) -> Result<(Key, bool), String> {
     let (mut parts, mut not_null) = (Vec::new(), true);
     for part in &index.parts {
@@ -263,14 +283,19 @@ fn key(index: &Index, forms: &[Option<Form>], described: &[Described]) -> Result
     Ok((Key { name: index.name.clone(), parts }, not_null))
 }
 
-/// Whether values are equal exactly when their canonical bytes are.
+/// Whether the index considers values of this part equal exactly when their canonical bytes are. That needs the `=` which the
+/// form imitates, and not that of some other operator class.
 fn compares(part: &Part, form: Option<&Form>) -> bool {
     match form {
+        // The bytes are used as they are, so the index must compare bytewise.
         None | Some(Form::Plain) => part.native && part.image,
+        // These forms imitate the built-in `=`, and no collation is involved.
         Some(Form::Numeric | Form::Float | Form::Interval | Form::Json) => part.native,
+        // These may contain text, which a nondeterministic collation would compare in another way.
         Some(Form::Padded | Form::Array(_) | Form::Range(_) | Form::Multirange(_) | Form::Record(_)) => {
             part.native && part.deterministic
         }
+        // The types of extensions (hstore, ltree, citext) bring their own `=`.
         Some(Form::Sent | Form::Folded) => part.own && part.deterministic,
     }
 }

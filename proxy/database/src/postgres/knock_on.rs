@@ -73,6 +73,8 @@ impl Postgres {
     /// Follows triggers and cascades from table to table.
     #[dyn_future]
     async fn follow_writes(&self, first: u32) -> Result<KnockOn, BackendError> {
+        // `open` has the tables that are still to be examined, and `visited` those that were. `reached` also has their
+        // partitions.
         let mut reached = BTreeSet::new();
         let mut visited = BTreeSet::new();
         let mut open = vec![first];
@@ -110,6 +112,7 @@ impl Postgres {
         let Some(source) = part.source.as_deref() else { return Some(BTreeSet::new()) };
         match part.language.as_deref()? {
             "c" | "internal" if ROW_EDITORS.contains(&source) => Some(BTreeSet::new()),
+            // The body's own statements show all that it writes only if it names no function or view that may write.
             "plpgsql" if !self.side_effects().reached_by(source.as_bytes()).local.writes => {
                 tables_written_by(source)
             }

@@ -113,7 +113,7 @@ use std::{
 };
 use tokio_postgres::{Client, types::Type};
 
-/// One database of a PostgreSQL server.
+/// One database of a PostgreSQL server, as the service account uses it. An `Entry` is the description of one of its tables.
 pub struct Postgres {
     name: String,
     connector: Reloadable<Connector>,
@@ -125,10 +125,14 @@ pub struct Postgres {
     /// The functions, views and other objects through which a read may write or lock rows.
     side_effects: RwLock<side_effects::Snapshot>,
     partition_names: partition_names::PartitionNames,
+    /// The server that is accepted as the primary, with the connection pools to it.
     primary: Primary<Pools>,
+    /// The random identity of the database, which its replicas and backups inherit.
     lineage: Lineage,
 
+    /// The roles whose tables' code may run as the service account.
     trusted_owners: Arc<TrustedOwners>,
+    /// The schemas that global transactions may write.
     schemas: WritableSchemas,
 }
 
@@ -259,6 +263,8 @@ impl Postgres {
         if let Some(known) = self.catalog.recent(oid) {
             return Ok(known);
         }
+
+        // Only one session loads the entry. The others wait here, and then find it in the cache.
         let _turn = self.catalog.turns.take(oid).await;
         if let Some(known) = self.catalog.recent(oid) {
             return Ok(known);
@@ -308,7 +314,8 @@ impl Postgres {
         Ok(entry)
     }
 
-    /// Like [`Self::entry`], but read again unless it fits a row that a write has returned. That may have waited for DDL.
+    /// Like [`Self::entry`], but reads the entry again if its columns do not fit `row`, which a write has returned. That write
+    /// may have waited for DDL that changed the table.
     pub async fn entry_fitting(&self, oid: u32, row: &[u8]) -> Result<Option<Arc<Entry>>, BackendError> {
         let entry = self.entry(oid).await?;
         if entry

@@ -5,6 +5,9 @@
 //! them.
 //!
 //! The cache is loaded in the background, because a statement that is only relayed cannot wait.
+//!
+//! A *version* is a cheap digest of a table's definition (`super::version`). A write has *side effects* if it may change rows
+//! other than its own, through a trigger, a cascade or a user's function.
 
 use super::Postgres;
 use crate::Entry;
@@ -19,12 +22,14 @@ use std::{
 use tokio_postgres::types::Type;
 
 const TTL: Duration = Duration::from_secs(1);
-/// Unchanged schema versions confirm a result for this long. They do not cover the names of other tables.
+/// Unchanged versions confirm a result for at most this long, because they do not cover the names of the connected tables.
 const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 /// A name that more relations share is not looked into.
 const MAX_RELATIONS: usize = 16;
 const CAPACITY: usize = 10_000;
 
+/// The relations named `$1` in all schemas, except indexes and composite types. The limit is one above `MAX_RELATIONS`, which
+/// shows that there are too many.
 const RELATIONS: &str = "SELECT c.oid FROM pg_class c WHERE c.relname = $1::name AND c.relkind NOT IN ('i', 'I', 'c') \
     ORDER BY c.oid LIMIT 17";
 
@@ -32,6 +37,7 @@ const RELATIONS: &str = "SELECT c.oid FROM pg_class c WHERE c.relname = $1::name
 #[derive(Default)]
 pub(super) struct Neighborhoods(Mutex<HashMap<String, Slot>>);
 
+/// The cache's state for one table name.
 #[derive(Default)]
 struct Slot {
     loaded: Option<Loaded>,
@@ -39,6 +45,7 @@ struct Slot {
     loading: Option<Instant>,
 }
 
+/// The result of a load.
 #[derive(Clone)]
 struct Loaded {
     /// When the last load began, which may only have confirmed the versions.
@@ -47,7 +54,7 @@ struct Loaded {
     described: Instant,
     /// The relations of that name, if all have a version and were described at it.
     versions: Option<Vec<(u32, Option<Version>)>>,
-    /// `None`: a write may have side effects.
+    /// The combined neighborhoods of those tables, as lock keys name them. `None` if a write may have side effects.
     reach: Option<Neighborhood>,
     /// The tables of that name. There are none if a write may have side effects.
     entries: Arc<[Arc<Entry>]>,
@@ -76,6 +83,9 @@ impl Postgres {
         }
         let slot = slots.get_mut(name)?;
         let fresh = slot.loaded.as_ref().filter(|loaded| now - loaded.asked < TTL);
+
+        // Start a load when the result is half expired, so that a name in steady use always has one. A running or failed load
+        // holds off the next one for `TTL`.
         if fresh.is_none_or(|loaded| now - loaded.asked > TTL / 2)
             && slot.loading.is_none_or(|at| now - at > TTL)
         {
@@ -111,6 +121,7 @@ impl Postgres {
         Ok(!session.query(QUERY, &[(&name, Type::TEXT), (&columns, Type::TEXT_ARRAY)]).await?.is_empty())
     }
 
+    /// The background load. It stores its result only if the slot still waits for this load, which began at `asked`.
     async fn reload(self: Arc<Self>, name: String, asked: Instant, before: Option<Loaded>) {
         match self.load_neighborhood(&name, asked, before).await {
             Ok(loaded) => {
@@ -160,6 +171,8 @@ impl Postgres {
             exact &= entry.as_ref().is_some_and(|entry| entry.confirmed.is_at(*version));
             let own = |name: &str| ["atone.", "pg_catalog."].iter().any(|schema| name.starts_with(schema));
             match entry.filter(|entry| entry.as_postgres().self_contained && !own(&entry.name)) {
+                // An entry that does not match the table's version may be out of date. Without a version, there is nothing to
+                // compare.
                 Some(entry) if exact || version.is_none() => {
                     names.extend(entry.neighborhood());
                     entries.push(entry);

@@ -5,6 +5,9 @@
 //! in that table's indexes and statistics. A cascade also fires the child's triggers. That code has only its owner's privileges while
 //! it runs. But it can leave something in the session for later statements: a temporary view named `pg_class`, a `search_path`, or a
 //! trigger that waits for the commit. So it counts like the written table's [own code](super::owners).
+//!
+//! A role is *trusted* if its code may run with the service account's privileges, and a table is trusted if its owner is. The
+//! *authors* are the other roles whose code a write may run.
 
 use super::batch::Request;
 use super::code_sql::{
@@ -28,6 +31,14 @@ use tokio_postgres::types::Type;
 /// No lock of the undo keeps a neighbor's owner from adding code after this query. So an untrusted neighbor of a
 /// trusted table counts even without code. An untrusted table's statements run as its owner anyway, so the
 /// neighbors of the same owner are not examined.
+///
+/// The branches of the last CASE decide whether the owner of a reached table is an author:
+///
+/// 1. It is not, if the table is `$1` itself, or if it is trusted, or if it also owns `$1`.
+/// 2. It is, if `$1` is trusted, for the reason above.
+/// 3. It is not for a partition of `$1`, which `super::owners` examines.
+/// 4. It is, if the action is SET DEFAULT, or if a cascade meets a rule or an enabled trigger.
+/// 5. Otherwise it is, if the table's expressions or types have code.
 pub(super) const AUTHORS: &str = concat!(
     "WITH RECURSIVE reached(oid, way) AS (SELECT to_regclass($1::text)::oid, 'own' \
         UNION SELECT next.* FROM reached t CROSS JOIN LATERAL (SELECT inhrelid, t.way FROM pg_inherits WHERE inhparent = t.oid \
@@ -59,7 +70,8 @@ pub(super) const AUTHORS: &str = concat!(
     ") END"
 );
 
-/// A statement that aborts the transaction if a write to this locked table may run an untrusted role's code in a neighbor.
+/// A statement that aborts the transaction, by a division by zero, if a write to this locked table may run an untrusted role's
+/// code in a neighbor.
 pub(super) fn assert_no_authors<'a>(table: &'a String, trusted: &'a TrustedOwners) -> Request<'a> {
     static SQL: LazyLock<String> = LazyLock::new(|| format!("SELECT 1 / (NOT EXISTS ({AUTHORS}))::int4"));
     Request::query(&*SQL, vec![(table, Type::TEXT), (&trusted.roles, Type::TEXT_ARRAY)])

@@ -1,4 +1,8 @@
-//! The outbox and barrier tables on PostgreSQL.
+//! The PostgreSQL side of the tables that `crate::service` uses with the same code on both servers: the outbox, the barrier, the
+//! enlisted tables, the resolutions and the progress. It has their SQL, and the functions that run a statement given as text.
+//!
+//! The *outbox* holds messages until they are delivered. The *barrier* has the tokens by which a service recognizes repeated
+//! calls.
 
 use super::{Postgres, Publications};
 use crate::{BackendError, own_tables::Syntax};
@@ -8,6 +12,7 @@ use tokio_postgres::SimpleQueryMessage;
 /// The timeout of a statement, because a dead host never replies.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The parts of those statements that differ between the servers. `Syntax` explains each field.
 pub(crate) const SYNTAX: Syntax = Syntax {
     now: "(EXTRACT(epoch FROM pg_catalog.statement_timestamp()) * 1000000)::pg_catalog.int8",
     // Without COLLATE, the text has the collation of the encoding's name, which no index serves.
@@ -57,6 +62,8 @@ const MIGRATION: &str = "SET LOCAL lock_timeout = '200ms'; \
     ALTER TABLE atone.outbox ADD traceparent varchar(55) NOT NULL DEFAULT ''; \
     GRANT INSERT (next_at, traceparent) ON atone.outbox TO PUBLIC";
 
+/// Builds one statement that runs `query` for each message key. Each of `keys` is the key's SQL and its row limit, which replace
+/// `{key}` and `{limit}`.
 fn for_each_key(query: &str, keys: &[(String, usize)]) -> String {
     let values = Vec::from_iter(keys.iter().map(|(key, limit)| format!("({key}, {limit})"))).join(",");
     let query = query.replace("{key}", "lane.key").replace("{limit}", "lane.size");
@@ -82,6 +89,7 @@ impl Postgres {
         Ok((session.finish(answer)?, primary))
     }
 
+    /// Runs a query, and returns its rows as text with the server's identity. NULL becomes an empty text.
     pub(crate) async fn select_text(&self, sql: &str) -> Result<(Vec<Vec<String>>, Arc<str>), BackendError> {
         let (messages, primary) = self.simple(None, sql).await?;
         let rows = messages.iter().filter_map(|message| match message {
@@ -93,6 +101,8 @@ impl Postgres {
         Ok((rows.collect(), primary))
     }
 
+    /// Runs SQL, and returns the number of rows that its last statement has changed. If `server` is given, the primary must have
+    /// that identity.
     pub(crate) async fn change(&self, server: Option<&str>, sql: &str) -> Result<u64, BackendError> {
         match self.simple(server, sql).await?.0.last() {
             Some(SimpleQueryMessage::CommandComplete(rows)) => Ok(*rows),
@@ -100,7 +110,8 @@ impl Postgres {
         }
     }
 
-    /// Adds a table or a column to the schema `atone`, unless that would stop a subscriber.
+    /// Adds a table or a column to the schema `atone`. It fails if a publication would include the change, which would stop a
+    /// subscriber of logical replication, unless `allow_publication` is set.
     pub(crate) async fn change_schema(&self, sql: &str, allow_publication: bool) -> Result<(), BackendError> {
         let client = self.connector.get().connect().await?;
         Publications::read(&client, &self.name)

@@ -8,6 +8,8 @@
 //!   `pg_read_all_data` it can alter the function, for example to SECURITY INVOKER. So the body first checks that it runs as the
 //!   owner, and in a context that cannot change its role.
 //! * Code in the proxy's own session can replace it. [`super::as_owner`] notices that after the call.
+//!
+//! This file builds the SQL of the functions, and `OwnerFunctions` records which ones a connection has. It runs no query.
 
 use crate::BackendError;
 use atone_sql::{
@@ -42,7 +44,8 @@ macro_rules! others_functions {
 }
 pub(super) use others_functions;
 
-/// How to send a value without running code, which would happen outside the function.
+/// How to send a value without running code. The server checks a parameter's domain before the function begins, and so as the
+/// service account. Such a value is therefore sent in a type without the domain, and cast inside the function.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct ParameterType {
     /// A type with the same binary form.
@@ -92,7 +95,7 @@ impl Function {
         }
     }
 
-    /// Whether both have the same owner and result, which no replacement of a function can change.
+    /// Whether both have the same owner and result columns. `CREATE OR REPLACE` can change neither.
     fn can_replace(&self, other: &Self) -> bool {
         self.owner == other.owner && self.columns == other.columns
     }
@@ -124,6 +127,7 @@ impl Function {
              THEN RAISE 'the function of the proxy has been altered' USING ERRCODE = '{ALTERED}'; END IF; "
         );
 
+        // The server names the fields of an anonymous row `f1`, `f2` and so on.
         let mut fields = (1..).map(|number| format!("params.f{number}"));
         for statement in &self.statements {
             if statement.returns_rows {
@@ -184,6 +188,9 @@ pub(super) fn may_be_outdated(error: &BackendError) -> bool {
 }
 
 /// The functions of one connection.
+///
+/// A new function is first named by `define`, then created by the caller, and then recorded by `add`. Its creation is part of the
+/// open transaction, so `changes` keeps the SQL until `committed` drops it, or `rolled_back` returns it to be run again.
 #[derive(Default)]
 pub(super) struct OwnerFunctions {
     /// The functions that get their statements' texts as arguments.
@@ -192,13 +199,15 @@ pub(super) struct OwnerFunctions {
     specific: HashMap<Function, String>,
     /// The statements by which the open transaction has changed them.
     changes: Vec<String>,
-    /// The session's temporary objects after the last call. `None` if the proxy has changed them since.
+    /// The session's temporary objects after the last call, which show whether an owner's code has changed any. `None` if the
+    /// proxy has changed them since.
     pub temporary_objects: Option<BTreeSet<String>>,
-    /// How many have been made, including those that are gone.
+    /// How many functions the connection has made, including those that are gone.
     pub made: u32,
 }
 
-/// Functions that can replace each other. It has at least one.
+/// Functions that can replace each other, because they have the same owner and result columns. A family has at least one member.
+/// When it is full, a new member takes the name and the place of the oldest.
 struct Family {
     members: Vec<Function>,
     /// The index in `members` for the next new one.
@@ -254,7 +263,7 @@ impl OwnerFunctions {
         NewFunction { definition: function.definition(&name, service), name }
     }
 
-    /// The open transaction has created this function.
+    /// Records that the open transaction has created this function.
     pub(super) fn add(&mut self, function: Function, new: NewFunction) {
         self.changes.push(new.definition);
         if function.texts() == Texts::InBody {
@@ -273,7 +282,7 @@ impl OwnerFunctions {
         *next = (*next + 1) % FUNCTIONS_PER_RESULT;
     }
 
-    /// The open transaction runs [`DROP_ALL`], or its rollback will.
+    /// Forgets all functions. Either the open transaction runs [`DROP_ALL`], or that statement follows its rollback.
     pub(super) fn clear(&mut self) {
         self.families.clear();
         self.specific.clear();

@@ -24,15 +24,22 @@ use atone_sql::postgres::quote;
 use std::sync::LazyLock;
 use tokio_postgres::{Client, Error, Row, Statement, types::Type};
 
-/// For the table `$1`: its owner, whether that role is privileged, whether the service account can run a function as
-/// that role, the unprivileged roles whose code a statement may run, the service account, whether it may write the table,
-/// whether there is any code, and whether an expression may read the time or a setting.
+/// Returns one row about the table `$1`:
 ///
-/// The server runs a cascade and its BEFORE triggers as the child's owner, but its AFTER triggers as the caller. The
-/// undo of a table with triggers suppresses its cascades too.
+/// * `owner` and `is_privileged`: its owner, and whether that role is privileged.
+/// * `is_reachable`: whether the service account can run a function as that role.
+/// * `authors`: the unprivileged roles whose code a statement may run.
+/// * `service_account` and `may_write`: the current role, and whether it may write the table.
+/// * `has_code`: whether there is any code.
+/// * `depends_on_session`: whether an expression may read the time or a setting.
 ///
-/// The planner expects ten rows from `unnest(ARRAY(…))`. Without it, the estimates of the recursions reach millions,
-/// and every execution clears hash tables for them.
+/// `tree` is the table with its descendants, `family` adds its ancestors, and `cascades` has the tables that a cascade reaches.
+///
+/// The server runs a cascade and its BEFORE triggers as the child's owner, but its AFTER triggers as the caller. So only AFTER
+/// triggers count, which have `tgtype & 2 = 0`. The undo of a table with triggers suppresses its cascades too.
+///
+/// The planner expects ten rows from `unnest(ARRAY(…))`. Without it, the estimates of the recursions reach millions, and every
+/// execution clears hash tables for them.
 pub(super) const QUERY: &str = concat!(
     "WITH RECURSIVE tree(oid) AS (SELECT to_regclass($1)::oid \
         UNION SELECT i.inhrelid FROM tree t JOIN pg_inherits i ON i.inhparent = t.oid), \
@@ -112,6 +119,10 @@ impl RunAs {
         for author in of_neighbors {
             authors.push(author.try_get(0)?);
         }
+
+        // Look for an untrusted author other than the owner. With one, no role is safe, since that code must not get the owner's
+        // privileges either. Without one, the statement runs as the service account if the owner is trusted, or else as the
+        // owner.
         Ok(match authors.iter().find(|role| **role != owner) {
             None if privileged || trusted.roles.contains(&owner) => Self::Trusted,
             None if reachable => Self::Owner(owner),
@@ -139,7 +150,8 @@ impl RunAs {
     }
 }
 
-/// A statement that aborts the transaction unless the owner of this locked table, and the authors of its code, are still trusted.
+/// A statement that aborts the transaction, by a division by zero, unless the owner of this locked table, and the authors of its
+/// code, are still trusted.
 pub(super) fn assert_trusted<'a>(table: &'a String, trusted: &'a TrustedOwners) -> Request<'a> {
     static SQL: LazyLock<String> = LazyLock::new(|| {
         format!(
@@ -165,6 +177,8 @@ pub(super) fn assert_owner<'a>(
         )
     });
     let mut params: Vec<Param<'a>> = vec![(table, Type::TEXT), (owner, Type::TEXT)];
+
+    // A table that is neither partitioned nor a partition needs only the cheap check of its owner.
     if entry.as_postgres().stands_alone {
         return Request::query(ALONE, params);
     }
@@ -178,8 +192,9 @@ pub(super) fn qualified(schema: &str, name: &str) -> String {
 }
 
 impl Session {
-    /// Who runs the statements on a table, after a statement that locks it, if any. The lock keeps the answer true. Also returns
-    /// what the table's expressions depend on.
+    /// Runs the SQL `lock`, which locks the table or is empty, and then finds out who runs the statements on the table. The lock
+    /// keeps the answer true. Also returns whether the table's expressions depend only on the row, also on the session, or on
+    /// code.
     pub(crate) async fn run_as_after(
         &mut self,
         lock: &str,
@@ -214,7 +229,8 @@ impl Session {
         self.finish(found)
     }
 
-    /// Marks a table as one that cannot be captured, if its undo would need code that nobody may run.
+    /// Records in the entry who runs the table's statements. Marks the table as one that cannot be captured, if its undo would
+    /// need code that nobody may run.
     pub(super) async fn check_owner(
         &mut self,
         entry: &mut Entry,

@@ -1,5 +1,9 @@
 //! Finds a type in which a value can be sent to an owner's function. The server checks a parameter's domain before the function
 //! begins, so that check would run the domain's code as the service account.
+//!
+//! For example, a value of a domain over `text` whose CHECK calls a user's function is sent as `text`, and is cast to the domain
+//! inside the function. An *owner's function* is the one through which statements run as a table's owner
+//! (`super::owner_function`).
 
 use super::{
     BackendError,
@@ -13,8 +17,9 @@ use tokio_postgres::{Error, Row, types::Type};
 /// Built-in types have smaller OIDs.
 pub(super) const FIRST_USER_OID: u32 = 16_384;
 
-/// These types and their parts: name, base type of a domain, element type of an array, array type, whether it can have code of
-/// its own, and its parts. Any domain of an ordinary role can, because no lock keeps that role from adding a constraint.
+/// The types `$1` and their parts. Each row has the name, the base type of a domain, the element type of an array, the array
+/// type, whether the type can have code of its own, and its parts. Any domain of an unprivileged role counts as having code,
+/// because no lock keeps that role from adding a constraint.
 const TYPES: &str = concat!(
     "WITH RECURSIVE types(oid) AS (SELECT unnest($1) UNION SELECT unnest(ARRAY( \
         SELECT part.oid FROM pg_type y CROSS JOIN LATERAL (",
@@ -29,7 +34,7 @@ const TYPES: &str = concat!(
     ") AS parts FROM pg_type y WHERE y.oid = ANY (ARRAY(TABLE types))"
 );
 
-/// A row of [`TYPES`].
+/// A row of [`TYPES`]. An OID of 0 means that there is no such type.
 struct Described {
     name: String,
     base: u32,
@@ -57,6 +62,7 @@ impl Types {
         rows.iter().map(read).collect::<Result<_, _>>().map(Self)
     }
 
+    /// Whether receiving a value of this type may run code, in the type itself or in any of its parts.
     fn runs_code(&self, oid: u32) -> bool {
         let (mut open, mut seen) = (vec![oid], BTreeSet::new());
         while let Some(oid) = open.pop() {
@@ -69,7 +75,8 @@ impl Types {
         false
     }
 
-    /// Strips the domains that can run code. That is impossible inside a composite or range type.
+    /// A type with the same binary form that runs no code. It strips the domains that can run code, also from the elements of an
+    /// array. `None` if such a domain is inside a composite or range type, or inside an array of arrays.
     fn without_code(&self, mut oid: u32) -> Option<u32> {
         let mut is_array = false;
         while self.runs_code(oid) {

@@ -1,8 +1,8 @@
-//! Tells whether a statement's names may mean a partition, whose rows are locked under the name of its root. A table from
-//! which others inherit counts as one too, since it shows rows that are locked under their names.
+//! Tells whether a statement's names may mean a partition, whose rows are locked under the name of its root. A table from which
+//! others inherit counts as one too, since it shows rows that are locked under their names.
 //!
-//! The list of partitions is read in the background, so it lacks the newest. It holds for a statement once the catalog has been checked
-//! after that statement was first sent.
+//! The list of partitions is read in the background, so it may lack the newest ones. A caller can rely on it for a statement only
+//! once the catalog has been checked after that statement was first sent.
 
 use std::{
     collections::HashSet,

@@ -1,4 +1,8 @@
-//! The list of what a plain PostgreSQL table may have. The generated test of the undo covers all of it.
+//! The list of what a *plain* PostgreSQL table may have: the types and properties with which an undo is known to work. The
+//! generated test of the undo covers all of it.
+//!
+//! A table that has more is either refused, or each local commit first tries a part of its undo (`super::rehearsal`). `Unlisted`
+//! records what such a table has, and `PROPERTIES` names the consequences `statements`, `storage`, `encoding` and `refusal`.
 //!
 //! | beyond the list | consequence |
 //! |---|---|
@@ -7,7 +11,8 @@
 //! | An index method, or a flag of the catalog that is set | Each commit inserts the old rows into a temporary copy. |
 //! | An encoding, a table access method, a kind of constraint or of column | The table is refused. |
 //!
-//! The flags are read by their types in the catalog, and not by their names. So one of a future release is noticed.
+//! A *flag* is a boolean column of a catalog row. The flags are found by their type, and not by their names. So a flag that a
+//! future release adds is noticed.
 
 use crate::catalog::entry::Unlisted;
 use atone_undo_log::images::postgres::Nesting;
@@ -44,7 +49,8 @@ pub(super) const TYPES: &str = "WITH RECURSIVE types (oid, is_part) AS (SELECT a
       AND EXISTS (SELECT FROM pg_constraint WHERE contypid = y.oid AND NOT convalidated) AS may_reject \
     FROM pg_type y WHERE y.oid = ANY (ARRAY(SELECT oid FROM types))";
 
-/// The names of the boolean columns that are true in the row `r`, apart from these.
+/// A part of a FROM clause that gives, as `flag.key`, the name of each boolean column that is true in the row `r`. It omits the
+/// names in `$listed`.
 macro_rules! other_flags {
     ($listed:literal) => {
         concat!(
@@ -137,7 +143,8 @@ impl Types {
         rows.iter().map(read).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Whether a type is made only of base types with one of these send functions.
+    /// Whether a type is made only of base types whose send function is in one of these lists. `depth` counts the levels above
+    /// it.
     fn consists_of(&self, oid: u32, functions: &[&str], depth: usize) -> bool {
         let Some(found) = self.0.get(&oid).filter(|found| depth < DEPTH_LIMIT && !found.may_reject) else {
             return false;
@@ -179,6 +186,7 @@ impl Types {
         for row in properties {
             let what: String = row.try_get(1)?;
             match row.try_get(0)? {
+                // An unlisted encoding matters only if a column may contain text.
                 "encoding" => {
                     let text = columns.iter().find(|(_, oid)| !self.consists_of(*oid, &[EXACT_TYPES], 0));
                     let why = |(name, _): &(&str, u32)| {
@@ -202,7 +210,7 @@ impl Types {
     }
 }
 
-/// Whether a base type or enum with this send function is plain.
+/// Whether a base type or enum with this send function is on the list.
 pub(super) fn is_plain_type(send: &str) -> bool {
     EXACT_TYPES.split_whitespace().chain(TEXT_TYPES.split_whitespace()).any(|listed| listed == send)
 }

@@ -2,6 +2,9 @@
 //!
 //! Only idle connections are reused. One that is dropped during a query or transaction is closed, and the
 //! server rolls back. `deadpool` limits the size and queues the requests.
+//!
+//! A `Session` is a connection that has been taken from a pool, and not a client's session. An *owner's function* is a temporary
+//! function through which statements run as a table's owner (`super::owner_function`).
 
 use super::{
     BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits,
@@ -140,7 +143,10 @@ impl Deref for Connection {
     }
 }
 
-/// A connection in use.
+/// A connection in use. When it is dropped, the connection returns to its pool, unless `busy`, `open` or `is_spoiled` is set.
+///
+/// Each request goes between `ask` and `finish`. If its future is dropped in between, `busy` stays set, so that no later user
+/// gets a connection with a query in flight.
 pub(super) struct Session {
     client: Arc<Connection>,
     pool: Pool,
@@ -166,6 +172,7 @@ pub(super) struct OwnerCalls {
 }
 
 impl OwnerCalls {
+    /// The error for an owner whose code has deallocated or replaced prepared statements of the proxy.
     pub(super) fn changed_statements(owner: &str) -> BackendError {
         let why = "its code changed the session's prepared statements";
         BackendError::OwnerCode(format!("of {owner}"), why.to_owned())
@@ -255,7 +262,7 @@ impl Drop for Session {
 }
 
 impl Session {
-    /// Marks the connection busy until [`Session::finish`].
+    /// Returns the connection for a request, and marks it busy until [`Session::finish`].
     pub(crate) fn ask(&mut self) -> Arc<Connection> {
         self.busy = true;
         self.client.clone()
@@ -273,11 +280,12 @@ impl Session {
         self.pool.0.manager().fold_cache.clone()
     }
 
+    /// The cache of the values of expression indexes.
     pub(crate) fn answers(&self) -> IndexValueCache {
         self.pool.0.manager().answers.clone()
     }
 
-    /// Marks the connection idle.
+    /// Marks the connection idle, and converts the driver's error. Callers also use it for errors in decoding a row.
     pub(crate) fn finish<T>(&mut self, answer: Result<T, tokio_postgres::Error>) -> Result<T, BackendError> {
         self.busy = false;
         let error = match answer {
@@ -320,6 +328,7 @@ impl Session {
         self.open = true;
     }
 
+    /// Begins a transaction. `how` is appended to `BEGIN`, and may be options or a semicolon with further statements.
     pub(crate) async fn begin(&mut self, how: &str) -> Result<(), BackendError> {
         self.open = true;
         self.run(&format!("BEGIN {how}")).await
@@ -339,7 +348,9 @@ impl Session {
     /// them.
     pub(crate) async fn roll_back(&mut self) -> Result<(), BackendError> {
         let mut afterwards = self.owner_functions().rolled_back();
-        // A call that has failed has skipped its own check.
+
+        // An owner's code may have left advisory locks or prepared statements, which survive the rollback. A call that has failed
+        // has skipped its own check for them, so it runs here.
         if self.owner_calls.take().is_some() {
             afterwards = format!("{CHECK_SESSION}; {afterwards}");
         }

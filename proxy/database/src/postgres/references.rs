@@ -2,6 +2,10 @@
 //!
 //! An undo that suppresses triggers also turns off the server's checks of foreign keys, and must check them itself. It also must
 //! not delete a row that has gained children. The methods implement those of `crate::Tx`.
+//!
+//! A `Parent` is a foreign key of the row's own table, and a `Reference` is one of another table that references it. Both have
+//! pairs of the referencing and the referenced column. `Tx::runner` locks a table, and gives the role under which its statements
+//! run.
 
 use super::{
     BackendError, Entry,
@@ -59,6 +63,7 @@ impl Tx {
         Ok(None)
     }
 
+    /// Whether another row references `row` through this foreign key.
     pub(crate) async fn has_child(
         &mut self,
         entry: &Entry,
@@ -97,6 +102,7 @@ impl Tx {
         Ok(false)
     }
 
+    /// The rows of `child` that reference `row` through this foreign key. It locks them.
     pub async fn children(
         &mut self,
         entry: &Entry,
@@ -109,7 +115,8 @@ impl Tx {
         self.decode(child, &rows).await
     }
 
-    /// Selects an expression of this type from the rows that reference a row, and locks them.
+    /// Locks the rows that reference `row`, and selects the expression `what` from each. `kind` is the name of that expression's
+    /// type, and `limit` is a LIMIT clause or empty.
     async fn pointing(
         &mut self,
         (what, kind): (&str, &str),
@@ -151,6 +158,8 @@ fn pointing(table: &Table, reference: &Reference) -> Option<(String, Vec<usize>)
     for (child, parent) in &reference.columns {
         conditions.push(is(child, table.column(parent)?)?);
     }
+
+    // In a table that references itself, a row is not its own child.
     if (&reference.child.0, &reference.child.1) == (&table.schema, &table.name) {
         let own = table.key.parts.iter().map(|part| is(&table.columns[part.column].name, part.column));
         let key: Option<Vec<String>> = own.collect();

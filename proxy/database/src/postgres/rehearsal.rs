@@ -4,6 +4,9 @@
 //!
 //! A table is *plain* if all its types and properties are on a list of safe ones. For any other, the proxy *rehearses* parts of
 //! the undo: it plans the statements, inserts the old rows into a temporary copy, or has the server send the old values back.
+//!
+//! A `Runner` is that role with those settings, which come from the undo record's `Environment`. The entry's `Unlisted` says
+//! which of the three rehearsals a table needs: `statements`, `storage` or `columns`.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -50,7 +53,12 @@ pub struct ImageQuery {
 }
 
 impl Postgres {
-    /// Why the undo would fail or be inexact, if it would. `rows` are all before images, and `first` those from before the branch.
+    /// Why the undo would fail or be inexact, if it would.
+    ///
+    /// * `rows` are the images whose values the undo sends to the server. These are all before images, and also the after images
+    ///   if the undo finds rows by a value of an unlisted type.
+    /// * `first` has only the images of rows as they were before the branch.
+    /// * `statements` are the kinds of statements that the undo would run.
     #[dyn_future]
     pub async fn rehearse(
         &self,
@@ -109,7 +117,8 @@ impl Postgres {
         session.end_reading().await.map(|()| why)
     }
 
-    /// What the indexes would hold of these before images after the undo. The writer's session must get the same results.
+    /// Queries for a digest of what the indexes would hold of these before images, each with its result in the undo's
+    /// environment. The caller runs them in the writer's session, which must get the same results.
     ///
     /// The server trusts that an index's functions are immutable. A user's function may still read any setting.
     #[dyn_future]
@@ -208,7 +217,8 @@ impl Rehearsal<'_> {
         Ok(())
     }
 
-    /// Whether the server sends these images back as it has received them, and they have the text of the stored values.
+    /// Whether the columns of unlisted types survive an undo. That needs two things. The server must send these images back as it
+    /// has received them. And the values that it makes of them must have the same text as the stored values.
     async fn gives_back(&mut self, rows: &[&Row]) -> Result<bool, BackendError> {
         let name = quote(&self.table.name);
         // A cast to text shows what a send function may leave out, such as the declaration of an XML value.
@@ -218,6 +228,8 @@ impl Rehearsal<'_> {
                 Vec::from_iter(columns.map(|column| format!("{source}.{}::pg_catalog.text", quote(column))));
             format!("pg_catalog.sha256(pg_catalog.record_send(ROW({})))", texts.join(", "))
         };
+
+        // These collect the digests of the values that the server makes of the images, and of the committed rows.
         let mut received = BTreeSet::new();
         let mut stored = BTreeSet::new();
         for rows in rows.chunks(rows_per_query(self.table.columns.len())) {

@@ -14,7 +14,7 @@ const NEEDED: [(&str, &str); 3] = [
     ("pg_read_all_stats", "pg_monitor"),
     ("pg_signal_backend", "pg_signal_backend"),
 ];
-/// The oldest supported version.
+/// The oldest supported version, which is 15, as `server_version_num` gives it.
 const OLDEST: i32 = 150_000;
 
 pub(super) async fn check(client: &Client, name: &str) -> Result<(), BackendError> {
@@ -50,6 +50,7 @@ pub(super) async fn check(client: &Client, name: &str) -> Result<(), BackendErro
     Grant::require(name, &missing_roles(client, &quote(&user)).await.map_err(database)?)
 }
 
+/// The grants for those of the `NEEDED` roles that the service account lacks. `user` is its quoted name.
 async fn missing_roles(client: &Client, user: &str) -> Result<Vec<Grant>, Error> {
     let query = "SELECT ARRAY(SELECT role FROM unnest($1) role WHERE NOT pg_has_role(role, 'USAGE'))";
     let row =
@@ -61,6 +62,9 @@ async fn missing_roles(client: &Client, user: &str) -> Result<Vec<Grant>, Error>
 
 /// Tries to set `session_replication_role`. Hosted servers allow that in ways that `has_parameter_privilege` does not know.
 /// The block's subtransaction takes the setting back, and keeps an open transaction from failing.
+///
+/// The block always ends with an error: `AT001` if the SET has worked, or else the server's refusal. A DO block returns nothing,
+/// so the setting `atone.trial` carries the error's code out.
 pub(super) async fn can_suppress_triggers(client: &Client) -> Result<bool, Error> {
     const CAN_TRY: &str =
         "SELECT FROM pg_language WHERE lanname = 'plpgsql' AND has_language_privilege(oid, 'USAGE')";
@@ -159,5 +163,7 @@ pub(super) async fn missing_grants(client: &Client, account: &Account) -> Result
 pub(super) async fn connection_limit(client: &Client) -> Result<Option<usize>, Error> {
     let query = "SELECT rolconnlimit FROM pg_roles WHERE rolname = session_user AND NOT rolsuper";
     let limit = client.query_typed_opt(query, &[]).await?.map(|row| row.try_get::<_, i32>(0)).transpose()?;
+
+    // The limit -1 means that there is none.
     Ok(limit.and_then(|limit| usize::try_from(limit).ok()))
 }

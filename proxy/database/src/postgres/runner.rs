@@ -3,6 +3,10 @@
 //! A table's code may name a function without its schema, as the usual wrapper of `unaccent` does. The writer's `search_path` would
 //! let the writer choose what runs with the owner's rights. So the code gets a path of its own: `pg_catalog`, then the schemas in
 //! which nobody may create who does not have those rights already, and `pg_temp` last.
+//!
+//! A table's *code* is the user functions that its constraints, indexes, generated columns and types call. `super::owners`
+//! decides who may run it. Its `RunAs` is the service account, the owner or nobody. `Dependence` says whether the table's
+//! expressions depend only on the row, also on the session's settings, or on code. A `Runner` is made from these two.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -14,9 +18,12 @@ use atone_proxy_config::TrustedOwners;
 use atone_undo_log::record::Environment;
 use tokio_postgres::types::Type;
 
-/// The schemas for the code of the table `$1`, as a list for SET. `$2` are the trusted owners. The table's own schema comes first,
-/// then `public`, then those of extensions. A function or operator of another role rules a schema out, since it may stem from a
-/// time when that role could create there.
+/// The schemas for the code of the table `$1`, as a list for SET. `$2` are the trusted owners. The table's own schema comes
+/// first, then `public`, then those of extensions.
+///
+/// `trusted` has the roles that have the owner's rights already, or are trusted. A schema is ruled out if any other role owns it
+/// or may create in it. A function or operator of another role rules it out too, since it may stem from a time when that role
+/// could create there.
 const SAFE_SCHEMAS: &str = "WITH t AS (SELECT relowner, relnamespace FROM pg_class WHERE oid = to_regclass($1)), \
     trusted AS MATERIALIZED (SELECT r.oid FROM pg_roles r, t WHERE r.rolsuper OR pg_has_role(r.oid, t.relowner, 'MEMBER') \
         OR pg_has_role(r.oid, current_user, 'MEMBER') OR r.rolname::text = ANY ($2)), \
@@ -55,7 +62,8 @@ impl Runner {
         Self { owner: Some(owner.to_owned()), ..Self::default() }
     }
 
-    /// Adds the writer's settings, as far as they are listed.
+    /// Adds the writer's settings, which the undo record stores in its `Environment`. Only `TimeZone`, `DateStyle` and
+    /// `IntervalStyle` are copied, because they give no rights.
     pub(crate) fn within(mut self, environment: &Environment) -> Self {
         let set = |name: &str| {
             Some(format!("SET {name} = '{}'; ", environment.settings.get(name)?.replace('\'', "''")))
@@ -95,6 +103,7 @@ impl Session {
         (schema, table): (&str, &str),
         trusted: &TrustedOwners,
     ) -> Result<Runner, BackendError> {
+        // The owner is trusted, and the table's expressions depend only on the row.
         if entry.as_postgres().needs_no_runner() {
             return Ok(Runner::default());
         }

@@ -1,5 +1,9 @@
 //! Creates or verifies the schema `atone`. After a failover it must already exist, because the new primary is
 //! a copy of the old one.
+//!
+//! `atone.resource` has the *resource* name, under which proxies know this database. `atone.lineage` has its *lineage*, a random
+//! id that replicas and backups inherit. These tables and `atone.coordinators` have one row each, which their column `one`
+//! enforces.
 
 use super::BackendError;
 use crate::lineage;
@@ -172,6 +176,7 @@ async fn create(client: &Client) -> Result<(), Error> {
     client.batch_execute("COMMIT").await
 }
 
+/// Whether the schema has been created. Its table `atone.resource` shows that.
 async fn exists(client: &Client) -> Result<bool, Error> {
     let there = "SELECT to_regclass('atone.resource') IS NOT NULL";
     client.query_typed_one(there, &[]).await?.try_get(0)

@@ -3,6 +3,8 @@
 //! A trigger or function may change rows that no statement returns. Before the local commit, the proxy searches their tables. The
 //! old version of such a row has a non-zero `xmax`, and other connections still see it. This file lists the positions (`ctid`) of
 //! those versions, and reads the ones that turn out to be the branch's as before images.
+//!
+//! A *lock name* is a table's name in lock keys, which for a partition is that of its root.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -18,12 +20,12 @@ use tokio_postgres::{Row, types::Type};
 /// Maximum number of rows with a non-zero `xmax` in a searched table.
 pub const HELD_LIMIT: usize = 1_000_000;
 
-/// Row positions and their inserting transactions, as array literals.
+/// Row versions, as two array literals of the same length.
 #[derive(Debug, Clone)]
 pub struct Places {
-    /// A `tid[]`.
+    /// Their positions (`ctid`), as a `tid[]`.
     pub at: String,
-    /// An `xid[]`.
+    /// The transactions that have inserted them (`xmin`), as an `xid[]`.
     pub by: String,
 }
 
@@ -44,7 +46,7 @@ impl Postgres {
         session.finish(rows.iter().map(|row| row.try_get(0)).collect())
     }
 
-    /// The id of a transaction that begins now.
+    /// The id of a transaction that begins now. It is higher than every id that has been assigned before.
     #[dyn_future]
     pub async fn newest_transaction(&self) -> Result<u64, BackendError> {
         let (mut session, _) = self.query_connection().await?;
@@ -65,7 +67,8 @@ impl Postgres {
         session.finish(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())
     }
 
-    /// The positions of the rows that meet a condition, and are or were locked, deleted or updated. None if there are too many.
+    /// The positions of the rows that meet a condition and have a non-zero `xmax`. Such a row is or was locked, deleted or
+    /// updated. `None` if there are more than `HELD_LIMIT`.
     #[dyn_future]
     pub async fn held(
         &self,

@@ -20,6 +20,8 @@ impl Server for Postgres {
         &self.primary
     }
 
+    /// Identifies the server that the address leads to now. `before` is the result of the last probe. The result has `refused`
+    /// set if the server answers but cannot be the primary. `Err` means that the probe has got no answer.
     async fn probe_server(&self, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
         let client = self.connector.get().connect().await?;
         let identity = match self.identity_query.identify(&client).await {
@@ -32,9 +34,14 @@ impl Server for Postgres {
                 None => return Err(BackendError::database(&self.name, error)),
             },
         };
+
+        // The server that is accepted already needs no new check, and a read-only resource accepts any server.
         let known = identity.name == before.primary && before.refused.is_none();
         let checked =
             if known || self.read_only { Ok(()) } else { check(&client, &self.name, self.lineage).await };
+
+        // A failed requirement, or an error that the server itself has sent, refuses the server. A broken connection shows
+        // nothing about it.
         let refused = match checked {
             Ok(()) => None,
             Err(BackendError::Misconfigured { what, .. }) => Some(what),

@@ -2,6 +2,8 @@
 //!
 //! The *side effects* are the functions, views, operators, casts and domains through which a `SELECT` may write or lock rows. A
 //! cheap fingerprint of the catalog shows whether they must be read again.
+//!
+//! The same load reads the *stored code*, which is the views, routines, triggers and policies (`super::stored_code`).
 
 use super::stored_code::{self, stored_code_versions};
 use super::{Postgres, owner_function::others_functions, partition_names::PartitionNames};
@@ -23,8 +25,13 @@ const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
         FROM checked, LATERAL (SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND refobjid = checked.oid \
             AND classid IN ('pg_type'::regclass, 'pg_class'::regclass) OFFSET 0) users)";
 
-/// A fingerprint of [`OBJECTS`], [`PARTITIONS`] and the stored code that is much cheaper to compute. A second one covers what may hide another object:
-/// operators, and the types and functions that share their name. Each table and view has a type of its name. Temporary objects are left out.
+/// Returns two fingerprints of the catalog. It follows `CHECKED`.
+///
+/// The first covers [`OBJECTS`], [`PARTITIONS`] and the stored code, and is much cheaper to compute than those. It is the number
+/// of their catalog rows with the sum of their `xmin`, which DDL changes.
+///
+/// The second is the fingerprint of the *names*. It covers what may hide another object: operators, and the types and functions
+/// that share their name. Each table and view has a type of its name. Temporary objects are left out.
 const VERSION: &str = concat!(
     "SELECT concat(count(*), ' ', sum(made::text::int8)), \
     (SELECT coalesce(bit_xor(hashnameextended(name, id::int8 << 32 | schema::int8)), 0) FROM ( \
@@ -47,8 +54,13 @@ const VERSION: &str = concat!(
     UNION ALL SELECT (SELECT xmin FROM pg_type WHERE oid = checked.oid) FROM checked) things (made)"
 );
 
-/// OID, name, role, the role's flag, body, dependencies, and whether it only computes. Parse trees are searched in their stored form,
-/// because deparsing them would wait for table locks.
+/// Returns each object's OID, name, role, flag, body, dependencies, and whether it only computes. The `role` is the kind of
+/// object. The `flag` says that a routine can be called like a column, as `t.name`, that a view locks rows, or that a cast may be
+/// implicit.
+///
+/// Parse trees are searched in their stored form, because deparsing them would wait for table locks. There, `:commandType` is 2
+/// for UPDATE, 3 for INSERT, 4 for DELETE and 5 for MERGE. A routine whose body is such a tree gets a short text with the same
+/// effects, such as `update _;`.
 const OBJECTS: &str = concat!(
     "SELECT o.oid, o.name::text AS name, o.role, o.flag, o.body, \
         ARRAY(SELECT refobjid FROM pg_depend WHERE classid = o.class AND objid = o.part AND refobjid >= 16384) AS uses, \
@@ -79,7 +91,9 @@ const PARTITIONS: &str = "SELECT relname::text FROM pg_inherits JOIN pg_class c 
 /// The result of the last load.
 #[derive(Default)]
 pub(super) struct Snapshot {
+    /// When the load began that read `all`.
     asked: Option<Instant>,
+    /// The catalog's fingerprint before that load. It is empty if the next check must load again.
     version: String,
     all: Arc<SideEffects>,
     /// When the fingerprint of the names was last asked for, and its value.
@@ -96,6 +110,7 @@ impl Postgres {
     pub fn names_version(&self) -> u64 {
         let names = self.side_effects.read().unwrap_or_else(PoisonError::into_inner).names;
         names.map_or(0, |(asked, fingerprint)| {
+            // The addend is 0 while the fingerprint is under two seconds old.
             fingerprint.wrapping_add(asked.elapsed().as_secs().saturating_sub(1))
         })
     }
@@ -146,6 +161,7 @@ impl Postgres {
     }
 }
 
+/// Parses a row of `OBJECTS`.
 fn object(row: &Row) -> Result<Object, Error> {
     let flag = row.try_get("flag")?;
     let role = match row.try_get("role")? {

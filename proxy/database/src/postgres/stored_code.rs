@@ -2,6 +2,14 @@
 //!
 //! The analysis of stored code uses them to find the rows that a statement may choose or read through such an object. Where the
 //! server does not give an object's text, the dependencies in `pg_depend` take its place.
+//!
+//! `StoredCode` maps a name to its `Definition`s. A trigger or policy is filed under the name of its table. `Code` summarizes a
+//! body: the rows that it searches, and what it calls or fires. It has these stand-ins for a body that is not parsed:
+//!
+//! * `Code::using` may use any row of the tables, and call any of the routines, on which the object depends.
+//! * `Code::firing` may fire the triggers of a table.
+//! * `Code::compiled` is a function in C. It uses no table, but as a trigger it may change its row.
+//! * `Code::unreadable` may do anything.
 
 use super::{owner_function::others_functions, pool::Session};
 use crate::BackendError;
@@ -13,8 +21,8 @@ use atone_sql::{
 use std::collections::HashMap;
 use tokio_postgres::{Error, Row};
 
-/// Further operands of a UNION, with the `xmin` of each catalog row on which the queries below depend. Those of functions, rules and
-/// partitions are part of the fingerprint already.
+/// Further operands for the UNION in the catalog's fingerprint (`super::side_effects`). They give the `xmin` of each catalog row
+/// on which the queries below depend. Those of functions, rules and partitions are part of the fingerprint already.
 macro_rules! stored_code_versions {
     () => {
         "UNION ALL SELECT xmin FROM pg_trigger WHERE EXISTS (SELECT FROM pg_trigger WHERE NOT tgisinternal) \
@@ -41,7 +49,9 @@ macro_rules! dependencies {
     };
 }
 
-/// The text of each view, of each body in SQL's standard form, and of each policy as a DELETE. The server locks their tables to write it.
+/// The text of each view, of each routine body in SQL's standard form, and of each policy. A policy is written as a DELETE with
+/// its conditions, so that it can be parsed as a statement. The server locks the objects' tables to write a text, so the query
+/// has a short lock timeout.
 const TEXTS: &str = "SELECT oid, CASE WHEN set_config('lock_timeout', '100ms', true) IS NOT NULL THEN CASE kind \
     WHEN 'view' THEN pg_get_viewdef(oid) WHEN 'routine' THEN pg_get_function_sqlbody(oid) \
     ELSE (SELECT concat('DELETE FROM ', polrelid::regclass, ' WHERE ', \
@@ -78,7 +88,8 @@ const POLICIES: &str = concat!(
     " FROM pg_policy o JOIN pg_class c ON c.oid = polrelid AND relrowsecurity"
 );
 
-/// A partition's copies of its parent's triggers are left out.
+/// The users' triggers, each with the names and types of its table's columns. A generated column has the type 0. A partition's
+/// copies of its parent's triggers are left out.
 const TRIGGERS: &str = "SELECT (SELECT nspname::text FROM pg_namespace WHERE oid = relnamespace) AS schema, \
     relname::text AS name, tgtype AS flags, tgfoid AS function, \
     ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum) AS names, \
@@ -131,6 +142,7 @@ pub(super) async fn texts(session: &mut Session) -> Result<Texts, BackendError> 
     session.finish(rows.iter().map(text).filter_map(Result::transpose).collect())
 }
 
+/// Reads all stored code. An object whose text is missing from `texts` is described by its dependencies.
 pub(super) async fn read(session: &mut Session, texts: &Texts) -> Result<StoredCode, BackendError> {
     let routines = session.query(ROUTINES, &[]).await?;
     let rules = session.query(RULES, &[]).await?;
@@ -183,6 +195,8 @@ fn routine(row: &Row, texts: &Texts) -> Result<Routine, Error> {
         code = code.read_only();
     }
     let mut parameters = parameters(&names, row.try_get("types")?);
+
+    // Keep the parameters up to the first one that is neither IN (`i`) nor INOUT (`b`). `modes` is empty if all are IN.
     parameters.truncate(modes.iter().position(|mode| !["i", "b"].contains(mode)).unwrap_or(usize::MAX));
     let has_own_path = row.try_get("has_own_path")? || may_choose_names(source);
     Ok(Routine {
@@ -201,6 +215,7 @@ fn parameters(names: &[String], types: Vec<u32>) -> Vec<Parameter> {
     types.into_iter().enumerate().map(parameter).collect()
 }
 
+/// Turns a row of `RULES` into a view, or into a trigger that stands for a rule on writes.
 fn rule(row: &Row, texts: &Texts) -> Result<Definition, Error> {
     let Dependencies { tables, routines } = Dependencies::of(row)?;
     if !row.try_get::<_, bool>("is_view")? {
@@ -217,10 +232,13 @@ fn policy(row: &Row, texts: &Texts) -> Result<Code, Error> {
     Ok(delete.map_or_else(|| Code::using(&tables, &routines), |delete| Code::of_policy(&delete, table)))
 }
 
+/// Turns a row of `TRIGGERS` into a trigger. The table's columns take the place of its routine's parameters.
 fn trigger(row: &Row, routines: &HashMap<u32, Routine>) -> Result<Trigger, Error> {
     let flags: i16 = row.try_get("flags")?;
     let function: u32 = row.try_get("function")?;
-    // A user's function that is not listed has been created since the list was read.
+
+    // `routines` has no built-in functions, whose OIDs are below 16384. A user's function that it lacks has been created since it
+    // was read.
     let unlisted = || plain_routine(if function < 16384 { Code::compiled() } else { Code::unreadable() });
     let routine = routines.get(&function).cloned().unwrap_or_else(unlisted);
     Ok(Trigger {

@@ -20,6 +20,8 @@ pub(super) async fn check_pooler(
             .and_then(|row| row.try_get::<_, i32>(0))
             .map_err(|error| BackendError::database(name, error))?;
     }
+
+    // Without a pooler, each of the two connections always gets the same process, and these differ.
     let [one, _, other, ..] = pids;
     if one != other && pids == [one, one, other, other, one] {
         return Ok(());

@@ -1,4 +1,6 @@
 //! A table's columns, as `pg_catalog` describes them.
+//!
+//! A *stored* column is one that is not generated. Row images have only those.
 
 use super::{
     columns::{Described, type_in_full},

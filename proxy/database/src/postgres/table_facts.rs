@@ -113,10 +113,12 @@ pub(super) struct TableFacts {
     pub has_unvalidated_constraint: bool,
     /// The stored columns that a CHECK relates to another column.
     pub related_by_check: Vec<String>,
-    /// For each column with such a collation: the collation's OID, a space, and the column's name.
+    /// For each column with a nondeterministic collation: the collation's OID, a space, and the column's name.
     pub nondeterministic_collations: Vec<String>,
     pub has_row_security: bool,
+    /// Row-level security applies to the service account, so its policies would hide rows from the undo.
     pub policies_bind_service_account: bool,
+    /// Row-level security is forced, and the table's owner is not exempt from it.
     pub policies_bind_owner: bool,
     /// A policy may allow an UPDATE or DELETE of a row that no policy lets the same role read.
     pub may_write_unreadable_rows: bool,

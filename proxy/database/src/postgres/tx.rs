@@ -6,6 +6,9 @@
 //! The methods of `Tx` implement those of `crate::Tx`, which documents them for both dialects. A *step* is one reverse statement.
 //! A `Runner` says as whom a table's statements run, which may be its owner. A *hold* is a short row lock for SKIP LOCKED reads
 //! (`crate::hold`).
+//!
+//! The functions before `Tx` size queries and build their parameters, also for other modules. Many rows *travel as arrays* if
+//! their types allow it: the query then has one array parameter for each column, and not one parameter for each value.
 
 use super::{
     BackendError, Entry, Postgres, Server,
@@ -65,7 +68,7 @@ pub fn rows_per_statement(table: &Table) -> usize {
     if array_types(table, &columns).is_some() { ROWS_PER_ARRAY } else { rows_per_query(columns.len()) }
 }
 
-/// How many rows one query can name, with this many values each.
+/// How many rows one query can name, with this many values each. It assumes the lower limit of a call as the table's owner.
 pub fn rows_per_query(values: usize) -> usize {
     ROWS_PER_QUERY.min(PARAMS_AS_OWNER / values.max(1)).max(1)
 }
@@ -104,7 +107,8 @@ pub(super) fn image_values<'r>(layout: &Layout, rows: &[&'r Row]) -> Vec<(Raw<'r
     cells.map(|(at, value)| (Raw(value.as_deref()), type_of(layout, at))).collect()
 }
 
-/// A source with the table's name and row type, whose `count` rows come from parameters.
+/// An item for a FROM clause with the table's name and row type, whose `count` rows come from parameters. Generated columns are
+/// NULL.
 pub(super) fn images(table: &Table, layout: &Layout, count: usize) -> String {
     let image = |row: usize| {
         let value = |column: Option<usize>| {
@@ -133,8 +137,9 @@ pub(super) fn records(rows: &[tokio_postgres::Row]) -> Result<Vec<&[u8]>, tokio_
 /// An open transaction; the server rolls back one that is not ended.
 pub struct Tx {
     pub(super) session: Session,
+    /// The server's process id. It is 0 for a hold, which does not need it.
     pid: u64,
-    /// The record that was read with its status, if it has only one part.
+    /// The undo record that `place_guard` has read with its status, if it has only one part.
     pub(crate) record: Option<Vec<u8>>,
     /// It neither writes nor locks rows.
     reading: bool,
@@ -143,13 +148,15 @@ pub struct Tx {
     /// Steps with the same SQL are prepared once.
     prepared: HashMap<String, Statement>,
     pub(super) trusted_owners: Arc<TrustedOwners>,
+    /// The table entries that earlier undos have read. One is used again while its table's version is the same.
     entries: Arc<UndoEntries<u32>>,
     /// For each table that it has locked: how its statements run.
     runners: HashMap<String, Runner>,
+    /// The writer's settings, from the undo record.
     environment: Environment,
     /// The role whose code may have queued deferred triggers.
     pub(super) last_owner: Option<String>,
-    /// Constraints are deferred.
+    /// `SET CONSTRAINTS ALL DEFERRED` is in force.
     deferred: bool,
 }
 
@@ -303,7 +310,8 @@ impl Tx {
         let Some(owner) = &runner.owner else { return self.session.query_as(runner, query).await };
         self.switch_to(owner).await?;
         let rows = self.session.query_as(runner, query).await;
-        // A call that succeeds ends with RESET ALL.
+
+        // A call that succeeds ends with RESET ALL, which turns the triggers on again.
         self.quiet &= rows.is_err();
         rows.map_err(|error| error.denied_to(owner))
     }
@@ -329,7 +337,8 @@ impl Tx {
         self.session.fire_deferred_as(&owner).await.map_err(|error| error.denied_to(&owner))
     }
 
-    /// Reads rows by key, and locks them unless the transaction only reads. None if the rows no longer match the entry's layout.
+    /// Reads rows by key, and locks them unless the transaction only reads. With `keeps_keys` the lock is weaker, so that others
+    /// may go on adding children to the rows. None if the rows no longer match the entry's layout.
     pub async fn rows(
         &mut self,
         entry: &Entry,
@@ -392,6 +401,8 @@ impl Tx {
         Ok(records.iter().map(|record| layout.decode(table, record, &folds)).collect())
     }
 
+    /// Takes a hold on those of these rows that nobody has locked. `weak` means that the client's read is FOR KEY SHARE, the
+    /// weakest row lock. Only FOR UPDATE conflicts with that, so the hold is then the stronger one.
     pub async fn hold(&mut self, entry: &Entry, keys: &[Vec<Datum>], weak: bool) -> Result<(), BackendError> {
         self.lock_free_rows(entry, keys, if weak { "UPDATE" } else { "NO KEY UPDATE" }).await.map(drop)
     }
@@ -420,6 +431,8 @@ impl Tx {
         Ok(locked)
     }
 
+    /// Defers all deferrable constraints, or has them checked now. Before a check, the triggers that an owner's code has queued
+    /// fire as that owner, so that they do not run as the service account.
     pub(crate) async fn set_constraints(&mut self, deferred: bool) -> Result<(), BackendError> {
         if !deferred {
             self.fire_deferred().await?;
@@ -444,6 +457,8 @@ impl Tx {
         }
         let statement = self.prepare(&step.sql).await?;
         let values = typed(step, statement.params().iter().cloned());
+
+        // As the owner, the prepared statement only supplies the parameters' types.
         if runner.owner.is_some() {
             let query = Query { sql: &step.sql, params: &bound(&values), columns: &[] };
             return self.query_as(&runner, query).await.map(drop);
@@ -460,6 +475,8 @@ impl Tx {
             client.batch_execute(&after)
         );
         let done = self.session.finish(saved.and(taken).and(released));
+
+        // After a unique or foreign key violation, the caller may try the steps in another order.
         if done.as_ref().is_err_and(BackendError::is_order_dependent) {
             self.session.run("ROLLBACK TO SAVEPOINT step; RELEASE SAVEPOINT step").await?;
         }
@@ -523,7 +540,8 @@ impl Tx {
     }
 }
 
-/// The parts of a WITH clause that mark the record of the xid `$1` and the branch `$2` as undone.
+/// The parts of a WITH clause that mark the record of the xid `$1` and the branch `$2` as undone. Only the row of part 0 stays,
+/// and it keeps its bytes only if they are the whole record.
 pub(super) const MARK_UNDONE: &str = "rest AS (DELETE FROM atone.undo_log WHERE xid = $1 AND branch_id = $2 AND part > 0), \
     marked AS (UPDATE atone.undo_log SET status = 'UNDONE', record = CASE WHEN parts = 1 THEN record ELSE '' END \
     WHERE xid = $1 AND branch_id = $2 AND part = 0)";

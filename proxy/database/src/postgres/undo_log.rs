@@ -1,4 +1,8 @@
 //! Undo table maintenance and lock wait queries on PostgreSQL.
+//!
+//! An undo record has one row for each of its *parts*. Its status is `NORMAL` until it is `UNDONE`. A row with the status `GUARD`
+//! takes the place of a missing record, so that its branch can no longer commit. A *wait lock* is an advisory lock on which a
+//! session blocks while it waits for a global lock (`crate::service::wait_locks`). `primary` is the identity of a server.
 
 use super::{BackendError, Postgres, tx::signed};
 use crate::own_tables::{BRANCHES_PER_DELETE, MAX_PEEKED_PARTS, RecordPart, UNDO_LOG};
@@ -50,7 +54,8 @@ impl Postgres {
 
     /// The current lock waits, as pairs of the waiting and the blocking pid. Waits for the proxy's own wait locks are left out.
     pub async fn row_lock_waits(&self) -> Result<Vec<(u64, u64)>, BackendError> {
-        // `pg_locks` is visible even to roles that cannot see other sessions' activity.
+        // `pg_locks` is visible even to roles that cannot see other sessions' activity. `objsubid = 2` marks an advisory lock
+        // with two keys, and the pid 0 is a prepared transaction.
         const WAITS: &str = "SELECT w.pid, b.pid FROM (SELECT DISTINCT pid FROM pg_locks WHERE NOT granted \
             AND (locktype, classid::int8, objsubid) IS DISTINCT FROM ('advisory', $1, 2)) w \
             CROSS JOIN LATERAL unnest(pg_blocking_pids(w.pid)) AS b(pid) WHERE w.pid IS NOT NULL AND b.pid <> 0";
@@ -63,6 +68,8 @@ impl Postgres {
         Ok(waits.filter_map(|(waiter, holder)| Some((number(waiter)?, number(holder)?))).collect())
     }
 
+    /// Reads the undo records of these branches without locking them. Each part comes as xid, branch id, status, number of parts
+    /// and bytes. The bytes are empty for a record with more than `MAX_PEEKED_PARTS` parts.
     pub async fn peek_records(&self, branches: &[(Xid, BranchId)]) -> Result<Vec<RecordPart>, BackendError> {
         let (xids, numbers) = columns(branches);
         let query = format!(
@@ -84,6 +91,7 @@ impl Postgres {
         session.finish(rows.iter().map(part).collect())
     }
 
+    /// The xid, branch id and status of up to `limit` undo records. Guard rows are left out.
     pub(crate) async fn list_records(
         &self,
         limit: usize,
@@ -98,6 +106,7 @@ impl Postgres {
         session.finish(rows.iter().map(head).collect())
     }
 
+    /// Deletes the undo records of these committed branches, and returns the identity of the server.
     pub(crate) async fn delete_records(
         &self,
         branches: &[(Xid, BranchId)],
@@ -130,6 +139,7 @@ impl Postgres {
         session.finish(rows.iter().map(|row| row.try_get(0)).collect())
     }
 
+    /// The number of rows in the undo table, up to a limit, and the age of the oldest.
     pub(crate) async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
         // Key order is age order: an xid starts with its begin time.
         let query = format!(

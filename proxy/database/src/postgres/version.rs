@@ -65,11 +65,14 @@ macro_rules! version_of {
     };
 }
 
+/// The OID `$1`, and the version of that table.
 pub(super) const QUERY: &str = concat!("SELECT $1, ", version_of!("$1"));
 /// The OID and version of each of the tables named in `$1`. It aborts the transaction unless all are simple.
 ///
 /// It also aborts unless each belongs to the role `$2`. If that is NULL, each owner must be one of the roles `$3`, or have the service
 /// account's privileges anyway.
+///
+/// The abort is a division by zero.
 pub(super) const OF_SIMPLE: &str = concat!(
     "SELECT c.oid, ",
     version_of_c!(),
@@ -81,9 +84,14 @@ pub(super) const OF_SIMPLE: &str = concat!(
         LATERAL (SELECT *, xmin FROM pg_class WHERE oid = to_regclass(n.name) OFFSET 0) c, LATERAL (SELECT c.*) t"
 );
 
-/// For each of these tables: its OID, its version, and what else the entry of a table without code depends on. That is its
-/// types, the names and expressions across its foreign keys, privileges and publications. Last come whether any trigger is deferrable, and
-/// whether the table is simple.
+/// Returns five columns for each of the tables `$1`:
+///
+/// 1. Its OID.
+/// 2. Its version.
+/// 3. The version of its surroundings, which is what else the entry of a table without code depends on: its types, the names and
+///    expressions across its foreign keys, privileges and publications.
+/// 4. Whether any trigger in the database is deferrable.
+/// 5. Whether the table is simple.
 pub(super) const WITH_SURROUNDINGS: &str = concat!(
     "SELECT t.oid, ",
     version_of!("t.oid"),
@@ -118,6 +126,7 @@ impl Postgres {
         self.version_since(entry, Instant::now()).await
     }
 
+    /// The version of a table, from a query that began at `since` or later. Concurrent callers may share that query.
     #[dyn_future]
     async fn version_since(&self, entry: &Entry, since: Instant) -> Option<Version> {
         let oid = entry.as_postgres().layout.as_ref()?.oid;
@@ -125,8 +134,9 @@ impl Postgres {
         entry.confirmed.query.get(since, read).await
     }
 
-    /// The name of a table whose triggers, foreign keys, columns or keys have changed since it was first
-    /// written, if any. The local transaction's table locks prevent later changes. The `versions` are known to hold under them.
+    /// The name of a table whose triggers, foreign keys, columns or keys have changed since it was first written, if any.
+    /// `tables` are the entries with which a local transaction has captured its rows. Its table locks prevent later changes.
+    /// `versions` has, by OID, the versions that are already known to hold under those locks.
     pub async fn changed(
         &self,
         tables: &[Arc<Entry>],
@@ -142,6 +152,8 @@ impl Postgres {
                 Some(version) => Some(*version),
                 None => self.version_since(entry, locked).await,
             };
+
+            // `>=` lets a table lose its side effects, but not gain any.
             let same = |now: &Entry| {
                 (&now.name, &now.as_postgres().layout) == (&entry.name, &entry.as_postgres().layout)
                     && now.acts_like(entry)
@@ -156,6 +168,8 @@ impl Postgres {
             {
                 continue;
             }
+
+            // The cached entry does not settle it, so read the whole definition and compare that.
             if !Box::pin(self.query_connection().await?.0.describe(oid)).await?.as_ref().is_some_and(same) {
                 self.catalog.forget();
                 return Ok(Some(entry.name.clone()));

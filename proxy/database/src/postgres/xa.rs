@@ -16,7 +16,8 @@ const LIMITS: &str =
 const DISABLED: &str = "max_prepared_transactions is 0, but its mode needs prepared transactions. Set it to \
     max_connections and restart the server, or set mode = \"at\"";
 
-/// An SQL condition: the role `service` can finish what `owner` has prepared.
+/// An SQL condition: the role `service` can finish what `owner` has prepared. Both are SQL expressions. From release 16 on,
+/// `SET ROLE` needs the SET option, and not just membership.
 pub fn may_finish(service: &str, owner: &str) -> String {
     format!(
         "pg_catalog.pg_has_role({service}, {owner}, CASE WHEN pg_catalog.current_setting('server_version_num')::pg_catalog.int4 \
@@ -83,7 +84,7 @@ impl Postgres {
         }
     }
 
-    /// The names of this database's prepared transactions.
+    /// The names of this database's prepared transactions, and the server's identity.
     pub(crate) async fn prepared(&self) -> Result<(Vec<String>, Arc<str>), BackendError> {
         let (mut session, primary) = self.query_connection().await?;
         let rows = session
@@ -100,7 +101,8 @@ impl Postgres {
         let (mut session, primary) = self.finishing_connection().await?;
         let finish = format!("{verb} PREPARED '{name}'");
 
-        // Nearly every branch commits, and belongs to the same role as the previous one.
+        // Nearly every branch commits, and belongs to the same role as the previous one, which the connection still has. So try
+        // that first.
         if verb == "COMMIT" && session.run(&finish).await.is_ok() {
             return Ok(primary);
         }
@@ -131,7 +133,8 @@ impl Postgres {
         session.finish(rows.iter().map(|row| row.try_get(0)).collect())
     }
 
-    /// The backends that wait for a prepared transaction, also behind other waiters, each with its name.
+    /// The pid of each backend that waits for a prepared transaction, directly or behind other waiters, with the name of that
+    /// transaction.
     pub(crate) async fn waiting_for_prepared(&self) -> Result<Vec<(u64, String)>, BackendError> {
         const WAITS: &str = "WITH RECURSIVE waits AS (SELECT pid, locktype, transactionid FROM pg_locks WHERE NOT granted), \
             behind(pid, gid) AS (SELECT w.pid, p.gid FROM waits w JOIN pg_prepared_xacts p ON p.transaction = w.transactionid \

@@ -3,6 +3,10 @@
 //! An embedded coordinator is known only to its own proxy. A second proxy with its own coordinator would not
 //! see the first one's global locks, and nothing would report that. So each such proxy holds a named lock in
 //! the database server for as long as it runs.
+//!
+//! That lock is the *claim*. The server releases it when its connection ends. A *heartbeat* is the periodic statement for a
+//! database that is *quiet* (only local transactions use it) or *dormant* (nobody uses it). It may run on the same connection,
+//! and then also shows that this is alive.
 
 use super::{Backend, Side};
 use crate::BackendError;
@@ -23,8 +27,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// while.
 const SILENT_RETRIES: u32 = 60;
 
-/// A connection outside the pools. One holds the lock, or sends the heartbeats of a dormant database, or both. Another holds the
-/// wait locks.
+/// A connection outside the pools. A database has up to two. The first holds the claim, or sends the heartbeats of a dormant
+/// database, or both. The second holds the wait locks (`super::wait_locks`).
 pub enum Dedicated {
     MySql(Box<Conn>),
     Postgres(Client),
@@ -79,8 +83,9 @@ impl Backend {
         Ok(())
     }
 
-    /// Sends a heartbeat on the connection that holds the lock, which spares that connection its own check. Otherwise a pooled
-    /// connection sends it. So it does on MySQL, where the caller's timeout would end the connection, and with it the lock.
+    /// Sends a heartbeat, and returns the number of changed rows. On PostgreSQL it uses the connection that holds the claim, if
+    /// that is free, which spares that connection its own check. Otherwise a pooled connection sends it. On MySQL that is always
+    /// so, because the caller's timeout would end the connection, and with it the lock.
     pub(super) async fn send_heartbeat(&self, sql: &str) -> Result<u64, BackendError> {
         if let Ok(mut claim) = self.claim.try_lock()
             && let Some(connection @ Dedicated::Postgres(_)) = &mut *claim
@@ -92,6 +97,7 @@ impl Backend {
         self.change(sql).await
     }
 
+    /// The connection that has got the lock, or `None` if another proxy still holds it after `wait`.
     async fn try_claim(&self, wait: Duration) -> Result<Option<Dedicated>, BackendError> {
         Ok(match &self.side {
             Side::MySql(mysql) => mysql.claim(wait).await?.map(|conn| Dedicated::MySql(Box::new(conn))),
@@ -108,6 +114,7 @@ const CONFLICT: &str = "another proxy serves it with its own embedded coordinato
 /// the lock again if that is lost.
 #[dyn_future]
 pub async fn keep(backend: Arc<Backend>) {
+    // `on` is the server on which the lock was taken, and `refused` counts the attempts that have found it taken since.
     let mut on = backend.primary_info().primary;
     let mut refused = 0;
     loop {

@@ -7,6 +7,10 @@
 //! The row also shows a proxy that has lost the leader whether the database's other proxies still reach one.
 //!
 //! A *peer* is another proxy of the same database. An *outage* is a time in which this proxy has no leader.
+//!
+//! A `LogPosition` is the cluster's id with the last log index that its leader has applied. `Known` is the stored row. Each proxy
+//! keeps setting the row's column `seen` to the current time. One without a leader dates it `LEADERLESS_LAG_S` seconds back, so a
+//! newer date shows that a peer has a leader.
 
 use super::{Backend, Side};
 use crate::{
@@ -41,7 +45,7 @@ pub(super) struct Peers(Mutex<Sightings>);
 struct Sightings {
     /// When it last found that another proxy had a leader.
     leader_seen_at: Option<Instant>,
-    /// Since when each of its looks has been answered.
+    /// Since when the database has answered each query of `look_for_peers`.
     watched_since: Option<Instant>,
 }
 
@@ -94,8 +98,8 @@ impl Backend {
         self.known(now, TIMEOUT).await.map(drop)
     }
 
-    /// Reads the row, and fails if it forbids this cluster. The outer `None`: the database did not reply. The inner: there is no
-    /// row.
+    /// Reads the row, and fails if it forbids this cluster. The outer `None` means that the database did not reply, and the inner
+    /// one that there is no row. It sets `unverified` if there was no reply, so that `record_position` repeats the check.
     async fn known(&self, now: &LogPosition, wait: Duration) -> Result<Option<Option<Known>>, String> {
         let known = async {
             match &self.side {
@@ -171,9 +175,11 @@ impl Backend {
     }
 }
 
-/// Why the cluster at the position `now` must not serve a database that has this row, if so.
+/// Why the cluster at the position `now` must not serve a database that has this row. `None` if it may.
 fn conflict(name: &str, now: &LogPosition, known: &Known) -> Option<String> {
     let Known { cluster, run, entry, alive, open } = known;
+
+    // The same cluster may go on, unless its log has gone back.
     if now.cluster == *cluster {
         return now.lacks(*entry, run).then(|| {
             format!(
@@ -184,9 +190,14 @@ fn conflict(name: &str, now: &LogPosition, known: &Known) -> Option<String> {
             )
         });
     }
+
+    // An operator has rebuilt this cluster from the one in the row.
     if now.succeeds(cluster) {
         return None;
     }
+
+    // Any other cluster takes over only if no proxy has refreshed the row recently (`alive`), and no undo records remain
+    // (`open`).
     if *alive {
         return Some(format!(
             "it belongs to cluster {}, but other proxies of database '{name}' use cluster {cluster}, \

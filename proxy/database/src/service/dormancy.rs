@@ -2,6 +2,14 @@
 //!
 //! One connection stays, on which the monitor sends a heartbeat. That single statement keeps the cluster's hold on the database, and
 //! finds out whether any of the paused tasks would have work. A client's statement or a task from the coordinator ends the dormancy.
+//!
+//! The *monitor* is the proxy's periodic task for a database. The state goes from `ACTIVE` to `QUIET` when the monitor calls
+//! `take_activity`, and from there to `DORMANT` in `fall_dormant`. A use takes it back to `ACTIVE`: from `QUIET` in
+//! `note_activity`, and from `DORMANT` in `wake`.
+//!
+//! The heartbeat is an UPDATE of the one row in `atone.coordinators`, whose WHERE has all the conditions for staying dormant. So
+//! it changes no row if there is work. `known_progress` is the time in `atone.progress` that the database is known to have
+//! reached (`super::progress`).
 
 use super::{Backend, Side, claim::Dedicated};
 use crate::{BackendError, own_tables::UNDO_LOG, primary::Server};
@@ -37,6 +45,8 @@ impl Backend {
     /// Records a use. Returns true if the database is dormant, so that [`Self::wake`] must come first.
     pub fn note_activity(&self) -> bool {
         let state = &self.dormancy.state;
+
+        // The plain load spares a busy database the atomic write.
         state.load(Relaxed) != ACTIVE && state.compare_exchange(QUIET, ACTIVE, SeqCst, SeqCst) == Err(DORMANT)
     }
 

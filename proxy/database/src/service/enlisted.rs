@@ -22,6 +22,7 @@ const MISSING_FOR: Duration = Duration::from_secs(10);
 pub(super) struct Enlisted {
     /// The primary on which this proxy has recorded each table, and when that is due again.
     recorded: Cache<String, (Arc<str>, Instant)>,
+    /// Lets concurrent callers of `enlisted_tables` share one query.
     read: SharedQuery<Arc<BTreeSet<String>>>,
 }
 
@@ -39,7 +40,8 @@ impl Backend {
         }
     }
 
-    /// Records a table, as lock keys name it. It must not be locked before this has succeeded.
+    /// Records a table, as lock keys name it. The table must get no global lock before this has succeeded. `primary` is the
+    /// identity of the server, because a record may be lost in a failover.
     pub async fn record_enlisted(&self, table: &str, primary: &str) -> Result<(), BackendError> {
         let now = Instant::now();
         if self.enlisted.recorded.get(table).is_some_and(|(on, due)| *on == *primary && now < due) {
@@ -50,6 +52,9 @@ impl Backend {
             self.literal(table),
             self.syntax().renew_enlisted
         );
+
+        // A record expires after `RETIRE_AFTER`, so it is renewed after half that time. If `atone.enlisted` does not exist, no
+        // local writer relies on it, and the failure is harmless.
         let lasts = match self.change(&insert).await {
             Ok(_) => RETIRE_AFTER / 2,
             Err(error) if self.has_table(TABLE).await? => return Err(error),
@@ -63,7 +68,8 @@ impl Backend {
     #[dyn_future]
     pub async fn enlisted_tables(&self) -> Result<Arc<BTreeSet<String>>, BackendError> {
         let read = async {
-            // A lock lasts as long as its undo record, which a blocked rollback or an outage keeps for any time.
+            // A lock lasts as long as its undo record, which a blocked rollback or an outage keeps for any time. So a table's
+            // record expires only if it is `RETIRE_AFTER` older than the oldest undo record. An xid starts with its begin time.
             let oldest =
                 format!("SELECT created_at FROM {UNDO_LOG} WHERE status = 'NORMAL' ORDER BY xid LIMIT 1");
             let age = RETIRE_AFTER.as_secs();

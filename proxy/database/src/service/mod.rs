@@ -58,7 +58,9 @@ pub struct Backend {
     progress: progress::Progress,
     /// Signals that the primary should be probed.
     probe_requested: Notify,
+    /// Whether global transactions use the database, and whether the known primary is *stale* because a probe was skipped.
     usage: Usage,
+    /// Whether this proxy does the database's background work.
     upkeep: upkeep::Upkeep,
     dormancy: dormancy::Dormancy,
     /// The connection that holds the embedded coordinator's lock.
@@ -66,15 +68,19 @@ pub struct Backend {
     /// Notified when the connection in `claim` has answered a heartbeat.
     claim_answered: tokio::sync::Notify,
     metrics: DatabaseMetrics,
+    /// How many writes were sent inside and outside global transactions, for the coverage report.
     write_counts: WriteCounts,
     /// `atone.coordinators` has not been read successfully yet.
     unverified: AtomicBool,
+    /// Whether the database's other proxies reach a leader, while this one does not.
     peers: coordinators::Peers,
     /// Set if `atone.resolutions` exists.
     has_resolutions: std::sync::OnceLock<()>,
     messaging: Messaging,
+    /// The counters and version columns that the configuration declares.
     counters: DeclaredCounters,
     rules: WriteRules,
+    /// The last result of the query for sessions that wait for an XA branch.
     prepared_waits: xa::WaitCache,
     side: Side,
     row_lock_waits: SharedQuery<Vec<(u64, u64)>>,
@@ -191,6 +197,7 @@ impl Backend {
         self.read_only
     }
 
+    /// The error for anything that a read-only database does not serve.
     pub fn read_only_error(&self) -> BackendError {
         let what = "it has read_only = true. Use the primary to write, to lock rows, for read_committed and to begin or join \
             a global transaction";
@@ -211,6 +218,7 @@ impl Backend {
         Err(BackendError::misconfigured(&self.name, what))
     }
 
+    /// Records the outcome of a probe. `None` is a success, which also ends a lockout.
     pub fn set_probe_failure(&self, failure: Option<BackendError>) {
         self.is_locked_out.fetch_and(failure.is_some(), Relaxed);
         self.metrics.reached(failure.is_none());
@@ -329,6 +337,7 @@ impl Backend {
         self.probe_unless(&|_| false).await
     }
 
+    /// Probes the primary, unless the last result satisfies `unless` when this probe's turn comes.
     #[dyn_future]
     async fn probe_unless(
         &self,
@@ -355,7 +364,8 @@ impl Backend {
         if knows(&info) { info.primary } else { answer.into() }
     }
 
-    /// Whether this server is the primary. Probes again if a different one is cached.
+    /// Whether the server with this identity is the primary. It probes again if a different one is cached, or if probes were
+    /// skipped while the database was unused. It fails if that server is at the address but is refused.
     pub async fn is_primary(&self, server: &str) -> Result<bool, BackendError> {
         if self.read_only {
             return Err(self.read_only_error());

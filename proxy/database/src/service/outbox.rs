@@ -48,6 +48,7 @@ pub struct Messaging {
     /// The targets and lanes in which messages may have become ready.
     signalled: Mutex<Vec<(String, Lane)>>,
     changed: Notify,
+    /// Each target's `Policy`, which has the limits for its calls, with the time at which it was fetched.
     policies: DashMap<String, (Policy, Instant)>,
 }
 
@@ -123,6 +124,8 @@ impl Backend {
         self.change_by_id(&format!("{delete_from} {} WHERE", outbox_by("PRIMARY")), ids).await
     }
 
+    /// Runs a statement for the messages with these ids, in chunks, and returns the number of changed rows. `start` is its text
+    /// up to the place where a condition must follow.
     async fn change_by_id(&self, start: &str, ids: &[&str]) -> Result<u64, BackendError> {
         let mut changed = 0;
         for ids in ids.chunks(CHUNK) {
@@ -159,6 +162,8 @@ impl Backend {
                 Side::MySql(mysql) => mysql.migrate_outbox().await,
                 Side::Postgres(postgres) => postgres.migrate_outbox(self.account().allow_publication).await,
             };
+
+            // Another proxy may have added the column meanwhile.
             if migrated.is_err() && probe().await.is_err() {
                 return migrated;
             }
@@ -167,7 +172,8 @@ impl Backend {
         Ok(())
     }
 
-    /// The statement with which a session passes a barrier.
+    /// The statement with which a session passes a barrier. It inserts nothing if the token is there already, which shows a
+    /// repeated call.
     pub fn barrier_insert(&self, token: &str) -> String {
         let Syntax { now, insert: (before, after), .. } = self.syntax();
         format!("{before} atone.barrier (token, created_at) VALUES ({}, {now}){after}", self.text(token))
@@ -248,7 +254,8 @@ impl Backend {
         Ok(backlogs)
     }
 
-    /// The oldest undelivered messages that an operator asks for. If they are retried, their attempts start again.
+    /// The oldest undelivered messages that an operator asks for. With `request.retry` it lists only those that were given up,
+    /// and makes them ready again with no failed attempts.
     pub async fn list_messages(&self, request: &OutboxRequest) -> Result<Vec<OutboxEntry>, BackendError> {
         let filters = [("target", &request.target), ("id", &request.message)];
         let filters = filters.iter().filter(|(_, value)| !value.is_empty());

@@ -35,7 +35,8 @@ impl Backend {
         Vec::from_iter(texts.iter().map(|text| self.literal(text))).join(",")
     }
 
-    /// The rows of a query as text, and the primary that it ran on.
+    /// The rows of a query as text, and the identity of the primary that it ran on. The query must have `N` columns. A row with
+    /// another number is dropped.
     pub(super) async fn select<const N: usize>(
         &self,
         sql: &str,
@@ -53,7 +54,7 @@ impl Backend {
         self.change_on(None, sql).await
     }
 
-    /// Like [`Self::change`], but fails if the address has led to another server than this one.
+    /// Like [`Self::change`], but if `server` is given, it fails unless the primary has that identity.
     pub(super) async fn change_on(&self, server: Option<&str>, sql: &str) -> Result<u64, BackendError> {
         match &self.side {
             Side::MySql(mysql) => Box::pin(mysql.change(server, sql)).await,

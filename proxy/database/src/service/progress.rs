@@ -1,10 +1,16 @@
-//! `atone.progress`: the cluster's time at the last deletion of undo records.
+//! `atone.progress`: the cluster's time at the last deletion of undo records. With it, the coordinator can tell exactly which
+//! branches a database has lost in a failover or restore.
 //!
-//! A server has every branch whose transaction had committed by that time, and the undo record of every later one that it has.
-//! So the coordinator can tell exactly which branches a new primary has lost.
+//! A committed branch's undo record is deleted, so a missing record alone does not show a loss. The proxy therefore writes the
+//! time before each deletion. A server whose table has the time 100 has every branch whose global transaction had committed
+//! by 100. For a transaction that committed at 120, it either still has the undo record, or has lost the branch.
 //!
-//! The time never decreases. If the table holds an older one than it is known to have had, the database was restored. Nothing is
-//! written or deleted then until the coordinator has made that comparison.
+//! The time never decreases. The *known* time is the newest that this proxy or the leader has seen in the table, or 0. If the
+//! table holds an older one, the database was restored. Nothing is written or deleted then until the coordinator has made its
+//! comparison.
+//!
+//! A server's `Standing` is the leader's verdict on whether it is the primary. While that is open, the leader runs a numbered
+//! *round*, in which proxies report the server's `Contents`.
 
 use super::{Backend, Side};
 use crate::{BackendError, Writability};
@@ -30,10 +36,11 @@ const TABLE: &str = "atone.progress";
 pub(super) struct Progress {
     /// Set once the table is known to exist. It is not set if the table could not be created.
     exists: OnceLock<()>,
+    /// The coordinator's client. It is set at startup.
     pub coordinator: OnceLock<Client>,
     /// The number of writes that have begun.
     begun: AtomicU64,
-    /// The number of the last write that has succeeded. Its lock makes concurrent callers share one.
+    /// The number of the last write that has succeeded. Its lock makes concurrent callers share one write.
     written: Mutex<u64>,
 }
 
@@ -49,6 +56,9 @@ impl Backend {
     }
 
     /// Records the time. It must precede each deletion of a committed branch's undo record.
+    ///
+    /// It returns `JustChecked` if a write has shown the server to be writable, so that the deletion need not check that again.
+    /// It returns `Unknown` if it has written nothing, because the table or the cluster's time is missing.
     pub async fn advance_progress(&self) -> Result<Writability, BackendError> {
         let Progress { exists, coordinator, begun, written } = &self.progress;
         let Some(coordinator) = coordinator.get().filter(|_| exists.get().is_some()) else {
@@ -61,6 +71,7 @@ impl Backend {
         if coordinator.standing(&self.name) != Some(Standing::Primary) {
             return Err(BackendError::ServerChanged(self.name.clone()));
         } else if *written > before {
+            // A write that began after this call has succeeded, and its time covers this caller too.
             return Ok(Writability::JustChecked);
         }
         failpoint::reach("proxy.before_progress").await;
@@ -86,6 +97,8 @@ impl Backend {
         if coordinator.standing(&self.name) != Some(Standing::Primary) {
             return Err(BackendError::ServerChanged(self.name.clone()));
         }
+
+        // With a known time, the UPDATE finds no row if the table has gone back behind it.
         let statement = if known == 0 {
             let advance = self.syntax().advance_progress.replace("{time}", &time.to_string());
             format!("INSERT INTO {TABLE} VALUES (1, {time}) {advance}")
@@ -120,6 +133,9 @@ impl Backend {
         let server = self.primary_info().primary;
         let known = coordinator.known_progress(&self.name);
         let now = coordinator.cluster_time().unwrap_or_default();
+
+        // Nothing can be checked without the table, a leader and an accepted primary. Nothing need be while the known time is
+        // recent.
         if self.progress.exists.get().is_none()
             || !coordinator.connected()
             || coordinator.standing(&self.name) != Some(Standing::Primary)
@@ -127,6 +143,9 @@ impl Backend {
         {
             return Ok(());
         }
+
+        // A database in use advances its time, and a successful write shows that it has not gone back. Without a known time there
+        // is nothing to compare with.
         if self.is_used() && self.write_progress(coordinator, &server, now).await? || known == 0 {
             return Ok(());
         }
@@ -162,7 +181,8 @@ impl Backend {
             false => "SELECT 'none'".to_owned(),
         };
         let (mut rows, server) = self.select(&query).await?;
-        // The other parts of an identity change with a restart.
+
+        // `machine` is the start of the server's identity. The other parts of an identity change with a restart.
         let parts = server.split_inclusive(':');
         let lasting = match &self.side {
             Side::MySql(_) => parts.clone().count().saturating_sub(1),

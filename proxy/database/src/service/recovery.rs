@@ -1,4 +1,7 @@
 //! Reads and rewrites the schema `atone` for `atone orphans` and `atone adopt`.
+//!
+//! An *orphan* is a branch in the database that the coordinator does not know. To *adopt* a restored copy is to give it a name
+//! and a lineage of its own, so that it no longer counts as the original database.
 
 use super::Backend;
 use crate::{
@@ -60,7 +63,8 @@ impl Backend {
         Ok(count.and_then(|[count]| count.parse().ok()).unwrap_or_default())
     }
 
-    /// Makes a copy a database of its own. The name changes last, so that an interrupted run can be repeated.
+    /// Makes a copy a database of its own, with this name. Its messages are given up, since they were copied from the original.
+    /// The name changes last, so that an interrupted run can be repeated.
     #[dyn_future]
     pub async fn adopt(&self, name: &str) -> Result<(), BackendError> {
         if self.pending_messages().await? > 0 {

@@ -2,6 +2,9 @@
 //!
 //! A row is written in the transaction of its undo, so neither happens without the other. Its texts are JSON in ASCII, which every
 //! encoding of a database can hold.
+//!
+//! Such a *resolution* has a `Summary`, which says how the branch was finished and who ordered that, and an `Inspection`, which
+//! has the images and the current state of its rows.
 
 use super::{Backend, tx::Tx};
 use crate::BackendError;
@@ -47,7 +50,8 @@ impl Backend {
         .await
     }
 
-    /// The newest records, and the primary's identity. Those of one transaction come with their rows.
+    /// The newest records, and the primary's identity. With `xid` it returns only the records of that transaction, and also reads
+    /// their rows.
     pub async fn resolutions(
         &self,
         xid: Option<Xid>,

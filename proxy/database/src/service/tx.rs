@@ -3,6 +3,10 @@
 //!
 //! A *step* is one reverse statement of an undo. A *guard row* takes the place of a missing undo record, so that its branch can
 //! no longer commit. A *hold* is a short row lock that makes a SKIP LOCKED read skip a globally locked row (`crate::hold`).
+//!
+//! An `Entry` is the description of a table, and a `Reference` is another table's foreign key to it. A *batched* undo uses
+//! `lock_rows` and `take_all`, and a *stepwise* one `entry`, `rows` and `take`. The methods of `Backend` at the end begin such a
+//! transaction, and maintain the undo table.
 
 use super::{Backend, Side};
 use crate::{
@@ -59,7 +63,9 @@ impl Tx {
         on!(&mut self.side, tx => tx.place_guard(xid, branch).await)
     }
 
-    /// Locks the tables and confirms their entries. It also locks and reads the rows, if they are needed or cost no further round trip.
+    /// Locks the tables and confirms their entries. It also locks and reads the rows, if `needed` says that the steps depend on
+    /// their values, or if that costs no further round trip. The result says which it has done, or that a table does not match
+    /// its entry.
     pub async fn lock_rows(
         &mut self,
         wanted: &[KeyedRows<'_>],
@@ -71,7 +77,8 @@ impl Tx {
         }
     }
 
-    /// Runs the steps, marks the branch undone and reads the rows again, in one round trip.
+    /// Runs the steps, marks the branch undone and reads the `wanted` rows again, in one round trip. If `lock_rows` has not read
+    /// the rows, the result also has them as they were before the steps.
     pub async fn take_all(
         &mut self,
         steps: &[Statement<'_>],
@@ -146,7 +153,8 @@ impl Tx {
         on!(&mut self.side, tx => tx.copies(entry, rows).await)
     }
 
-    /// Like [`Self::hold`], with locks that conflict only with exclusive ones. Returns whether it certainly has every row.
+    /// Like [`Self::hold`], with locks that conflict only with exclusive ones. Returns whether it has certainly locked every row,
+    /// which is never known on MySQL.
     pub(crate) async fn share(&mut self, entry: &Entry, keys: &[Vec<Datum>]) -> Result<bool, BackendError> {
         match (&mut self.side, &entry.table) {
             (Open::Postgres(tx), _) => Ok(tx.lock_free_rows(entry, keys, "SHARE").await? == keys.len()),
@@ -176,7 +184,8 @@ impl Tx {
         }
     }
 
-    /// Has the tables' own expressions evaluated in this environment from now on. On MySQL, an empty one means the server's defaults.
+    /// From now on, the tables' own expressions are evaluated with the writer's settings, which the undo record stores in
+    /// `environment`. On MySQL, an empty one means the server's defaults.
     pub async fn adopt(&mut self, environment: &Environment) -> Result<(), BackendError> {
         match &mut self.side {
             Open::MySql(tx) => {
@@ -293,7 +302,7 @@ impl Tx {
         on!(&mut self.side, tx => tx.has_child(entry, reference, row).await)
     }
 
-    /// Whether a row may reference one of these, be it one of themselves. If so, one such row is locked.
+    /// Whether any row may reference one of these rows. The referencing row may be one of them. If so, one such row is locked.
     pub async fn any_is_referenced(
         &mut self,
         entry: &Entry,
@@ -448,7 +457,8 @@ impl Backend {
         }
     }
 
-    /// Deletes the undo records of committed branches. Returns the primary's identity.
+    /// Deletes the undo records of committed branches. Returns the primary's identity. `writability` says whether MySQL's server
+    /// has just been found writable, which spares another check.
     pub async fn delete_records(
         &self,
         branches: &[(Xid, BranchId)],

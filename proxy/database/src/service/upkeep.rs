@@ -5,6 +5,9 @@
 //!
 //! The *maintainer* is the one proxy that the leader has chosen for a database's background work. A *heartbeat* is an UPDATE of
 //! `atone.coordinators` that changes its row only if no such work is due.
+//!
+//! A database is *quiet* while its heartbeats succeed. `Backend::unverified` is set while this proxy has not been able to compare
+//! the coordinator's log with the database. It then skips nothing.
 
 use super::{Backend, Side};
 use crate::BackendError;
@@ -82,8 +85,9 @@ impl Backend {
         matches!(tokio::time::timeout(CHECK_TIMEOUT, self.check_pooled()).await, Ok(Ok(())))
     }
 
-    /// Whether the next probe can be skipped: no global transaction of any proxy uses the database, and a
-    /// pooled connection finds it in order. If so, the next session that enters one probes first.
+    /// Whether the next probe can be skipped: no global transaction of any proxy uses the database, and a pooled connection finds
+    /// it in order. If so, the known primary is marked as stale, and the next session that enters a global transaction probes
+    /// first.
     #[dyn_future]
     pub async fn skip_probe(&self, coordinator: &Client) -> bool {
         if self.usage.is_used() || self.unverified.load(Relaxed) {

@@ -72,12 +72,14 @@ impl Backend {
     #[dyn_future]
     pub async fn wait_lock(&self) -> Option<WaitLock> {
         let lock =
+            // The id has 31 bits, so that it fits PostgreSQL's `int4`.
             WaitLock { id: WaitLockId(rand::random::<u32>() >> 1), requests: self.wait_lock_requests() };
         let (taken, is_taken) = oneshot::channel();
         lock.requests.send(Request::Take(lock.id, taken)).ok()?;
         is_taken.await.ok().map(|()| lock)
     }
 
+    /// The queue of the task that owns the connection. It starts that task if none is running.
     fn wait_lock_requests(&self) -> mpsc::UnboundedSender<Request> {
         let mut current = self.wait_locks.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(requests) = current.as_ref().filter(|requests| !requests.is_closed()) {
@@ -128,13 +130,15 @@ async fn serve(
                 connection.is_true(name, &statement).await?;
             }
             Ok(Some(Request::Release(_))) => {}
+            // No request has come for `QUIET`. The ping keeps a connection with locks from being ended as idle.
             Err(_) if !held.is_empty() && connection.is_alive().await => {}
             Err(_) | Ok(None) => return Ok(()),
         }
     }
 }
 
-/// No lock is taken if applications may not wait for it, because the error would end their transactions.
+/// The start of the query that takes a wait lock. The caller appends the arguments. No lock is taken if applications may not wait
+/// for it, because the error would end their transactions.
 const TRY_ADVISORY_LOCK: &str = "SELECT 1 WHERE has_function_privilege('public', 'pg_advisory_lock_shared(int4, int4)', 'EXECUTE') \
     AND has_function_privilege('public', 'pg_advisory_unlock_shared(int4, int4)', 'EXECUTE') \
     AND has_function_privilege('public', 'set_config(text, text, bool)', 'EXECUTE') AND 1 = pg_try_advisory_lock";

@@ -1,4 +1,7 @@
 //! Prepared transactions, as the service account lists and finishes them.
+//!
+//! It also finds out whether a client's statement waits for a lock of a prepared branch, and whose branch that is. Such a lock
+//! lasts until the branch's global transaction is decided. The *lineage* is the database's random identity.
 
 use super::{Backend, Side};
 use crate::BackendError;
@@ -46,6 +49,7 @@ impl fmt::Display for XaName {
     }
 }
 
+/// The first 128 bits of an HMAC of the branch id and `more`, with the lineage as its key.
 fn hash(lineage: Lineage, branch: BranchId, more: &[u8]) -> u128 {
     let key = hmac::Key::new(hmac::HMAC_SHA256, &lineage.as_u64().to_be_bytes());
     let tag = hmac::sign(&key, &[&branch.as_u64().to_be_bytes(), more].concat());
@@ -116,6 +120,7 @@ impl Backend {
         xid: Xid,
         began: Instant,
     ) -> Result<Option<Blocker>, BackendError> {
+        // A wait is `Own` only if every possible holder belongs to `xid`. One such wait is enough, since `true` is the maximum.
         let own = |xids: &Vec<Option<Xid>>| !xids.is_empty() && xids.iter().all(|other| *other == Some(xid));
         let own = self.prepared_candidates(connection, began).await?.iter().map(own).max();
         Ok(own.map(|own| if own { Blocker::Own } else { Blocker::Other }))
@@ -130,6 +135,7 @@ impl Backend {
         xid: Xid,
         began: Instant,
     ) -> Result<Vec<Xid>, BackendError> {
+        // Apart from `xid` itself, all possible holders must belong to one global transaction.
         let sole = |xids: Vec<Option<Xid>>| {
             let mut others = xids.into_iter().filter(|other| *other != Some(xid));
             let first = others.next()?;

@@ -2,6 +2,9 @@
 //!
 //! Several proxies may deliver from one outbox. A proxy *claims* a message by moving its `next_at` into the future, so that the
 //! others do not find it due. If the proxy dies, the claim expires by itself.
+//!
+//! A message is *due* if it is `ready` and its `next_at` has passed. A *lane* is the messages of one target that have the same
+//! key, which must be delivered in order. All times are the server's, in microseconds.
 
 use super::Syntax;
 use crate::{BackendError, service::Backend};
@@ -28,11 +31,12 @@ impl Lane {
     }
 }
 
-/// A message that was found in the order of publication. Times are the server's, in microseconds.
+/// A ready message, as `ready_messages` finds it.
 pub struct Listed {
     pub lane: Lane,
     pub created_at: i64,
     pub is_due: bool,
+    /// An earlier attempt has left an error.
     pub is_retry: bool,
 }
 
@@ -59,6 +63,7 @@ pub struct Setback {
     pub claimed_until: i64,
 }
 
+/// Reads a boolean as MySQL or PostgreSQL prints it.
 fn is_true(value: &str) -> bool {
     matches!(value, "1" | "t")
 }
@@ -96,6 +101,8 @@ impl Backend {
     ) -> Result<HashMap<Lane, Vec<Due>>, BackendError> {
         let (mut rows, _) = self.select::<10>(&self.lanes_query(target, lanes)).await?;
         rows.sort_by_cached_key(|[created_at, id, ..]| (created_at.parse::<i64>().ok(), id.clone()));
+
+        // A lane ends at its first message that is not due, because no later one may overtake that.
         let (mut found, mut ended) = (HashMap::<_, Vec<_>>::new(), HashSet::new());
         for [_, id, key, due, small, payload, traceparent, attempts, retry, now] in rows {
             let lane = Lane::of(&id, &key);
@@ -114,6 +121,8 @@ impl Backend {
         Ok(found)
     }
 
+    /// The query for the first messages of each lane. Its columns are `created_at`, the id, the key, whether the message is due,
+    /// whether its payload is small, that payload, the trace, the failed attempts, whether it is a retry, and the current time.
     fn lanes_query(&self, target: &str, lanes: &[(Lane, usize)]) -> String {
         let Syntax { now, by_index, outbox_by, for_each_key, .. } = self.syntax();
         let (mut keys, mut ids, mut parts) = (Vec::new(), Vec::new(), Vec::new());
@@ -153,8 +162,8 @@ impl Backend {
         Ok(self.select(&sql).await?.0.pop().map(|[payload]| payload))
     }
 
-    /// Keeps other proxies off these messages until a time, which also identifies the claim. Returns those that no other proxy
-    /// has claimed or postponed since they were read.
+    /// Keeps other proxies off these messages up to the time `until`, which also identifies the claim. Returns the ids that it
+    /// has got, which are those that no other proxy has claimed or postponed since `read_at`.
     pub async fn claim_messages(
         &self,
         ids: &[&str],
@@ -166,6 +175,8 @@ impl Backend {
         if self.update_messages(&claim, &unchanged, ids).await? == ids.len() as u64 {
             return Ok(ids.iter().map(ToString::to_string).collect());
         }
+
+        // Some were taken. The count does not say which, so look for the rows that have this claim's time.
         let (by_index, ids) = (self.syntax().by_index, self.literals(ids));
         let sql = format!("{by_index}SELECT id FROM atone.outbox WHERE id IN ({ids}) AND {claim}");
         Ok(self.select(&sql).await?.0.into_iter().flat_map(|row: [_; 1]| row).collect())
@@ -181,6 +192,8 @@ impl Backend {
         let error = |Setback { failure, .. }: &Setback| {
             // Any database encoding can store ASCII.
             let why = failure.why.chars().map(|c| if c.is_ascii_graphic() { c } else { ' ' });
+
+            // `Busy` means that nothing was sent, so the column keeps its old value.
             if failure.kind == FailureKind::Busy {
                 "last_error".to_owned()
             } else {
@@ -195,6 +208,8 @@ impl Backend {
             self.syntax().now,
             case(&|one| one.pause.unwrap_or_default().as_micros().to_string())
         );
+
+        // A later claim of another proxy has a later `next_at`.
         let is_ours =
             format!("state = 'ready' AND next_at <= {}", case(&|one| one.claimed_until.to_string()));
         let ids = Vec::from_iter(setbacks.iter().map(|one| one.id.as_str()));
