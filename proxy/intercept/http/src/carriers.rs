@@ -61,8 +61,8 @@ pub(crate) fn single_xid(sent: &[String]) -> Result<Option<Xid>, String> {
     Ok(xids.first().copied())
 }
 
-/// Adds an xid to headers that have none. OpenTelemetry passes `tracestate` on only under a valid `traceparent`,
-/// and some SDKs write SQL comments only for sampled spans.
+/// Adds an xid to headers that have none. It also ensures a valid `traceparent` with the sampled flag, because OpenTelemetry
+/// passes `tracestate` on only under a valid one, and some SDKs write SQL comments only for sampled spans.
 pub(crate) fn put_xid(headers: &mut HeaderMap, xid: Xid) {
     let mut state = format!("atone={xid}");
     let parent = sampled_parent(headers).unwrap_or_else(|| {
@@ -74,6 +74,7 @@ pub(crate) fn put_xid(headers: &mut HeaderMap, xid: Xid) {
     // Keep the request's own members behind the xid, as far as they are valid and fit.
     let mut keys = vec!["atone"];
     for (key, value) in members(headers, &TRACESTATE).filter_map(valid_member) {
+        // The two further bytes are the comma and the equals sign.
         let fits = keys.len() < MAX_MEMBERS && state.len() + key.len() + value.len() + 2 <= MAX_TRACESTATE;
         if fits && !keys.contains(&key) {
             keys.push(key);

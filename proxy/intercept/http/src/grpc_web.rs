@@ -34,7 +34,8 @@ pub(crate) fn status(headers: &HeaderMap, body: &[u8]) -> Option<HeaderValue> {
     if !has_type(headers, "application/grpc-web-text") {
         return status_in_frames(body);
     }
-    // Each flush of the server is padded separately.
+
+    // This variant has the frames in base64. Each flush of the server is padded separately, so the pieces are decoded one by one.
     let mut frames = Vec::new();
     for piece in body.trim_ascii().split(|byte| *byte == b'=') {
         STANDARD_NO_PAD.decode_vec(piece, &mut frames).ok()?;

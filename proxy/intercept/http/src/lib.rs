@@ -123,14 +123,16 @@ impl Gateway {
         carriers::put_xid(request.headers_mut(), xid);
         let is_writing = !request.method().is_safe();
         match self.upstream.relay(request).await {
-            // The application may have failed halfway. Only its own acknowledgement shows that it has rolled back.
+            // After a 5xx the application may have failed halfway, so the gateway does not add `Atone-Joined`. Only the
+            // application's own acknowledgement shows that it has rolled back.
             Ok(response) if response.status().is_server_error() => response,
             Ok(mut response) => {
                 response.headers_mut().insert(carriers::JOINED, HeaderValue::from_static("true"));
                 response
             }
             Err(failure) => {
-                // The application may have done half of its work, and the caller sees only an answer that it may ignore.
+                // The application may have done half of its work, and the caller sees only an answer that it may ignore. So the
+                // gateway rolls the caller's transaction back, unless the request cannot have arrived.
                 if is_writing && !matches!(failure, Failure::Unreachable) {
                     transaction::roll_back(self, xid, &failure.to_string()).await;
                 }

@@ -1,7 +1,8 @@
 //! Lets a request that keeps losing conflicts run alone.
 //!
-//! Its age protects a retry in a deadlock of writers. It still fails whenever a change that it has read is undone, so among requests
-//! that load and write the same few rows it could lose each attempt. Alone, it meets no undecided row of this gateway's requests.
+//! A retry keeps the age of its first attempt, which protects it in a deadlock of writers. But it still fails whenever a change
+//! that it has read is undone. Among requests that load and write the same few rows, it could lose each attempt. While it runs
+//! alone, it meets no undecided row of this gateway's other requests.
 
 use std::time::Duration;
 use tokio::{
@@ -35,6 +36,8 @@ impl Precedence {
         {
             return result;
         }
+
+        // The deadline has passed. The attempt begins, or goes on, without the lock.
         attempt.await
     }
 }

@@ -24,7 +24,8 @@ impl Replay {
         Self { head, body: Kept::Once(Some(body)) }
     }
 
-    /// Reads the body, unless it exceeds `limit` bytes or has trailers.
+    /// Reads the body into memory. If it exceeds `limit` bytes or has trailers, the part that was read and the rest are streamed,
+    /// and the request can be sent only once.
     pub(crate) async fn read(request: Request<Body>, limit: usize) -> Result<Self, axum::Error> {
         let ((head, mut body), mut read) = (request.into_parts(), Vec::new());
         while let Some(frame) = body.frame().await.transpose()? {
@@ -44,8 +45,8 @@ impl Replay {
         matches!(self.body, Kept::Whole(_))
     }
 
-    /// Lets a streamed body through, but for its last frame, which waits for `gate`. An application that reads its
-    /// request before it works thus starts only after the gate.
+    /// Lets a streamed body through, except for its last frame, which waits for `gate`. An application that reads its request
+    /// before it works thus starts only after the gate.
     pub(crate) fn hold_back_end(&mut self, gate: impl Future<Output = ()> + Send + 'static) {
         let Kept::Once(slot) = &mut self.body else { return };
         let frames = Box::pin(BodyStream::new(slot.take().unwrap_or_default()).peekable());

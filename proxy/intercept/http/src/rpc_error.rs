@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 /// The name of the protocol in which this body reports a failure. `None` for any other body, JSON or not.
 pub(crate) fn failed_protocol(body: &[u8]) -> Option<&'static str> {
+    // Skip a UTF-8 byte order mark.
     let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body).trim_ascii_start();
     if all_have_failed(body, GraphQl::has_failed) {
         Some("GraphQL")

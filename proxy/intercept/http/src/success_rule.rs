@@ -19,6 +19,7 @@ use std::fmt;
 /// An array is a batch of responses, as in GraphQL or JSON-RPC, unless the pointer starts with an index. The rule must
 /// then hold for each of them.
 pub(crate) fn holds(rule: &Success, body: &[u8]) -> Option<bool> {
+    // Skip a UTF-8 byte order mark.
     let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body).trim_ascii_start();
     if !body.starts_with(b"{") && !body.starts_with(b"[") {
         return None;
@@ -32,6 +33,10 @@ pub(crate) fn holds(rule: &Success, body: &[u8]) -> Option<bool> {
 }
 
 /// Visits a value, and tells whether the rule holds for what is at `path` within it.
+///
+/// An empty `path` means that this is the value at the rule's pointer. A rule with `values` compares it in `deserialize`. For a
+/// rule with `absent`, null and an empty array count as no value, and anything else fails the rule. If the rest of `path` leads
+/// nowhere, the value is missing, so only a rule with `absent` holds.
 #[derive(Clone, Copy)]
 struct Check<'a> {
     rule: &'a Success,
@@ -93,10 +98,13 @@ impl<'de> Visitor<'de> for Check<'_> {
         for index in 0.. {
             let after = if is_batch {
                 let one = elements.next_element_seed(Self { is_root: false, ..self })?;
+
+                // The rule must hold for every response. The first one replaces the result for an empty array.
                 one.map(|one| one && (index == 0 || holds))
             } else if wanted == Some(index) {
                 elements.next_element_seed(self.inner())?
             } else {
+                // An element is skipped. If this array is the value at the pointer, it is not empty, and so not absent.
                 elements.next_element::<IgnoredAny>()?.map(|_| holds && !self.path.is_empty())
             };
             let Some(after) = after else { break };

@@ -127,8 +127,8 @@ async fn serve(
     }
 }
 
-/// A request's place within `max_concurrency`, which is free again once this is dropped. The place of a streamed request
-/// arrives later.
+/// A request's place within `max_concurrency`, which is free again once this is dropped. It is a channel, because a streamed
+/// request is forwarded at once, and gets its place only before its last frame.
 type Turn = oneshot::Receiver<OwnedSemaphorePermit>;
 
 /// Reads a request's body and then waits for its turn, so that a slow upload keeps nobody waiting. `None` if the body
@@ -236,7 +236,7 @@ async fn fail(gateway: &Gateway, xid: Xid, code: StatusCode, reason: &str) -> Re
     failed(code, reason, xid, status)
 }
 
-/// Commits, or returns the gateway's own response.
+/// Commits. If that fails, it returns the outcome for the metrics, and the gateway's own response in place of the application's.
 async fn commit(gateway: &Gateway, xid: Xid) -> Result<TxStatus, (Outcome, Response)> {
     match gateway.coordinator.commit_as(DECIDER, xid).await {
         Ok(status) => Ok(status),

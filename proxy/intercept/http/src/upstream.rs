@@ -132,10 +132,12 @@ impl Upstream {
         Ok(())
     }
 
-    /// Streams a request and its response.
+    /// Streams a request and its response. After an upgrade to WebSocket, a task goes on copying in both directions.
     pub(crate) async fn relay(&self, mut request: Request<Body>) -> Result<Response, Failure> {
         let client = request.headers().contains_key(UPGRADE).then(|| hyper::upgrade::on(&mut request));
-        // The application may close a kept connection just as the request arrives.
+
+        // The application may close a kept connection just as the request arrives. A safe request without a body is then sent
+        // again, on a new connection.
         let is_repeatable = request.method().is_safe() && request.body().is_end_stream();
         let (head, body) = request.into_parts();
         let again = is_repeatable.then(|| Request::from_parts(head.clone(), Body::empty()));

@@ -119,6 +119,8 @@ fn plain_body<'b>(headers: &HeaderMap, body: &'b [u8], limit: usize) -> Result<C
         .iter()
         .flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     let mut body = Cow::Borrowed(body);
+
+    // The codings are listed in the order in which they were applied.
     for coding in Vec::from_iter(codings).into_iter().rev() {
         body = decompress(&coding.trim_ascii().to_ascii_lowercase(), &body, limit)?.into();
     }

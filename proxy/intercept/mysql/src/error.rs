@@ -24,8 +24,9 @@ pub(crate) const SESSION_ERRORS: [u16; 3] = [1041, 1205, 1105];
 pub(crate) const TOO_LARGE: u16 = 1153;
 /// MySQL's error for a row lock that NOWAIT has met.
 pub(crate) const LOCK_NOWAIT: u16 = 3572;
-/// Errors of a locking read that the write would hit as well: lock waits, deadlocks, kills and time limits.
-/// The last two, a row changed since the snapshot and a full lock table, roll back the whole transaction.
+/// Errors of a locking read that the write would hit as well: a lock wait timeout (1205), a deadlock (1213), a kill (1317), time
+/// limits (1969, 3024), a read-only transaction (1792) and NOWAIT. The last two, a row changed since the snapshot and a full lock
+/// table (1206), roll back the whole transaction.
 pub(crate) const LOCKED: [u16; 9] =
     [1205, 1213, 1317, 1969, 3024, 1792, LOCK_NOWAIT, CHANGED_SINCE_SNAPSHOT, 1206];
 /// Errors that roll back only the statement: a column, key or trigger rejected a value.

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use tokio::{net::TcpStream, time::timeout};
 
 impl Frontend {
-    /// Connects a client to the database and relays its authentication.
+    /// Connects a client to the database and relays its authentication. Returns its session, with the `Ticket` that holds its
+    /// place within the connection limits. `None` if the client was refused or the handshake has failed.
     #[dyn_future]
     pub async fn accept(self: &Arc<Self>, client: TcpStream, origin: Origin) -> Option<(Session, Ticket)> {
         let backend = &self.resource.backend;

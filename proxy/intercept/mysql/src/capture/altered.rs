@@ -2,6 +2,9 @@
 //!
 //! After a concurrent `ALTER TABLE … ADD COLUMN`, the before images lack the new columns. The branch holds the row locks and has
 //! not committed, so the service account still sees the new columns' old values.
+//!
+//! A `Change` is one entry of the branch's write set, and names its table by an index into `Branch::tables`. An `Entry` is a
+//! table's definition.
 
 use super::images::read_after_images;
 use crate::{link::ServerConnection, transaction::Branch};
@@ -14,6 +17,7 @@ use std::collections::HashMap;
 struct Incomplete {
     /// The index of its change.
     change: usize,
+    /// The indexes of the new columns, in the new definition.
     new_columns: Vec<usize>,
     /// The row's committed version. `None` if the branch has inserted or moved the row.
     committed: Option<Row>,
@@ -37,6 +41,8 @@ pub(crate) async fn recapture(
         if let Ok(table) = &new.table
             && (&table.columns, &table.insert_order) != (&before.columns, &before.insert_order)
         {
+            // A write whose rows were found by assuming that the table has no other columns may have had other rows. Without a
+            // key, the committed version of a row cannot be found.
             if branch.specific.assumed_columns.contains(&at) || table.is_keyless() {
                 return Ok(None);
             }
@@ -69,12 +75,13 @@ async fn add_columns(
     before: &Table,
     table: &Table,
 ) -> Result<Vec<Incomplete>, CommitError> {
+    // For each column of the new definition: its index in the old one, or `None` if it is new.
     let places: Vec<Option<usize>> = table.columns.iter().map(|column| before.column(&column.name)).collect();
     let widen =
         |image: &mut Captured| image.row = Row(places.iter().map(|at| image.row.0[(*at)?].take()).collect());
     let mut images = Vec::new();
     for (change, own) in branch.changes.iter_mut().enumerate().filter(|(_, change)| change.table() == at) {
-        // Of the others, only the keys are used.
+        // Widen the images of new rows here, and the before images below. Of the new rows, only the keys are used.
         match own {
             Change::Moved(_, _, to) => widen(to),
             Change::Resolved(_, rows) => rows.iter_mut().for_each(widen),
@@ -115,7 +122,8 @@ fn complete(branch: &mut Branch, incomplete: Incomplete, after: &AfterImages) ->
     let present = || Some(&after.get(&(at, image.key.bytes.clone()))?.row);
     let Row(values) = incomplete.committed.as_ref().or_else(present)?;
     for column in incomplete.new_columns {
-        // The statement may have overwritten it, and was not checked for that.
+        // The server must confirm that some JSON values can be restored exactly. The statement may have overwritten such a value,
+        // and was not checked for that.
         if values[column].as_ref().is_some_and(|value| table.columns[column].kind.needs_confirmation(value)) {
             return None;
         }

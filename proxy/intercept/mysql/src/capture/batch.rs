@@ -1,4 +1,10 @@
 //! Joins a write and the queries that lock and read its rows into one multi-statement, to save round trips.
+//!
+//! A `Job` is a planned write that is about to run. Its *leading* queries go before it, and its *trailing* queries after it
+//! (`super::trailing`). The *step* is `auto_increment_increment`, the distance between generated keys.
+//!
+//! Every SELECT overwrites the value of `FOUND_ROWS()`, which the client may still ask for. So the batch reads that value first,
+//! unless the proxy has saved it already.
 
 use super::{job::Job, trailing::Trailing};
 use crate::plan::auto_increment::STEP_QUERY;
@@ -42,15 +48,21 @@ impl Batch {
     /// Builds the batch. `None` if the write is prepared, needs no query, or does not fit into one packet with its queries.
     pub(crate) fn new(link: &Link, job: Job<'_>) -> Option<Self> {
         let command = Some(&job.statement.command).filter(|command| command.is_query())?;
+
+        // `head` is the part of the packet before the SQL: the command byte, and any query attributes.
         let (head, text) = command.payload.split_at(link.text_at(command)?);
         let begins = job.autocommit;
         let reads_settings = link.settings.current().is_none();
         let mut queries =
             leading_queries(job, reads_settings.then(|| settings_query(link, Some(job.settings))));
+
+        // Each query is followed by two bytes, `; `. The margin of 1024 bytes covers the query that may be added below.
         let length = command.payload.len() + queries.iter().map(|query| query.len() + 2).sum::<usize>();
         if queries.is_empty() || length + 1024 > job.settings.max_allowed_packet {
             return None;
         }
+
+        // BEGIN alone does not overwrite FOUND_ROWS().
         let reads_found_rows = queries.len() > usize::from(begins) && link.server.found.saved().is_none();
         if reads_found_rows {
             queries.insert(usize::from(begins), FOUND_ROWS_QUERY.to_owned());
@@ -59,7 +71,8 @@ impl Batch {
         Some(Self { payload, leading: queries.len(), begins, reads_found_rows, reads_settings })
     }
 
-    /// Returns the results from the write's own onward. Those of BEGIN and of the plan's queries stay in `results`.
+    /// Returns the results from the write's own onward. Those of BEGIN and of the plan's queries stay in `results`. Those of the
+    /// queries for FOUND_ROWS() and the settings are taken out, and stored in `link`.
     pub(crate) fn split(&self, link: &mut Link, results: &mut Vec<QueryResult>) -> Vec<QueryResult> {
         let rest = results.split_off(self.leading.min(results.len()));
         let at = usize::from(self.begins);
@@ -86,7 +99,8 @@ pub(crate) struct Seen {
     pub behind: Option<Trailing>,
 }
 
-/// The result of a write of which only the keys are captured.
+/// The result of a local write, of whose rows only the keys are captured. In `Done`, the write has succeeded, and `payload` has
+/// the bytes of `ok` for the client.
 pub(crate) enum KeyedOutcome {
     Done {
         ok: OkPacket,
@@ -111,6 +125,7 @@ impl KeyedOutcome {
     ) -> Result<Self, End> {
         match own {
             QueryResult::Ok(ok, payload) => {
+                // The results are in the order of `leading_queries`, so they are taken from the end.
                 let image = before.pop_if(|_| plan.image.is_some());
                 let step = before.pop_if(|_| plan.needs_step()).and_then(|result| result.number());
                 Ok(Self::Done { ok, payload, seen: Seen { key_queries: before, step, image, behind } })

@@ -2,6 +2,10 @@
 //!
 //! The before image, the statement and, in autocommit, the after image form one multi-statement, which stops at its first
 //! error. If a locking read has taken the before image already, the statement runs alone.
+//!
+//! These are the two *shortcuts* of direct capture (`super::direct`). Both need a WHERE clause that gives the whole key, as in
+//! `WHERE id = 7`. The plan then has that key in `named`. A write is `stable` if its condition chooses the same rows twice in a
+//! row, so it has no LIMIT, subquery, variable or volatile function.
 
 use super::{
     batch::Batch,
@@ -76,7 +80,14 @@ impl Replies {
 }
 
 /// Whether `capture_by_key` can capture the write. It runs the write before the proxy has seen the before image, so nothing in
-/// that image may be a reason to refuse the write.
+/// that image may be a reason to refuse the write. The conditions are:
+///
+/// * The write is sent as text, names its row by key, keeps that key, is stable, and returns no rows.
+/// * It fits into one packet with two image queries.
+/// * The client does not use `session_track_transaction_info`, with which it would see the proxy's queries.
+/// * It is known that no temporary table hides the table.
+/// * The table has no JSON column, because some JSON values cannot be restored exactly.
+/// * The branch has room for one more row.
 pub(crate) fn captures_by_key(link: &Link, branch: &Branch, table: &Table, job: Job<'_>) -> bool {
     let plan = job.plan;
     let write = &job.plan.write;
@@ -113,13 +124,15 @@ pub(crate) async fn capture_by_key(
     let Some(mut batch) = Batch::new(link, job) else { return Ok(Shortcut::NeedsSteps) };
     batch.payload.extend(after_query.iter().flat_map(|query| "\n; ".bytes().chain(query.bytes())));
 
-    // Run it.
+    // Run it. In autocommit, also get the server's count of opened tables, which shows the commit cheaply that no DDL has run.
     let (mut leading, opened) = link.server.run_counting_opens(&batch.payload, job.autocommit).await?;
     let from_write = batch.split(link, &mut leading);
     let Some(Replies { before_rows, ok, payload, after_image }) = Replies::read(leading.pop(), from_write)?
     else {
         return start_over(&mut link.server, job).await;
     };
+
+    // The write's warnings are lost, so take it back and run it again without the after image's query.
     if after_query.is_some() && ok.warnings > 0 {
         return start_over(&mut link.server, job).await;
     }
@@ -135,6 +148,8 @@ pub(crate) async fn capture_by_key(
         _ => None,
     };
     let has_same_keys = |after: &Vec<_>| after.iter().map(key_of).eq(before.iter().map(key_of));
+
+    // An autocommit write is the whole branch, so these are all its after images. A DELETE has none.
     let statement = &mut branch.specific.last_statement;
     statement.after = match write.verb {
         Verb::Delete => job.autocommit.then(AfterImages::default),
@@ -162,7 +177,8 @@ pub(crate) async fn capture_by_key(
     Ok(Shortcut::Captured(Ran { payload, ok: last, returned: None, diagnostics: None, step: None }))
 }
 
-/// Runs a write whose before image a locking read has taken, if there is one.
+/// Runs a write whose before image an earlier `SELECT … FOR UPDATE` of the transaction has read, if there is such an image.
+/// `table` is the index of its table in the branch.
 pub(crate) async fn capture_locked_row(
     link: &mut Link,
     branch: &mut Branch,
@@ -188,7 +204,8 @@ pub(crate) async fn capture_locked_row(
     Ok(Shortcut::Captured(ran))
 }
 
-/// Ends the transaction that the multi-statement has begun for an autocommit write. In any other, the write has had no effect.
+/// Prepares for the capture step by step. For an autocommit write, it rolls back the transaction that the multi-statement has
+/// begun. In any other transaction it is called only if the write has had no effect.
 async fn start_over(server: &mut ServerConnection, job: Job<'_>) -> Result<Shortcut, WriteError> {
     if job.autocommit {
         server.roll_back().await?;

@@ -4,6 +4,10 @@
 //! a locking read finds all children.
 //!
 //! Those rows are added to the statement's *watch* (`super::watch`): the rows that are read before and after it, and compared.
+//!
+//! A `RowEffect` says what may happen to a row: whether it is deleted, and which columns change. Its `cascades` lists the foreign
+//! keys (`Reference`) that this triggers, each with the effect that is *passed on* to the children. For example, deleting a
+//! parent with ON DELETE SET NULL passes on a change of the child's foreign key columns.
 
 use super::{
     compare::add_late_rows,
@@ -28,14 +32,15 @@ use std::{
 
 const PARENTS_PER_QUERY: usize = 500;
 
-/// Rows that a statement writes directly.
+/// Rows of one table that a statement may write, directly or by a cascade, with what may happen to them.
 pub(crate) struct Written {
     pub entry: Arc<Entry>,
     pub rows: Vec<Captured>,
     pub effect: RowEffect,
 }
 
-/// The values that these rows have for a foreign key to them, as literals. One with a NULL has no children.
+/// The values that these rows have for a foreign key to them, as literals. One with a NULL has no children, and is left out.
+/// `None` if a column or a value does not match the table's description.
 fn referenced_values(table: &Table, key: &Reference, rows: &[Captured]) -> Option<BTreeSet<Vec<String>>> {
     let columns: Vec<usize> = key.columns.iter().map(|(_, own)| table.column(own)).collect::<Option<_>>()?;
     let complete = rows.iter().filter(|row| columns.iter().all(|at| row.row.0[*at].is_some()));
@@ -78,6 +83,8 @@ pub(crate) async fn watch_with_children(
                 return Err(refused(&entry.name, &why));
             }
             let child = child.ok_or_else(altered)?;
+
+            // Without queries, this only checks that no temporary table hides the child table.
             first_queries(link, &[&child], false, &[]).await?;
             let rows = lock_children(&mut link.server, &child, key, &values).await?;
             if !rows.is_empty()
@@ -147,6 +154,8 @@ pub(crate) async fn find_moved_children(
             let known = watch.0[child].after.len();
             let rows = lock_children(&mut link.server, &child_entry, key, &Vec::from_iter(after)).await?;
             add_late_rows(link, branch, &mut watch.0[child], rows).await?;
+
+            // The children that have moved may have children of their own.
             if watch.0[child].after.len() > known {
                 open.push_back(child);
             }

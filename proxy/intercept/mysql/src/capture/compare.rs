@@ -2,6 +2,13 @@
 //!
 //! A *watched* row is one that the statement may change (`super::watch`). It is locked and read before the statement, and read
 //! again afterwards.
+//!
+//! A `Watch` has one `Watched` for each table, with the rows `before` and `after`, and the `effect` that the statement may have
+//! on them. A `Difference` is the result of their comparison.
+//!
+//! A row without a key cannot be read again by key. There the service account reads a *scope*, which is a part of the table that
+//! holds the watched rows, before and after the statement. It reads with `Visibility::Latest`, which includes uncommitted
+//! changes, while `Visibility::Committed` gives the last committed version of each row.
 
 use super::{
     images,
@@ -25,7 +32,7 @@ pub(crate) fn unverified(table: &str, hint: &str) -> WriteError {
     WriteError::Aborted(ClientError::new(ErrorKind::Retry, message))
 }
 
-/// Reads images through the service account.
+/// Reads images through the service account, without locks. Fails if there are more than `max_rows`.
 pub(crate) async fn read_as_service(
     link: &Link,
     table: &Table,
@@ -42,11 +49,14 @@ pub(crate) async fn read_as_service(
     rows.into_iter().map(|row| mysql_images::decode(table, row).ok_or_else(altered)).collect()
 }
 
-/// The last step before the statement: refuses what could not be undone, and counts the rows without a key.
+/// The last step before the statement. It refuses JSON values that the undo could not restore, and reads the scope of each table
+/// without a key.
 pub(crate) async fn read_before(link: &mut Link, watch: &mut Watch) -> Result<(), WriteError> {
     for watched in watch.0.iter_mut().filter(|watched| !watched.before.is_empty()) {
         let table = table_of(&watched.entry)?;
         let effect = &watched.effect;
+
+        // The undo writes all columns of a row that it inserts again, and otherwise only those that may change.
         let reinserted = effect.deletes || table.is_keyless() || effect.assigns(table, &table.key);
         refuse_inexact(&mut link.server, table, &watched.before, |column| {
             let is_set = |name: &String| table.column(name) == Some(column);
@@ -79,8 +89,9 @@ pub(crate) async fn read_after(link: &mut Link, watch: &mut Watch) -> Result<(),
     Ok(())
 }
 
-/// Adds rows that were found and locked only after the statement. Such a row is new unless it existed before:
-/// by an earlier change of this branch, or else in the committed data, which the lock keeps as it was.
+/// Adds `rows`, which were found and locked only after the statement, as after images. Such a row is new unless it existed
+/// before. It existed if an earlier change of this branch has left it in place. If the branch has not written it, it existed if
+/// it is in the committed data, which the lock keeps as it was.
 pub(crate) async fn add_late_rows(
     link: &Link,
     branch: &Branch,
@@ -103,12 +114,16 @@ pub(crate) async fn add_late_rows(
         let watched = &*watched;
         rows.iter().filter(move |row| !watched.has(row) && existed.get(&*row.key.bytes) == state)
     };
-    // If the statement has changed one of these, the count of written rows shows it.
+
+    // The branch's own rows count as unchanged. If the statement has changed one of them, the count of written rows shows it.
     let own: Vec<Captured> = unwatched(Some(&true)).cloned().collect();
     let queries = mysql_images::image_without_lock(table, &mysql_images::keys_of(table, unwatched(None)));
     let committed =
         read_as_service(link, table, Visibility::Committed, &queries.ok_or_else(altered)?).await?;
-    // Another session wrote it just before the statement. Its children and its JSON were not examined.
+
+    // A committed row that was not watched has been written by another session just before the statement. Its children and its
+    // JSON were not examined. So the capture fails if the statement may have cascaded from it, or has overwritten JSON that needs
+    // a check.
     let same: HashSet<_> = rows.iter().map(|row| &row.row).collect();
     let inexact = |row: &Captured| {
         table
@@ -134,7 +149,8 @@ pub(crate) async fn add_late_rows(
     Ok(())
 }
 
-/// Adds the differences to the branch, children first. `relied_on`: see [`Difference::add_to`], for the first table.
+/// Adds the differences to the branch, children first. With `relied_on`, the unchanged rows of the first table get shared locks,
+/// because the statement would have had another effect without them. An example is the row that makes INSERT IGNORE skip.
 pub(crate) fn record_differences(
     resource: &Resource,
     branch: &mut Branch,

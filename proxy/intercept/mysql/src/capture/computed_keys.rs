@@ -8,6 +8,10 @@
 //! Generated keys of a mixed `INSERT` are the numbers from the first generated one that were not given explicitly. If
 //! another session's row falls among them, the statement fails. With MariaDB's `RETURNING`, `SELECT LAST_INSERT_ID()`
 //! goes in the same message.
+//!
+//! A row *moves* if an UPDATE changes its key, as in `SET id = id + 100`. The query for the before images then also evaluates the
+//! new values, which gives one `Computed` for each row. `KeyChange` builds the new keys from those. A `Key` is the key of an
+//! inserted row as literals, with `None` for a part that the server generates.
 
 use super::{
     images,
@@ -60,7 +64,7 @@ pub(crate) async fn plan_move(
     };
     let mut occupied = false;
 
-    // Computed keys are verified, so note whether other rows have one already.
+    // Unless all assigned values are literals, the new keys are verified. So note whether other rows have one of them already.
     if !change.plain {
         let there = images::read_keys(server, table, &wanted).await;
         let ours: BTreeSet<&[u8]> = captured.iter().map(|c| c.key.bytes.as_slice()).collect();
@@ -144,7 +148,7 @@ pub(crate) async fn read_inserted(
     Ok(found)
 }
 
-/// Completes the keys of a write with the numbers that it has generated.
+/// Completes the keys of an INSERT with the numbers that it has generated.
 pub(crate) async fn with_generated_keys(
     server: &mut ServerConnection,
     table: &Table,
@@ -154,6 +158,8 @@ pub(crate) async fn with_generated_keys(
     let first = ran.ok.last_insert_id;
     let count = auto_increment::generated(&keys);
     let unverified_error = || WriteError::Aborted(error::ambiguous_generated_keys(&table.full_name()));
+
+    // If all rows get numbers, these start at `last_insert_id` and are `auto_increment_increment` apart, which is the `step`.
     if !auto_increment::mixes(&keys) {
         let step = match ran.step {
             None if count > 1 => return Err(aborted("its generated keys are not known")),
@@ -162,8 +168,9 @@ pub(crate) async fn with_generated_keys(
         let number = |at: u64| first.saturating_add(step.saturating_mul(at)).to_string();
         return auto_increment::numbered(keys, (0..).map(number)).ok_or_else(unverified_error);
     }
-    // Generated numbers ascend from the first. They are identified if exactly that many other keys follow
-    // it.
+
+    // Only some rows get numbers, and a given number may make the counter jump. The generated ones ascend from the first. They
+    // are identified if the table has exactly `count` keys from there on that were not given.
     let column = table.auto_increment.ok_or_else(unverified_error)?;
     let given: Vec<String> = keys.iter().flatten().flatten().cloned().collect();
     let query = mysql_images::generated_keys(table, column, first, &given, count);

@@ -4,6 +4,10 @@
 //! Equal counts do not prove equal rows, because the server may compare a parameter in another way than its literal. So the branch
 //! notes how many rows the server has changed, and the commit confirms that as many of the captured rows differ. A statement that could
 //! pick other rows a second time (`LIMIT`, subqueries, variables) runs on the captured keys instead.
+//!
+//! A `Job` is the planned write. For an UPDATE or DELETE, its plan has the `image` query, which locks and reads the matching
+//! rows. For an INSERT, it has the keys of the new rows in `inserted`, and the `key_expressions` that the server must evaluate
+//! first.
 
 use super::{
     by_key::{Shortcut, capture_by_key, capture_locked_row, captures_by_key},
@@ -45,7 +49,7 @@ pub(crate) async fn capture_directly(
     let table = branch.table(&plan.entry);
     let description = table_of(&plan.entry)?;
     if plan.image.is_some() {
-        // This write may change rows that were inserted earlier.
+        // This write may change rows that were inserted earlier, of which the branch has only the keys. So those are read first.
         images::read_inserts(&mut link.server, branch, Some(table)).await?;
     }
 
@@ -82,6 +86,8 @@ pub(crate) async fn capture_directly(
     refuse_inexact(&mut link.server, description, &captured, written).await?;
     let bytes = captured.iter().map(|row| row.row.size()).sum();
     refuse_too_large(&link.resource, branch, captured.len() + plan.inserted.len(), bytes)?;
+
+    // Compute the new keys of an UPDATE that changes keys. For an INSERT with computed keys, note whether rows have them already.
     let moving = plan_move(&mut link.server, description, plan, &captured, &computed).await?;
     let occupied = keys_are_taken(&mut link.server, description, plan, &keys).await?;
 
@@ -90,6 +96,8 @@ pub(crate) async fn capture_directly(
     let rewritten = unstable
         .then(|| mysql_images::on_captured_rows(description, job.sql(), write, &plan.params, &captured));
     let mut ran = send_write(link, job, rewritten.flatten(), auto_increment::generated(&keys) > 0).await?;
+
+    // Without before images, the write is acceptable only if it has changed nothing.
     if let (Some(why), 1..) = (image_error, ran.ok.affected) {
         return Err(WriteError::Aborted(error::no_before_image(&plan.entry.name, &why)));
     }
@@ -98,6 +106,8 @@ pub(crate) async fn capture_directly(
         refuse_converted(link, job, has_fewer).await?;
         return Err(mismatch);
     }
+
+    // In these cases further queries follow at once, which would clear the write's warnings and ROW_COUNT().
     if moving.is_some() || !plan.key_expressions.is_empty() || auto_increment::mixes(&keys) {
         ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
     }
@@ -109,7 +119,10 @@ pub(crate) async fn capture_directly(
     match (write.verb, moving) {
         (Verb::Insert, _) => {
             let keys = with_generated_keys(&mut link.server, description, keys, &ran).await?;
-            // After a warning a string may have been cut, and its literal may then equal another row's key.
+
+            // The rows will be read by the literals of their keys. If the server may have stored other values, those literals may
+            // equal other rows' keys, so the commit must confirm that the rows are new. After a warning, a string may have been
+            // cut.
             let is_numeric = || {
                 description
                     .key
@@ -134,6 +147,9 @@ pub(crate) async fn capture_directly(
         (Verb::Update, None) => branch.captured(table, captured, false),
         (Verb::Delete, _) => branch.captured(table, captured, true),
     }
+
+    // Note the number of changed rows for the commit. An UPDATE's info is `Rows matched: 3  Changed: 2  Warnings: 0`, whose
+    // second number is that count, whatever the client's flags are.
     match write.verb {
         Verb::Update => branch.note_changed_rows(first, ran.ok.info_number(1).unwrap_or(ran.ok.affected)),
         Verb::Delete => branch.note_changed_rows(first, ran.ok.affected),

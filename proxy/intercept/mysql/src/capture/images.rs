@@ -2,6 +2,8 @@
 //!
 //! An INSERT adds only the keys of its rows to the branch. The rows are read later: before another write may change them, or at
 //! the commit together with all other after images.
+//!
+//! An `Inserted` change of the branch has only keys. It is *resolved* once its rows have been read.
 
 use crate::plan::auto_increment::STEP_QUERY;
 use crate::{
@@ -42,6 +44,7 @@ fn description(branch: &Branch, table: usize) -> Result<&Table, CommitError> {
 
 /// The lookups for the inserted rows that have no image yet: one for each table, unless it has very many new rows.
 fn inserted_rows(branch: &Branch, table: Option<usize>) -> Result<Vec<Lookup>, CommitError> {
+    // Each item has the index of the change, the index of its table, and its keys.
     let mut unread = Vec::from_iter(branch.unread(table));
     let mut lookups = Vec::new();
     unread.sort_by_key(|(_, table, _)| *table);
@@ -63,7 +66,8 @@ fn inserted_rows(branch: &Branch, table: Option<usize>) -> Result<Vec<Lookup>, C
     Ok(lookups)
 }
 
-/// Divides the rows of a lookup among its INSERTs. If it has several, each row ends with the position of its own.
+/// Divides the rows of a lookup among its INSERTs, whose number is `inserts`. If there are several, the last column of each row
+/// is the position of its INSERT. Otherwise all rows form one group.
 fn by_insert(
     table: &Table,
     results: Vec<QueryResult>,
@@ -85,8 +89,13 @@ fn by_insert(
     Ok(divided)
 }
 
-/// Runs the lookups, several in one round trip, and gives the inserts their images. With `checks_step`, the first
-/// round trip also reads the distance between generated keys, which may have changed just before an INSERT began.
+/// Runs the lookups, several in one round trip, and gives the inserts their images.
+///
+/// With `counts_opens`, the branch also gets the server's count of opened tables, which shows the commit that no DDL has run.
+///
+/// With `checks_step`, the first round trip also reads `auto_increment_increment`, the distance between generated keys. It may
+/// have changed just before an INSERT began. If it differs from a value that was used to compute keys, the commit must confirm
+/// that the rows at those keys are new.
 async fn read_and_resolve(
     server: &mut ServerConnection,
     branch: &mut Branch,

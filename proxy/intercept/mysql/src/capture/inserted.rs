@@ -10,6 +10,19 @@
 //! A row that turns up only after the statement is new unless it is in the committed data. The session has locked it,
 //! so the committed version is its exact before image. That covers a concurrent insert of the same key, and other
 //! sessions' numbers among generated ones.
+//!
+//! # Terms
+//!
+//! * `GivenValues` is the plan for learning the values that the INSERT gives to its unique keys. Its queries *evaluate* them
+//!   before the statement runs, and its `Prediction` says how sure it is that the statement then gets the same ones.
+//! * `Probes` has the evaluated rows. A `Hit` is a table row that has one of their unique values (`super::probes`).
+//! * A `Watch` has, for each table, the rows that were read `before` and `after` the statement. The first table is the INSERT's
+//!   own, and the others are those that a cascade reaches.
+//! * A `Difference` sorts these rows into `gone`, `changed`, `kept` (unchanged) and `new`.
+//! * A `Tally` counts the statement's rows that were found in no table row (`missing`), or in the same one as another
+//!   (`repeated`).
+//! * `Conflict` is what the INSERT does to an existing row: `Keep` it, `Update` it, or `Replace` it.
+//! * A `Baseline` is what is known of a table without a key before the statement (`super::keyless`).
 
 use super::{
     cascades::{Written, find_moved_children, watch_with_children},
@@ -40,7 +53,8 @@ use std::collections::{BTreeSet, HashSet};
 const HINT: &str =
     "it stores other key values than it seems to give (give them exactly as the column stores them)";
 
-/// Runs the write, and adds its rows to `branch`.
+/// Runs the write, and adds its rows to `branch`. Once the write has run, a failure to find its rows is in the second part of the
+/// result.
 pub(crate) async fn capture_inserted(
     link: &mut Link,
     branch: &mut Branch,
@@ -86,10 +100,12 @@ pub(crate) async fn capture_inserted(
         read_before(link, &mut watch).await?;
     }
 
-    // Run the statement, rewritten if necessary.
+    // Run the statement. It is rewritten if its queries need locking clauses, or if evaluated values must be written into it.
     let mut rewritten =
         given.locked_statement.clone().or_else(|| given.rewritten(plan, job.sql(), &probes.rows));
-    // MySQL may convert a parameter to the type that it had in an earlier run, so the proof holds only for the literals.
+
+    // MySQL may convert a parameter to the type that it had in an earlier run. The proof that the evaluated values are the stored
+    // ones holds only for literals, so a prepared statement is sent as text.
     let is_proved = matches!(baseline, Some(Baseline::Proved(_)));
     if is_proved && rewritten.is_none() && !job.statement.command.is_query() && !link.mysql.is_mariadb() {
         rewritten = Some(probe::text_of(job.sql(), 0..job.sql().len(), write, &plan.params));
@@ -149,12 +165,14 @@ async fn compare_inserted(
     let name = &job.plan.entry.name;
     let not_found = || unverified(name, HINT);
 
-    // Find the rows that have the INSERT's unique values. A stronger lock than INSERT IGNORE has taken would deadlock with
-    // another one.
+    // Find the rows that have the INSERT's unique values. The lock is shared, because a stronger one than INSERT IGNORE has taken
+    // would deadlock with another such statement.
     let found =
         find_by_values(link, probes, &probes.all(), ProbeConnection::Session("LOCK IN SHARE MODE")).await?;
     watch.0[0].found_again(found.iter().map(|hit| &hit.row));
     read_after(link, &mut watch).await?;
+
+    // The rows that were not watched are added in the order of the statement's rows.
     let mut in_order: Vec<&Hit> = found.iter().filter(|hit| !watch.0[0].has(&hit.row)).collect();
     in_order.sort_by_key(|hit| hit.lookups.first().map(|(_, row)| *row));
     add_late_rows(link, branch, &mut watch.0[0], in_order.into_iter().map(|hit| hit.row.clone()).collect())
@@ -176,6 +194,8 @@ async fn compare_inserted(
     let overwrites = write.conflict != Conflict::Keep && !probes.given.keys.is_empty();
     let tally = Tally::of(probes, write.conflict, &hits, &watch.0[0]);
     let new = watch.0[0].after.iter().filter(|row| !watch.0[0].has(row)).count() as u64;
+
+    // If nothing is overwritten, each affected row is a new one. An upsert's count also includes updates, so its tally is used.
     let missing = if overwrites { tally.missing } else { ok.affected.saturating_sub(new) };
     let missing = writes.map_or(missing, |writes| missing.min(writes.saturating_sub(new)));
     find_numbered(link, branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
@@ -201,22 +221,34 @@ async fn compare_inserted(
         };
     }
 
-    // For an upsert, the rows that differ must explain the server's count.
+    // For an upsert, the rows that differ must explain the server's count. With IGNORE, an equal number of writes settles that.
     let seen = (own.new.len() + own.changed.len()) as u64;
     if writes == Some(seen) {
         return record_differences(&link.resource, branch, differences, true);
     }
     let affected = ran.returned.is_none().then_some(ok.affected);
-    // The first number of the info is the number of rows, if there are several.
+
+    // An INSERT … SELECT must have got as many rows from its query as were evaluated. The first number of the reply's info is
+    // that number, if there are several rows.
     let count = if write.returning { Some(ok.affected) } else { ok.matched() };
     let same_rows = write.rows.query.is_none() || count.is_none_or(|count| count == tally.rows);
+
+    // The server counts 1 for an insert and 2 for an update. `unexplained` is the number of its writes to existing rows beyond
+    // the rows that differ. For example, a statement that updates one row twice has one such write. `None` means that neither
+    // repeated nor unchanged rows can account for the count.
     let found_rows = link.server.counts_matched();
     let unexplained = tally.unexplained(write.conflict, affected, found_rows, own).filter(|_| same_rows);
     let unexplained = unexplained.ok_or_else(not_found)?;
-    // The count cannot tell a row that was written unchanged from one that was written elsewhere.
+
+    // `all_seen` means that the count alone proves the capture complete. With CLIENT_FOUND_ROWS or REPLACE, an unchanged row
+    // counts too. The count then cannot tell a row that was written unchanged from one that was written elsewhere, so each of the
+    // statement's rows must show as a difference.
     let counts_unchanged = found_rows || write.conflict == Conflict::Replace;
     let all_seen = unexplained == 0 && (seen == tally.rows || !counts_unchanged);
-    // A later row may have moved a new row away from its values, and a third may have taken them.
+
+    // Without that proof, the statement must have used exactly the evaluated values, so that the lookups have found all its rows.
+    // That is in doubt if the server has converted a key value. It is also in doubt if ON DUPLICATE KEY UPDATE assigns unique
+    // columns: a later row may have moved a new row away from its values, and a third may have taken them.
     let may_have_moved_new_row = unexplained > 0 && tally.repeated > 0 && probes.given.reassigns_keys;
     if may_have_moved_new_row || !all_seen && may_have_converted_key(link, probes, ran) {
         return Err(not_found());
@@ -230,7 +262,8 @@ async fn compare_inserted(
         return Err(unverified(name, hint));
     }
     if unexplained > 0 {
-        // They may be repeated writes. But they may also hide a row that another session inserted at the last moment.
+        // The unexplained writes may be repeated ones. But they may also hide a row that another session inserted at the last
+        // moment. So each committed row with these values must have been watched, or written by this branch.
         let committed =
             find_by_values(link, probes, &probes.all(), ProbeConnection::Service(Visibility::Committed))
                 .await?;
@@ -262,12 +295,16 @@ fn may_have_converted_key(link: &Link, probes: &Probes<'_>, ran: &Ran) -> bool {
 async fn gave_predicted_rows(link: &mut Link, job: Job<'_>, probes: &Probes<'_>) -> Result<bool, WriteError> {
     let given = probes.given;
     match given.prediction {
+        // The server may store other values than the literals suggest.
         _ if !job.plan.has_proven_values => Ok(false),
+        // The rows that the queries read are locked.
         Prediction::Locked => Ok(true),
+        // A new row or the clock may have changed the result, so it is evaluated again.
         Prediction::Current => {
             let again = evaluate(link, Job { autocommit: false, ..job }, given).await?;
             Ok(given.agree(probes.rows.clone(), given.values(job.plan, probes.table, again)))
         }
+        // The result may depend on RAND(), or come from an old snapshot, so a second evaluation would prove nothing.
         Prediction::Random | Prediction::Stale => Ok(false),
     }
 }
@@ -294,6 +331,8 @@ async fn find_numbered(
             .last()
             .and_then(|row| std::str::from_utf8(row.row.0[column].as_deref()?).ok()?.parse::<u128>().ok());
         let Some(last) = last else { break };
+
+        // A row that existed before the statement is unrelated, so it is dropped again, and does not count as found.
         let known = new(watched);
         let before = watched.before.len();
         add_late_rows(link, branch, watched, rows).await?;

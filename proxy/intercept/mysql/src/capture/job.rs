@@ -25,7 +25,8 @@ pub(crate) struct Job<'a> {
 }
 
 impl Job<'_> {
-    /// Whether the write can run again after a rollback, without the client noticing the first run.
+    /// Whether the write can run again after a rollback, without the client noticing the first run. A rollback does not take back
+    /// the assignment of a user variable, nor the effect of some functions.
     pub(crate) fn is_repeatable(&self) -> bool {
         !self.plan.write.assigns_variable && !self.shared.may_be_stateful()
     }
@@ -50,7 +51,7 @@ pub(crate) struct Ran {
     pub step: Option<u64>,
 }
 
-/// A write that has run, and whether all its rows were found.
+/// A write that has run, with an error if its rows could not all be found.
 pub(crate) type Compared = (Ran, Result<(), WriteError>);
 
 /// How one run of a write ended.

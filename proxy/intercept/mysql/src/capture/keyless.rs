@@ -4,6 +4,9 @@
 //! only if the form of each literal proves it, and the server gives no warning. Otherwise they only say where to look: the
 //! service account reads that part of the table before and after the statement. If rows are missing there, the server has stored
 //! other values, and larger parts are searched for uncommitted rows.
+//!
+//! The *evaluated values* are those that the server has computed for the INSERT's rows before it runs. They are in
+//! `Probes::rows`. `Visibility::Latest` includes uncommitted rows, and `Visibility::Committed` does not.
 
 use super::{
     compare::{read_as_service, unverified},
@@ -35,7 +38,7 @@ pub(crate) enum Baseline {
 }
 
 impl Baseline {
-    /// Reads the table, unless the images are `proved`.
+    /// Takes the baseline before the INSERT. It reads the table, unless the images are `proved` or the INSERT has no rows.
     pub(crate) async fn read(
         link: &Link,
         probes: &Probes<'_>,
@@ -78,6 +81,8 @@ impl Baseline {
         ];
         queries.dedup();
         for query in queries.chunks(1) {
+            // Only the first query may have been run before the INSERT. For any other, the earlier state is the committed rows
+            // with this branch's changes. The new rows are the copies that exceed it.
             let before = match existing.take() {
                 Some(rows) => rows,
                 None => {

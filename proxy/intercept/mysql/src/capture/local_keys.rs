@@ -1,6 +1,9 @@
 //! Runs a local write, and reads the keys of its rows in the same round trip.
 //!
 //! A row named by integer literals is not read at all, because the literals are its lock key.
+//!
+//! A *local write* is one outside any global transaction. It needs no images, only the keys for the check against the global
+//! locks. A write that cannot be joined with its queries into a `Batch`, such as a prepared one, goes to `super::pipelined`.
 
 use super::{
     batch::{Batch, KeyedOutcome},
@@ -26,6 +29,7 @@ pub(crate) async fn capture_keys(link: &mut Link, job: Job<'_>) -> Result<KeyedO
     let behind = trailing_results(&mut link.server, after.filter(|_| code != Some(TOO_LARGE))).await?;
 
     // Find the write's own result. A failed BEGIN takes its place, and so does a lock error that the write would have met too.
+    // After any other error of a leading query, the write has not run, and its keys are unreadable.
     let mut own = batch.split(link, &mut results).pop();
     if job.autocommit {
         match results.remove(0) {

@@ -3,6 +3,15 @@
 //! The rows that it may change are *watched* (`super::watch`): they are read before the statement and again after it. They are
 //! locked, so every difference is the statement's. The server's count of written rows then shows that there are no others. A
 //! *target* is a table that the statement writes directly.
+//!
+//! A `Difference` sorts a table's watched rows into `gone`, `changed`, `kept` (unchanged) and `new`.
+//!
+//! The statement is *restricted* if it is rewritten to name the keys of the matched rows. That is needed where the count proves
+//! nothing: if its condition may choose other rows the second time (it is not `stable`), or if a cascade reaches a matched row,
+//! which the server may then not count.
+//!
+//! The plan's `Prediction` says how well the image query predicts the write's rows. With `Locked`, the write finds the same rows
+//! and perhaps new ones. With `Stale`, the query may have read an old snapshot.
 
 use super::{
     cascades::{Written, find_moved_children, watch_with_children},
@@ -40,7 +49,8 @@ struct Matched {
     restricted: bool,
 }
 
-/// Runs the write, and adds its rows to `branch`.
+/// Runs the write, and adds its rows to `branch`. Once the write has run, a failure to find its rows is in the second part of the
+/// result.
 pub(crate) async fn capture_matching(
     link: &mut Link,
     branch: &mut Branch,
@@ -63,6 +73,8 @@ pub(crate) async fn capture_matching(
     // Run the statement, restricted to the matched rows if necessary, and compare.
     let rewritten = restricted(job, targets, &matched.rows, &mut watch);
     matched.restricted = rewritten.is_some();
+
+    // A statement must not be restricted to rows that may come from an old snapshot.
     if matched.restricted && job.plan.prediction == Prediction::Stale {
         let why = "the statement chooses its rows through a view, and cascades to some of them (select their keys first)";
         return Err(refused(&job.plan.entry.name, why));
@@ -103,7 +115,8 @@ async fn lock_matching(link: &mut Link, job: Job<'_>, targets: &[Target]) -> Res
     Ok(Matched { rows: vec![rows], new_keys, restricted: false })
 }
 
-/// The images of each target's rows, given their identifying columns in each row of the join.
+/// The images of each target's rows. Each row of `found` is one row of the join, and has the identifying columns of the targets
+/// one after the other. Those are a table's key, or all its columns if it has none.
 async fn rows_of_join(
     server: &mut ServerConnection,
     targets: &[Target],
@@ -170,7 +183,9 @@ async fn compare_matching(
         // The server does not count a row that a cascade has deleted first.
         Verb::Delete => ok.affected == differing || matched.restricted && ok.affected < differing,
         Verb::Update | Verb::Insert => {
-            // Rows may have taken each other's values. Then it must be certain that no other row was matched.
+            // The server may count more changed rows than differ, because rows may have taken each other's values. That
+            // is accepted only if it is certain that no other row was matched. The second number of the info is the count of
+            // changed rows.
             let captured = if write.join.is_some() { own.len() } else { matched.rows[0].len() };
             let is_same_query =
                 write.stable && job.plan.prediction == Prediction::Locked && job.plan.has_proven_values;
@@ -191,6 +206,8 @@ async fn compare_matching(
 
 /// The statement restricted to the matched rows, where its count could not prove that it wrote no others. `None` if it runs
 /// unchanged.
+///
+/// A table without a key cannot be restricted. `overlaps` says that a cascade reaches one of the matched rows.
 fn restricted(job: Job<'_>, targets: &[Target], rows: &[Vec<Captured>], watch: &mut Watch) -> Option<String> {
     let write = &job.plan.write;
     let params = &job.plan.params;

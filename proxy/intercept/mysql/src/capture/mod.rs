@@ -62,12 +62,15 @@ pub(crate) async fn capture_and_run(
     // The commit checks these tables' definitions, even if no row seems to have changed.
     for entry in job.plan.targets().iter().map(|target| &target.entry).chain([&job.plan.entry]) {
         let table = branch.table(entry);
+
+        // If the plan assumes that the table has no further columns, the commit must fail after a concurrent ADD COLUMN.
         branch.specific.assumed_columns.extend(job.plan.assumes_columns().then_some(table));
     }
     if !branch.specific.write_zones.contains(&job.settings.time_zone) {
         branch.specific.write_zones.push(job.settings.time_zone.clone());
     }
     if job.plan.write.verb == Verb::Update && !link.mysql.is_mariadb() {
+        // On MySQL an UPDATE sets FOUND_ROWS() itself, so the old value need not be saved before the proxy's queries.
         link.server.found.will_be_replaced();
     }
     let (ran, compared) = match &job.plan.method {

@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, HashMap};
 
 /// Fails unless each inserted row of the branch was missing before its INSERT. All of them must have been read.
 pub(crate) async fn confirm_new_rows(mysql: &MySql, branch: &Branch) -> Result<(), CommitError> {
-    // Where the branch has written a key before, its own changes say whether the row existed.
+    // Where the branch has written a key before, its own changes say whether the row existed. `exists` follows them in order.
+    // `unseen` collects, by table, the inserted rows whose keys the branch has not written before.
     let mut exists = HashMap::new();
     let mut unseen = BTreeMap::<usize, Vec<&Captured>>::new();
     let not_found = |table: usize, inserted: usize, old: usize| {
@@ -27,6 +28,7 @@ pub(crate) async fn confirm_new_rows(mysql: &MySql, branch: &Branch) -> Result<(
             }
             // Rows without a key are counted when they are inserted.
             Change::Resolved(..) if branch.description(table).is_some_and(|table| table.is_keyless()) => {}
+            // These are inserted rows that have been read. An earlier DELETE of the branch may have freed their keys.
             Change::Resolved(_, rows) => {
                 for row in rows {
                     match exists.insert((table, &row.key.bytes), true) {

@@ -3,6 +3,10 @@
 //! An execution cannot join a multi-statement, and the server runs it even if the commands before it failed. After a killed BEGIN
 //! or a deadlock, the write would autocommit unchecked. A *latch* in between prevents that: `SET TRANSACTION READ ONLY`, which
 //! takes effect only if no transaction is open, and then makes the write fail.
+//!
+//! A *local write* is one outside any global transaction. Its *leading* queries begin the transaction and read its keys
+//! (`super::batch`). Its *trailing* ones read its diagnostics and its new keys (`super::trailing`). The write is *barred* if a
+//! latch has taken effect.
 
 use super::{
     batch::{KeyedOutcome, leading_queries},
@@ -44,6 +48,8 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
     let latches = if autocommit || link.state.in_transaction() { LATCHES } else { 0 };
     let after = keys_after(link, job);
     let mut before: Vec<&str> = ours.iter().map(String::as_str).collect();
+
+    // Add a query that saves FOUND_ROWS(), if that is needed. `found` is its position.
     let found = link.server.found.add_query(&mut before);
     let leading = link.server.frames_of(&[&before[..], &[LATCH; LATCHES][..latches]].concat());
     let trailing = trailing_queries(&link.server, after.as_deref());
@@ -58,7 +64,9 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
     // A kill ends only one query. A later error, such as a deadlock, may have ended the transaction, so it is the one to report.
     let errors = results.iter().filter_map(QueryResult::error);
     let failed = errors.min_by_key(|error| STOPPED.contains(&error.code)).cloned();
-    // The write would wait for the same row a second time.
+
+    // If a leading query has timed out on a row lock, the write is now waiting for the same row a second time. So it is
+    // interrupted.
     let interrupted =
         failed.as_ref().is_some_and(|error| error.code == TIMED_OUT) && stop_waiting(link).await;
     let latched = link.server.results(latches).await?;
@@ -82,17 +90,19 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
     // A latch that has succeeded shows that no transaction was open, and has barred the write.
     let barred = latched.iter().any(|result| matches!(result, QueryResult::Ok(..)));
     match (own, failed) {
+        // No transaction is open after the write, so it has committed: the latches were killed too.
         (QueryResult::Ok(ok, payload), _) if latches > 0 && ok.status & IN_TRANS == 0 => {
             log_unchecked_commit(&link.resource);
             link.state.server_replied(ok.status);
             Ok(KeyedOutcome::Committed(payload))
         }
+        // The usual case. The first result is that of BEGIN, if one was sent.
         (QueryResult::Ok(ok, payload), _) => {
             link.state.server_replied(ok.status);
             let queries = results.split_off(usize::from(autocommit));
             KeyedOutcome::of(plan, queries, QueryResult::Ok(ok, payload), behind)
         }
-        // The transaction had already ended.
+        // No leading query has failed, so the transaction had already ended.
         (QueryResult::Error(error), None) if barred => {
             link.roll_back().await?;
             match error.code {
@@ -100,7 +110,8 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
                 _ => KeyedOutcome::of(plan, Vec::new(), QueryResult::Error(error), behind),
             }
         }
-        // The proxy's query failed, and the client's statement would have hit the same error.
+        // The proxy's query failed, and the client's statement would have hit the same error. The write's own error comes only
+        // from the latch or the interrupt, so the client gets the first one.
         (QueryResult::Error(error), Some(first)) if barred || interrupted && error.code == INTERRUPTED => {
             if barred && !autocommit {
                 // The latch would also apply to the client's next statement.

@@ -2,6 +2,10 @@
 //!
 //! Where it can, the proxy matches them *by spelling*: it compares the literals with the row's image. That decides for integers. Equal
 //! strings may be spelled differently, so the remaining values go into a *probe*, a query in which the server compares them.
+//!
+//! The `Spelling` of a value says what a match by spelling proves. It either `Decides`, as for an integer, or `Suffices`, as for
+//! a string where `'a'` may also equal `'A'`, or `SaysNothing`. `GivenValues` is the plan that lists the table's unique `keys`. A
+//! key is *computed* if it is on generated columns or expressions.
 
 use super::write_error::{WriteError, altered, rows_of};
 use crate::{
@@ -23,7 +27,7 @@ const VALUES_PER_QUERY: usize = 500;
 /// Strings are matched by spelling only in larger statements, because those that match no row cost a further round trip.
 const FEW_STRINGS: usize = 32;
 
-/// One unique value of one row of the INSERT: indexes into its keys and its rows.
+/// One unique value of one row of the INSERT: an index into `GivenValues::keys`, and one into `Probes::rows`.
 pub(crate) type UniqueValue = (usize, usize);
 
 /// An existing row, and the values that it has.
@@ -44,11 +48,12 @@ pub(crate) enum ProbeConnection {
 /// The evaluated rows of an INSERT.
 pub(crate) struct Probes<'a> {
     pub table: &'a Table,
-    /// The generated columns of the table.
+    /// The generated columns of the table, each with its expression.
     pub generated: &'a [(String, String)],
-    /// By the column's name in lower case.
+    /// The limits of what each column can store, by its name in lower case.
     pub limits: &'a BTreeMap<String, ColumnLimits>,
     pub given: &'a GivenValues,
+    /// For each row of the INSERT, the values that the server has evaluated for it, as literals.
     pub rows: Vec<RowLiterals>,
 }
 
@@ -72,6 +77,8 @@ impl Probes<'_> {
             .collect()
     }
 
+    /// The literals of a unique value, as the server would store them. `None` if the row gives no value that can conflict in this
+    /// key.
     fn value(&self, (key, row): UniqueValue) -> Option<Vec<String>> {
         let key = &self.given.keys[key];
         // Outside strict mode, and with IGNORE, the server cuts a value before it looks for a duplicate.

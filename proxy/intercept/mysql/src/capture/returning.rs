@@ -33,6 +33,7 @@ pub(crate) async fn run_returning(
     generated: bool,
     job: Job<'_>,
 ) -> Result<Ran, WriteError> {
+    // Send the command between at most two queries: one for `auto_increment_increment`, and one for the first generated key.
     let before = &[STEP_QUERY][..usize::from(job.plan.needs_step())];
     let behind = &[LAST_ID][..usize::from(generated && link.mysql.is_mariadb())];
     let step =
@@ -43,6 +44,9 @@ pub(crate) async fn run_returning(
     let relayed = reply_but_end(&mut link.client, &mut link.server, Expect::Results, job.autocommit).await;
     let frames = link.client.release_whole();
     let (relayed, end) = relayed?;
+
+    // There is no result to read if no query was sent, or if the server has closed the connection after a packet that is too
+    // large.
     let last_insert_id = match (behind, relayed.outcome.error) {
         ([], _) | (_, Some(TOO_LARGE)) => Some(0),
         _ => read_last_id(&mut link.server).await?,
@@ -99,6 +103,8 @@ pub(crate) async fn send_autocommit_reply(
     ran: &Ran,
     commit: Option<&[u8]>,
 ) -> Result<(), End> {
+    // An OK packet is combined with the COMMIT's. A result set ends with one only under CLIENT_DEPRECATE_EOF. Otherwise its EOF
+    // packet gets the status of a session outside a transaction.
     let deprecate_eof = link.server.deprecates_eof();
     let reply = match (&ran.returned, OkPacket::read(&ran.payload)) {
         (Some(_), Some(own)) if deprecate_eof => combined(&own, &ran.payload, commit),

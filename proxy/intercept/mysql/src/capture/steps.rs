@@ -1,4 +1,7 @@
 //! The steps that all capture methods share: the first queries, the limits, and the write itself.
+//!
+//! A `Job` is the planned write. Its *image query* locks and reads the rows that an UPDATE or DELETE matches. The *step* is
+//! `auto_increment_increment`, the distance between generated keys.
 
 use super::{
     job::{Job, Ran},
@@ -46,8 +49,9 @@ pub(crate) async fn first_queries(
     Ok(results.collect())
 }
 
-/// Like [`first_queries`], where one of the queries is the plan's image query. If the plan has a prepared form of that, it is the last
-/// query, and runs in that form.
+/// Like [`first_queries`], where one of the queries is the plan's image query. The plan has a prepared form of that if the
+/// literals of the client's parameters might choose other rows than the parameters do. The image query is then the last one, and
+/// runs in that form.
 pub(crate) async fn first_queries_with_image(
     link: &mut Link,
     entries: &[&Entry],
@@ -58,7 +62,9 @@ pub(crate) async fn first_queries_with_image(
     let Some(image) = job.plan.prepared_image.as_ref().filter(|_| command.code() == STMT_EXECUTE) else {
         return first_queries(link, entries, job.autocommit, &queries).await;
     };
-    // A query in its place lets the connection save FOUND_ROWS() first.
+
+    // `SELECT 1` takes the place of the image query, so that the connection saves FOUND_ROWS() first. Its result is replaced
+    // below.
     queries.splice(queries.len().saturating_sub(1).., ["SELECT 1".to_owned()]);
     let mut results = first_queries(link, entries, job.autocommit, &queries).await?;
     let rows = Box::pin(query_with_parameters(link, command, &image.text, &image.parameters)).await?;
@@ -114,7 +120,8 @@ pub(crate) fn refuse_too_large(
     ))))
 }
 
-/// Refuses to overwrite a value that the undo could not restore exactly. `written` selects the columns.
+/// Refuses to overwrite a value that the undo could not restore exactly. That concerns only JSON, whose text does not tell a
+/// decimal from a double, for example. The server compares each doubtful value with its text. `written` selects the columns.
 pub(crate) async fn refuse_inexact(
     server: &mut ServerConnection,
     table: &Table,
@@ -176,7 +183,8 @@ fn refuse_temporary(table: &str, shown: QueryResult) -> Result<(), WriteError> {
 pub(crate) fn rows_matched(server: &ServerConnection, verb: Verb, ok: &OkPacket) -> u64 {
     match verb {
         Verb::Update if server.counts_matched() => ok.affected,
-        // MariaDB omits the matched count if it knows in advance that no row matches, as with LIMIT 0.
+        // MariaDB omits the matched count if it knows in advance that no row matches, as with LIMIT 0. If the count is missing
+        // otherwise, `u64::MAX` makes each comparison with it fail.
         Verb::Update => ok.matched().unwrap_or(if ok.affected == 0 { 0 } else { u64::MAX }),
         Verb::Insert | Verb::Delete => ok.affected,
     }
@@ -209,18 +217,23 @@ pub(crate) fn verify_count(
     }
 }
 
-/// A write has found other rows than its image query. Refuses it if no other session can be the cause, since no retry helps then.
-/// `has_fewer`: it has missed a captured row.
+/// Handles a write that has found other rows than its image query. If no other session can be the cause, the server has converted
+/// a value differently in the two. No retry helps then, so this returns an error that says so. Otherwise it returns `Ok`, and the
+/// caller reports a race. `has_fewer` says that the write has missed a captured row.
 pub(crate) async fn refuse_converted(
     link: &mut Link,
     job: Job<'_>,
     has_fewer: bool,
 ) -> Result<(), WriteError> {
     let plan = job.plan;
+
+    // The condition itself may choose other rows the second time.
     if plan.image.is_none() || !plan.write.stable || plan.prediction != Prediction::Locked {
         return Ok(());
     }
-    // The captured rows are locked, and at REPEATABLE READ so are the gaps.
+
+    // The captured rows are locked, so no session can have taken one away. At REPEATABLE READ the gaps are locked too, so none
+    // can have added one.
     let settings = link.settings().await?;
     if has_fewer || !link.may_be_read_committed(&settings).await? {
         return Err(WriteError::Aborted(error::converted_value(&plan.entry.name)));

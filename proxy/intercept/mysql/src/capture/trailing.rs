@@ -2,6 +2,9 @@
 //!
 //! New unique and foreign-key values are read by key. Reading them by the original condition could deadlock at
 //! SERIALIZABLE.
+//!
+//! A *local write* is one outside any global transaction. Its keys are checked against the global locks. Its *diagnostics* are
+//! its warnings and counts, which the key queries would clear.
 
 use super::{computed_keys::resolved_keys, job::Job};
 use crate::{
@@ -40,8 +43,10 @@ pub(crate) async fn trailing_results(
 pub(crate) fn keys_after(link: &Link, job: Job<'_>) -> Option<Vec<String>> {
     let plan = job.plan;
 
+    // Only an autocommit write gets these queries. A client with `session_track_transaction_info` would see them.
     let table = plan.table().filter(|_| job.autocommit && !link.state.is_tracked())?;
     let keys = match (plan.write.verb, &plan.named) {
+        // An INSERT whose keys are all given or all generated. The query itself computes the generated ones.
         (Verb::Insert, _) if plan.key_expressions.is_empty() => {
             let keys =
                 resolved_keys(plan, table, Vec::new()).ok().filter(|keys| !auto_increment::mixes(keys))?;
@@ -51,6 +56,7 @@ pub(crate) fn keys_after(link: &Link, job: Job<'_>) -> Option<Vec<String>> {
             }
             auto_increment::numbered(keys, (0..).map(number))?
         }
+        // An UPDATE of one row by its key, which assigns a unique, referenced or foreign-key column.
         (Verb::Update, Some(key)) if plan.key_change.is_none() && !plan.keeps_links() => vec![key.clone()],
         (Verb::Insert | Verb::Update | Verb::Delete, _) => return None,
     };
@@ -62,7 +68,8 @@ pub(crate) fn keys_after(link: &Link, job: Job<'_>) -> Option<Vec<String>> {
     Some(queries.into_iter().map(|query| query.trim_end_matches(" FOR UPDATE").to_owned()).collect())
 }
 
-/// Whether the keys are known without a read, unless the server warns.
+/// Whether the lock keys are known without a read, unless the server warns. That needs a numeric primary key, and no other unique
+/// or foreign key. `1` stands for any generated number.
 fn keys_are_numeric(table: &Table, keys: &[auto_increment::Key]) -> bool {
     let digits = |key: &auto_increment::Key| -> Vec<String> {
         key.iter().map(|part| part.clone().unwrap_or_else(|| "1".to_owned())).collect()

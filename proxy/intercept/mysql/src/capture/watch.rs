@@ -4,6 +4,11 @@
 //! Such a row is *watched*: it is locked and read before the statement, and read again afterwards. A row of a table without a
 //! primary key cannot be read again by key. There a *scope* is compared: a part of the table that holds the watched rows whatever
 //! the statement does to them.
+//!
+//! For example, `UPDATE log SET state = 2 WHERE job = 7` on a table without a key may get the scope `job = 7`, with any `state`.
+//! The scope is read before and after. The copies that it has lost are `gone`, and those that it has gained are `new`.
+//!
+//! A `RowEffect` says what may happen to a row: whether it is deleted, and which columns change.
 
 use crate::{plan::RowEffect, transaction::Branch};
 use atone_proxy_branch::Change;
@@ -24,7 +29,7 @@ pub(crate) struct Watched {
     keys: HashSet<Datum>,
     /// Everything that may happen to any of them.
     pub effect: RowEffect,
-    /// Columns that may get another value than NULL.
+    /// The columns that may get another value than NULL, in lower case. A scope cannot restrict them.
     open: BTreeSet<String>,
     /// The keys of the rows that a cascade reaches.
     pub cascaded: HashSet<Datum>,
@@ -77,6 +82,7 @@ impl Watch {
 }
 
 impl Watched {
+    /// Whether a row with this key is watched.
     pub(crate) fn has(&self, row: &Captured) -> bool {
         self.keys.contains(&row.key.bytes)
     }
@@ -102,7 +108,7 @@ impl Watched {
         self.open.extend(effect.columns.iter().filter(|_| !only_null).cloned());
     }
 
-    /// Drops all but the first `count` watched rows, which turned out to be unrelated.
+    /// Keeps only the first `count` watched rows. The later ones have turned out to be unrelated to the statement.
     pub(crate) fn forget_since(&mut self, count: usize) {
         let unrelated: HashSet<Datum> = self.before.drain(count..).map(|row| row.key.bytes).collect();
         self.keys.retain(|key| !unrelated.contains(key));
@@ -118,6 +124,8 @@ impl Watched {
                 || self.open.contains(&table.columns[at].name.to_lowercase())
         };
         let mut scope = Scope::around(table, self.before.iter().map(|row| &row.row), open)?;
+
+        // A changing column that is not open keeps its value or becomes NULL.
         (0..table.columns.len())
             .filter(|at| self.effect.changes(table, *at))
             .for_each(|at| scope.allow_null(at));
@@ -136,7 +144,9 @@ impl Watched {
                 (Captured::surplus(&copies, &after), Captured::surplus(&after, &copies));
             let all = found.gone.len();
             found.gone.retain(|row| keys.contains(&row.key.bytes));
-            // The scope also shows other sessions' changes. Only an UPDATE's cannot be told from ours.
+
+            // The scope also shows other sessions' changes. A gone row that was not watched is another session's. If that session
+            // has updated it, its new version cannot be told from those of our own UPDATE.
             if updates && found.gone.len() != all {
                 return None;
             }

@@ -107,6 +107,8 @@ async fn run_atomically(
                 replies.push(ran.ok.clone());
                 last = Some((ran, &job.plan.write));
             }
+            // Earlier rows have run in the client's transaction, and are taken back. In autocommit the caller rolls everything
+            // back.
             Err(error) if !matches!(error, WriteError::End(_)) && !autocommit && last.is_some() => {
                 // After a deadlock the savepoint is gone, with the whole transaction.
                 let undone = link.server.query_one(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}")).await?;
@@ -123,7 +125,8 @@ async fn run_atomically(
         }
     }
 
-    // Merge the replies. The insert id is that of the first row that was inserted with a generated key.
+    // Merge the replies. The insert id is that of the first row that was inserted with a generated key. An upsert has inserted
+    // its row if it reports one affected row.
     let (mut ran, write) = last.ok_or_else(|| aborted("the bulk execution has no rows"))?;
     let mut ids = rows.iter().zip(&replies).filter(|(job, ok)| job.plan.generates_keys() && ok.affected > 0);
     let generated = ids.find(|(job, ok)| job.plan.write.conflict != Conflict::Update || ok.affected == 1);
@@ -133,7 +136,7 @@ async fn run_atomically(
     ran.payload = payload.into();
     ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
     if let Some(first) = generated.filter(|first| *first > 0) {
-        // It is the first generated number of a statement.
+        // The session's LAST_INSERT_ID() must be the first number of the whole execution, and not that of its last row.
         link.server.query_one(&format!("DO LAST_INSERT_ID({first})")).await?;
     }
     Ok(ran)
@@ -145,6 +148,9 @@ fn summed(write: &Write, replies: &[OkPacket], insert_id: u64) -> Vec<u8> {
     let affected = replies.iter().map(|ok| ok.affected).sum();
     let status = replies.last().map_or(0, |ok| ok.status) & !STATE_CHANGED;
     let warnings = replies.iter().fold(0, |sum: u16, ok| sum.saturating_add(ok.warnings));
+
+    // The last two bytes of this packet are its number of warnings. An INSERT of several rows also gets the server's usual info
+    // text.
     let mut payload = packet::ok(affected, insert_id, status);
     payload.splice(payload.len() - 2.., warnings.to_le_bytes());
     if write.verb == Verb::Insert && replies.len() * write.rows.count > 1 {

@@ -1,4 +1,8 @@
-//! Calls of stored routines in a global transaction. Those that write only excluded tables need no branch, and are relayed.
+//! Calls of stored routines in a global transaction.
+//!
+//! A routine's writes cannot be captured. A call is relayed if its routines write only *excluded* tables, which the setting
+//! `exclude_tables` leaves unprotected, because it then needs no branch. Any other call runs in an XA branch if the database's
+//! mode allows that, and is refused otherwise.
 
 use super::{
     uncaptured::{run_in_xa, runs_uncaptured},
@@ -50,7 +54,8 @@ pub(crate) async fn relay_call(
     tx: &mut Transaction,
     statement: &Statement,
 ) -> Result<(), End> {
-    // A later start of the XA transaction would roll those writes back.
+    // The local transaction may have to become an XA transaction later, which begins with a rollback and would lose those writes.
+    // So it becomes one now. `pinned` records that it has written, and cannot be begun again.
     if link.resource.backend.mode().may_prepare() && !link.state.autocommits() {
         if let Err(stop) = start_xa(link, tx, false).await {
             return link.stop(stop).await;

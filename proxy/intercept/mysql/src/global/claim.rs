@@ -5,6 +5,9 @@
 //!
 //! SKIP LOCKED should also skip undecided rows, which have no row lock. So the write's text excludes them, or the service account
 //! takes a *hold*: it locks those rows while the write runs (`isolation::skipping`).
+//!
+//! `Rerun` is the state of the statement's runs: whether a run can be taken back, and how many more are allowed. `Behavior` says
+//! whether the statement `skips` locked rows or `is_claim`. `Skipped` has the undecided rows that this run must pass.
 
 use crate::{
     capture::{Job, Ran, WriteError, capture_and_run},
@@ -22,8 +25,11 @@ use atone_proxy_isolation::lock_check::LockRequest;
 use atone_sql::mysql::analyze::Verb;
 use std::collections::BTreeSet;
 
-/// Whether a write's rows are checked before its reply. That holds for a claim, unless it autocommits and may wait, since
-/// Register then suffices. It also holds for any other write that can run again.
+/// Whether a write's rows are checked for global locks before its reply. That holds for a claim. The exception is an autocommit
+/// claim without SKIP LOCKED, for which the registration of its branch suffices. It also holds for any other write that can run
+/// again.
+///
+/// For a claim, this also sets up `rerun`. `has_written` says that the local transaction has written before.
 pub(crate) async fn is_checked_at_once(
     link: &mut Link,
     job: Job<'_>,
@@ -69,13 +75,16 @@ pub(crate) async fn run_and_check(
         _ => job,
     };
 
-    // Run it while the service account holds those rows.
+    // Run it while the service account holds those rows. An autocommit write whose text excludes them needs no hold.
     let hold = if planned.is_some() && job.autocommit { None } else { skipped.hold(link).await };
     let (ran, was_held) = Hold::run_while_held(hold, capture_and_run(link, branch, job)).await;
+
+    // A run has *missed* if it has got no rows through no fault of its own. It then runs again.
     let has_missed = match &ran {
-        // Without the hold, the write selects other rows than its image query did, and is kept from changing them.
-        // A text that excludes the rows selects the same ones either way.
+        // If the hold has ended early, the write selects other rows than its image query did, and is kept from changing them. A
+        // text that excludes the rows selects the same ones either way.
         Ok(_) => !was_held && planned.is_none() && branch.changes.len() == first,
+        // The server has ended a deadlock, and the proxy has not chosen this statement as a victim itself.
         Err(WriteError::Server(error) | WriteError::Failed(error)) => {
             error.code == DEADLOCK && !link.server.interrupts.is_victim()
         }

@@ -18,7 +18,8 @@ use std::time::Instant;
 
 /// How phase one has ended.
 pub(crate) struct Committed {
-    /// The server's reply to COMMIT, unless it was lost.
+    /// The server's reply to COMMIT, or the error for the client. `Ok(None)` means that the reply was lost, or that there was
+    /// nothing to commit.
     pub reply: Result<Option<Bytes>, ClientError>,
     /// Why it has failed, if it has.
     pub error: Option<CommitError>,
@@ -90,6 +91,8 @@ pub(crate) async fn check_empty(
     if branch.tables.is_empty() {
         return Ok(());
     }
+
+    // If a table has changed, `recapture` decides whether the change is harmless, as a new column may be.
     let last = &branch.specific.last_statement;
     let locked = last.locked.unwrap_or_else(Instant::now);
     let checked = match link.mysql.changed(&branch.tables, locked, last.opened).await {
@@ -102,8 +105,11 @@ pub(crate) async fn check_empty(
     checked.map_err(|error| ClientError::commit_failed(tx.xid(), &error))
 }
 
-/// Commits an autocommit statement whose reply was relayed or `held` except for its `end`, and completes that reply.
-/// Without a branch, it rolls back.
+/// Commits an autocommit statement whose reply was relayed, and completes that reply. Without a branch, or if the statement has
+/// failed, it rolls back.
+///
+/// `end` is the reply's last packet, which the client has not got yet. `held` has the packets before it if they were buffered,
+/// and is `None` if they were sent.
 pub(crate) async fn commit_relayed(
     link: &mut Link,
     tx: &mut Transaction,
@@ -146,6 +152,8 @@ pub(crate) async fn commit_branch(
     let Some(xid) = binding.xid() else { return Err(End::Done) };
     // The name of the XA transaction holds the branch's id.
     branch.id = link.server.xa().map_or(branch.id, |xa| xa.branch);
+
+    // The statement is past its waits for row locks. So the deadlock monitor need not watch it, and must no longer interrupt it.
     binding.set_paused(true);
     link.server.close_gate().await?;
 

@@ -40,7 +40,8 @@ pub(crate) async fn stop_write(
     stopped: WriteError,
     autocommit: bool,
 ) -> Result<Attempt, End> {
-    // Choose the client's error. `failed` is its code if the error is the server's own.
+    // Choose the client's error. `failed` is its code if the error is the server's own. `deadlock_handled` gives an error if the
+    // proxy has interrupted the statement as a deadlock victim. That replaces the server's, and aborts the transaction.
     let (payload, failed) = match (stopped, link.server.interrupts.deadlock_handled()) {
         (WriteError::End(end), _) => return Err(end),
         (WriteError::Refused(failure), _) => (link.error_payload(&failure), None),
@@ -55,6 +56,9 @@ pub(crate) async fn stop_write(
             (error.payload.to_vec(), Some(error.code))
         }
     };
+
+    // Roll back an autocommit write or an aborted transaction, but keep the server's error for SHOW WARNINGS. Otherwise the
+    // server may have rolled back by itself, which is checked.
     if autocommit || link.state.aborted().is_some() {
         if failed.is_some() {
             let diagnostics = Diagnostics::keep(&mut link.server, NO_ROWS, true).await?;
@@ -82,6 +86,8 @@ pub(crate) async fn no_table(
         return link.send_reply(&error.payload).await;
     }
     let plan = statement.plan();
+
+    // Only a write to that one temporary table, without a locking read, can be relayed.
     if !is_temporary(&shown) || plan.may_lock() || !plan.write().is_ok_and(|write| write.join.is_none()) {
         return link.fail(&error::no_table(&table.to_string())).await;
     }
@@ -172,6 +178,9 @@ pub(crate) async fn refuse_unknown(
     let text = statement.sql.text();
     let mode = statement.plan().mode();
     let is_multi_statement = statement.plan().may_be_multi_statement();
+
+    // Have the server prepare the text if it may reject it: several statements where the client has not enabled that, or one that
+    // looks malformed.
     if command.is_query()
         && (is_multi_statement && !link.server.multi_statements()
             || !is_multi_statement && may_be_syntax_error(text, mode))

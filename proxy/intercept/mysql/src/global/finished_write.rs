@@ -63,6 +63,8 @@ impl FinishedWrite {
                 Ok(Attempt::Answered)
             }
             Err(stopped) => {
+                // A failed write keeps the rows of earlier statements. If it was the first, the branch stays only if it has
+                // changes.
                 let keeps_branch = match place {
                     Place::Autocommit => false,
                     Place::OpensBranch => !branch.is_empty(),
@@ -91,7 +93,7 @@ async fn commit_autocommit_write(
         None => save_diagnostics(&mut link.server, &ran).await?,
     };
 
-    // What the write has read must not be undecided.
+    // What the write has read, as the SELECT of an INSERT does, must not be undecided. The check waits for those rows' writers.
     if let Check::Failed(failure) = check_sources(link, tx).await? {
         tx.roll_back(link).await?;
         return link.fail(&failure).await.map(|()| Attempt::Answered);

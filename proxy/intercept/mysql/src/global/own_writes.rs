@@ -3,6 +3,10 @@
 //! An XA branch stays prepared until the decision, so another connection does not see its writes, even in the same global
 //! transaction. A later read there would silently return the old rows. So each branch describes the rows that it has written, and
 //! a read fails unless its conditions exclude them.
+//!
+//! `WrittenRows` is that description. For each table it has either all rows, or the values that a write's condition gives to some
+//! columns. For example, after `UPDATE t SET n = 1 WHERE id = 5`, a read of `t` with `WHERE id = 6` passes. One with
+//! `WHERE id = 5` or without a condition fails.
 
 use crate::{
     link::{End, Link, Stop},
@@ -32,6 +36,9 @@ pub(crate) async fn describe_write(
     if plan.is_read() && plan.calls_only_built_ins() {
         return;
     }
+
+    // A write to one table that runs no stored code is described by its condition. Any other counts for all rows of each table
+    // that it may reach.
     if let (Some(target), Ok(write), Ok(values)) = (plan.sole_target(), plan.write(), &input.values)
         && plan.calls_only_built_ins()
         && let Ok(entry) = link.frontend.planner(settings, Scope::Global).entry(target).await
@@ -68,6 +75,8 @@ pub(crate) async fn check_read(
     }
     let Some(written) = tx.binding.prepared_writes().await? else { return Ok(()) };
     let settings = link.settings().await?;
+
+    // For a read, `written` in its reach lists the tables that it may use.
     let Reach::Tables(reached) = reach_by(link, &settings, statement).await else {
         return Err(ClientError::missed_own_write(None).into());
     };
@@ -111,7 +120,8 @@ async fn concerns_other_rows(
     Ok(true)
 }
 
-/// The value of a numbered marker or of a number.
+/// The value of an operand of a condition, which is a number or a marker such as `?3`. A marker has the index of one of the
+/// statement's `values`. The default `Constant` stands for an unknown value.
 fn constant(values: &Values, settings: &Settings, operand: &str) -> Constant {
     let Some(index) = operand.strip_prefix('?').and_then(|index| index.parse().ok()) else {
         return Constant::of_integer(operand.parse().ok());

@@ -57,8 +57,9 @@ impl Local for LocalTransaction<'_> {
         }
         check_restorable(self.server, self.mysql, branch, &after).await?;
 
-        // Note the rows that are orphans or adopters. An orphan refers to a parent that is missing. An adopter is a new parent
-        // whose children existed before it.
+        // Note the rows that are orphans or adopters, so that the undo does not take their missing parents for a conflict. An
+        // orphan refers to a parent that is missing. An adopter is a new parent whose children existed before it. Both can arise
+        // while foreign key checks are off.
         let relinked = branch.relinked_rows(&after);
         let rows: Vec<_> = relinked.iter().map(|(table, row)| (&*branch.tables[*table], &row.row)).collect();
         let orphans = self.mysql.orphans(&rows).await.map_err(CommitError::Backend)?;
@@ -90,6 +91,7 @@ impl Local for LocalTransaction<'_> {
         self.max_allowed_packet.saturating_sub(UNDO_OVERHEAD) / 2
     }
 
+    /// The INSERT of a part carries it in hexadecimal too. 4096 bytes are left for the rest of that statement.
     fn part_limit(&self) -> usize {
         self.max_allowed_packet.saturating_sub(4096) / 2
     }
@@ -110,7 +112,9 @@ impl Local for LocalTransaction<'_> {
             [&start, &hex(part), ")"].concat()
         };
         let mut inserts: Vec<String> = undo.parts.iter().enumerate().map(insert).collect();
-        // A late write has no record.
+
+        // A *late* write, whose global transaction has committed already, has no record. `DO 0` then takes the place of the
+        // INSERT.
         let first = if inserts.is_empty() { "DO 0".to_owned() } else { inserts.remove(0) };
         for rest in inserts {
             match self.server.query_one(&rest).await {
@@ -122,7 +126,8 @@ impl Local for LocalTransaction<'_> {
             }
         }
 
-        // An XA transaction is prepared or committed before the client's own statement runs.
+        // An XA transaction is prepared or committed before the client's own statement runs. On MySQL, XA PREPARE replaces a
+        // statement that only commits.
         let end_xa = self.server.xa().map(|xa| xa.end(undo.prepare.is_some(), self.mysql.is_mariadb()));
         let mut sql = [&first, "; ", &end_xa.unwrap_or_default()].concat();
         if undo.prepare.is_some() && self.only_commits && !self.mysql.is_mariadb() {
@@ -143,7 +148,8 @@ impl Local for LocalTransaction<'_> {
                 self.server.packets.close().await;
                 CommitAttempt::InDoubt
             }
-            // An error from COMMIT does not prove the outcome, so the guard insert resolves it.
+            // An error from COMMIT does not prove the outcome. Phase one then finds it out by trying to insert a guard row in the
+            // place of the undo record.
             [QueryResult::Ok(..), .., QueryResult::Error(_)] => {
                 self.roll_back_local_transaction().await;
                 CommitAttempt::InDoubt
@@ -169,6 +175,8 @@ async fn adopters(
     after: &AfterImages,
 ) -> Result<Vec<(usize, Datum)>, CommitError> {
     let wanted: Vec<bool> = branch.tables.iter().map(|entry| mysql.may_adopt(entry)).collect();
+
+    // A row is new if the first change with its key has added it.
     let mut seen = BTreeSet::new();
     let mut new = Vec::new();
     for change in branch.changes.iter().filter(|change| wanted[change.table()]) {

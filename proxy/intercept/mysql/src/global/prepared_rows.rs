@@ -1,7 +1,11 @@
 //! Keeps a write from passing over the rows of a prepared XA branch of its own global transaction.
 //!
-//! At READ COMMITTED, InnoDB's UPDATE skips a locked row unless its last committed version matches. A locking read with
-//! the same condition waits for the row, as a DELETE does. `PreparedWait` then ends that wait with an error.
+//! Such a branch keeps its row locks, and its changes are invisible until the decision. At READ COMMITTED, InnoDB's UPDATE skips
+//! a locked row unless its last committed version matches. So if the prepared branch has set `state = 'paid'`, a later
+//! `UPDATE … WHERE state = 'paid'` in the same global transaction would silently miss that row.
+//!
+//! A locking read with the same condition waits for the row, as a DELETE does. So the proxy runs one ahead of the UPDATE. That
+//! wait could never end, so `PreparedWait` notices it, and fails the statement.
 
 use crate::{
     capture::{WriteError, rows_of},
@@ -73,7 +77,8 @@ pub(crate) async fn lock_ahead(
     Ok(())
 }
 
-/// Whether the write is an UPDATE that may skip a locked row. A join and a lookup by primary key always wait.
+/// Whether the write is an UPDATE that may skip a locked row. A join and a lookup by primary key always wait. `pinned` has the
+/// columns to which the condition gives one value.
 async fn may_skip_own_rows(link: &Link, write: &Write, settings: &Settings) -> Result<bool, BackendError> {
     if write.verb != Verb::Update || write.join.is_some() {
         return Ok(false);

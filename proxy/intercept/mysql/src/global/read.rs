@@ -1,4 +1,8 @@
 //! Reads in a global transaction. A locking read takes global locks on its rows.
+//!
+//! The steps of a locking read are in `isolation::locked_rows`. The proxy first locks the rows with a *key query* of its own, and
+//! checks them for global locks. Then it runs the client's read, and verifies that this has returned the same rows. The branch
+//! records their keys, and phase one takes the global locks.
 
 use super::{
     call::relay_call,
@@ -42,7 +46,10 @@ pub(crate) async fn read_in_global(
         tx.show_statement(statement.plan());
     }
     let mut planner = link.frontend.planner(&settings, Scope::Global);
-    // A locking read may be evaluated twice. A prepared one calls the functions of the schema that it was prepared in.
+
+    // A plain read may call routines that write only excluded tables. A locking read may not, because its condition also runs in
+    // the key query. Nor may a read that was prepared under other settings, since it calls the functions of the schema that it
+    // was prepared in.
     if !locks && link.reads_as(&statement.command, &settings) {
         planner.accept_routines(&link.resource.rules);
     }
@@ -56,7 +63,8 @@ pub(crate) async fn read_in_global(
             run_in_xa(link, tx, statement).await?;
         }
         Ok(Calls::OnlyRead) if locks => {
-            // More than a semicolon after it would make the server send a second result.
+            // Cut off the statement's final semicolon and what follows it. More than a semicolon would make the server send a
+            // second result.
             let unterminated = statement.unterminated().filter(|_| statement.plan().may_be_multi_statement());
             let unterminated = unterminated
                 .and_then(|command| Some(Statement::derived(command.clone(), link.sql_of(&command)?)));
@@ -90,7 +98,7 @@ async fn lock_and_read(
         return Box::pin(read_unprotected(link, tx, statement, &read.plan.keyless)).await.map(answered);
     }
 
-    // Wait for its rows, and lock them.
+    // Wait for its rows, and lock them. Its tables are enlisted first, so that local writes to them are checked for global locks.
     for (entry, _) in read.tables() {
         link.resource.enlist(&entry.name).await;
     }
@@ -170,7 +178,9 @@ async fn return_rows(
     if relayed.outcome.error.is_none()
         && !matches!(found_others(link, read, &relayed, &taken, run).await?, OtherRows::None)
     {
-        // No other session can have changed the locked rows, so a read that misses some has compared a parameter in another way.
+        // No other session can have changed the locked rows. So a read that misses some has compared a parameter in another way
+        // than the key query has compared its literal. That does not follow if its rows may change by themselves: with the time
+        // or a subquery (`drifts`), with SKIP LOCKED, or with LIMIT.
         let parameters = link.params_of(&read.statement.command).unwrap_or_default();
         let locking = &read.plan.locking;
         let is_converted = !(locking.drifts || locking.skips || locking.limit.is_some())
@@ -201,7 +211,7 @@ async fn return_rows(
         };
     }
 
-    // In autocommit, save the read's warnings and run phase one.
+    // In autocommit, save the read's warnings and run phase one. Unless an OK packet has ended the rows, warnings are assumed.
     let has_ok = !relayed.failed() && link.server.deprecates_eof();
     let warned = !has_ok || OkPacket::read(&end.payload).is_none_or(|ok| ok.warnings > 0);
     let diagnostics = Diagnostics::keep(&mut link.server, NO_ROWS, warned).await?;

@@ -49,6 +49,9 @@ fn check_storable(branch: &Branch, after: &AfterImages) -> Result<(), CommitErro
     for (change, result) in branch.changes.iter().zip(branch.results_of_changes(after)) {
         let entry = &branch.tables[change.table()];
         let Some(before) = change.before_image() else { continue };
+
+        // `result` is the row as this change has left it. The undo of an UPDATE need not write a column that is unchanged, but
+        // any other undo writes the whole row.
         let result = result.filter(|_| matches!(change, Change::Updated(..))).map(|image| &image.row);
         if let Some(column) = entry.unstorable_column(&before.row, result) {
             let why = format!(
@@ -62,7 +65,8 @@ fn check_storable(branch: &Branch, after: &AfterImages) -> Result<(), CommitErro
     Ok(())
 }
 
-/// Gives the branch what its undo needs of the session. Fails with `Unrestorable` if that would not be enough.
+/// Gives the branch what its undo needs of the session, which is mainly the time zone. Fails with `Unrestorable` if the undo
+/// would not be exact even so.
 pub(crate) async fn check_restorable(
     server: &mut ServerConnection,
     mysql: &MySql,

@@ -1,5 +1,12 @@
 //! What phase one does for the triggers that a branch's undo would fire. It notes the writer's time zone for them, and has the server
 //! confirm that they would leave the before images unchanged.
+//!
+//! On MySQL an undo cannot turn triggers off. There are two hazards:
+//!
+//! * A trigger may assign a column of its own row, as in `SET NEW.name = TRIM(NEW.name)`. A *row check* has the server confirm
+//!   that this would not change a before image.
+//! * A trigger may keep a copy or a sum in another table, and find the row there by a *locating column*. If it uses only that
+//!   column's old or only its new value, the undo of an UPDATE of that column would reach another row.
 
 use crate::{
     link::{QueryResult, ServerConnection},
@@ -33,6 +40,8 @@ pub(crate) async fn prepare_undo(
     after: &AfterImages,
 ) -> Result<(), CommitError> {
     check_locating_columns(branch, after)?;
+
+    // `by_undo` has the events that the undo of a kind of statement fires, such as DELETE for an INSERT.
     let undo_fires_trigger = with_triggers(branch).any(|(at, entry)| {
         let written = VERBS.into_iter().filter(|verb| !rows_written(branch, at, *verb).is_empty());
         let mut events = written.flat_map(|verb| Firing::of(verb, entry).by_undo);

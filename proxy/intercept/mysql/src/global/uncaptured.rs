@@ -2,6 +2,9 @@
 //! before the branch is prepared.
 //!
 //! In an XA transaction the server refuses whatever would commit, so a procedure needs no fence.
+//!
+//! A statement's *reach* is the tables that it may write, directly or through triggers and routines. A *fence* keeps global
+//! transactions out of whole tables while a procedure runs that may commit.
 
 use super::own_writes::describe_write;
 use super::{commit::commit_relayed, failure::stop_write, prepared_rows::lock_ahead, xa::start_xa};
@@ -70,12 +73,16 @@ pub(crate) async fn run_uncaptured(
         Err(stop) => return link.stop(stop).await,
     }
     tx.show_statement(plan);
+
+    // Lock its rows first, if it could otherwise pass over those of a prepared branch of its own global transaction.
     if let Err(stopped) = Box::pin(lock_ahead(link, tx, statement, &settings)).await {
         return stop_write(link, tx, stopped, autocommit).await.map(drop);
     }
 
     // Note in the branch which tables the statement may write, through its triggers and routines too.
     let reach = reach_by(link, &settings, statement).await;
+
+    // A statement such as CALL may also change the session's settings.
     if !stays_within(link, plan) {
         link.settings.note_effect(plan.effect(), Some(sql.text()));
     }
@@ -84,7 +91,9 @@ pub(crate) async fn run_uncaptured(
     // It counts even if it fails: a procedure may have written before its error.
     branch.xa.get_or_insert_default().reach(&reach);
     describe_write(link, statement, &settings, &reach, &mut branch.written_rows).await;
-    // It may change the rows that were inserted earlier. If some are not found, phase one checks their table.
+
+    // The statement may change the rows that were inserted earlier, so those are read first. If some are not found, phase one
+    // checks their table.
     if let Err(CommitError::Database(error)) = read_inserts(&mut link.server, &mut branch, None).await {
         tx.branch = Some(branch);
         return tx.report_server_error(link, error, false).await;

@@ -1,4 +1,8 @@
 //! Runs one INSERT, UPDATE or DELETE in a global transaction, and captures its rows for the branch. `finished_write` then replies.
+//!
+//! `WriteInput` is the statement with its values and the session's settings. `Rerun` says whether a run can be taken back and
+//! repeated. The result `Attempt::Repeat` asks the caller for that next run. A row is *hidden* from the write if it met the
+//! condition until another transaction's undecided change.
 
 use super::{
     claim::{is_checked_at_once, run_and_check},
@@ -38,7 +42,8 @@ pub(crate) async fn write_in_global(
     let autocommit = link.state.autocommits();
     let job = Job { plan: &plan, statement, shared: &input.sql.plan, settings: &input.settings, autocommit };
 
-    // Prepare the tables that it writes and reads.
+    // Enlist the tables that it writes. A write that also reads other tables is refused if it could miss the rows of a prepared
+    // branch of its own global transaction.
     enlist(link, &plan).await;
     let write = &plan.write;
     if !write.has_query && write.join.is_none() && write.rows.query.is_none() {
@@ -152,7 +157,9 @@ async fn check_before_phase_one(
     Ok(checked?)
 }
 
-/// Enlists the tables that a global write may change. Register would have to wait for unchecked writes that wait for its rows.
+/// Enlists the tables that a global write may change, so that local writes to them are checked for global locks. The registration
+/// of the branch would enlist them too. But it would have to wait for the unchecked local writes that are running, and those may
+/// be waiting for this write's row locks.
 async fn enlist(link: &Link, plan: &RunPlan) {
     let joined = plan.targets();
     for entry in joined.iter().map(|target| &target.entry).chain([&plan.entry]) {

@@ -23,6 +23,8 @@ pub(crate) async fn start_xa(
     let Some(xid) = tx.binding.joined() else { return Ok(()) };
     let state = &link.state;
     let autocommit = link.state.autocommits();
+
+    // It is an XA transaction of this xid already, or it cannot become one.
     if link.server.xa().is_some_and(|xa| xa.xid == xid)
         || state.aborted().is_some()
         || state.read_only()
@@ -34,7 +36,8 @@ pub(crate) async fn start_xa(
     // A restart would lose the transaction's writes, its locks and the protection of its reads.
     let written = tx.branch.is_some() || has_local_writes;
     if !autocommit && (written || tx.beginning.pinned || reads_are_protected(&mut link.server, tx).await?) {
-        // The name of an open one belongs to another xid.
+        // An ordinary transaction stays as it is. An open XA transaction has another xid in its name, so the statement is
+        // refused.
         return link.server.xa().map_or(Ok(()), |_| Err(ClientError::misuse(ALREADY_WRITTEN).into()));
     }
     if link.server.xa().is_some() {
@@ -45,6 +48,8 @@ pub(crate) async fn start_xa(
     let branch = atone_proxy_io::ids::branch();
     let name = link.resource.backend.xa_name(xid, branch);
     let mut statements = Vec::new();
+
+    // If the proxy has not sent the client's BEGIN yet, there is nothing to roll back.
     if !link.take_deferred_begin() && !autocommit {
         statements.push(ROLLBACK.to_owned());
         statements.extend(tx.beginning.level.map(|level| format!("SET TRANSACTION ISOLATION LEVEL {level}")));

@@ -2,6 +2,9 @@
 //!
 //! The server sees the proxy's address and connection. So an account such as `'app'@'10.0.0.%'`, or one with `REQUIRE SSL`, would
 //! admit any client of the proxy. `Masking` says which properties of the client the server cannot see.
+//!
+//! The flags of `Masking` say that the server sees the proxy's `address`, its `encryption`, its `socket_user` or its
+//! `certificate` in place of the client's. A `Login` is one account of the server, with its rules.
 
 use atone_proxy_branch::{ClientError, ErrorKind};
 use atone_proxy_database::{Login, MySql};
@@ -64,6 +67,8 @@ impl AccountCheck<'_> {
         for login in &logins {
             refused.extend(self.objection(login).await.map(|reason| (login, reason)));
         }
+
+        // `logins` may include anonymous accounts. The message names an account with the user's own name, if one is refused.
         match refused.iter().max_by_key(|(login, _)| login.user == user) {
             None => Precheck::Admit(logins),
             Some((login, reason)) if refused.len() == logins.len() => {
@@ -154,6 +159,7 @@ pub(crate) async fn current_user(database: &mut Packets, capabilities: u32) -> i
         let mut reader = PayloadReader(&packet.payload);
         match packet.payload.first() {
             Some(0xff) => return Ok(String::new()),
+            // This is the EOF packet after the column definition. 0xff is an error.
             Some(0xfe) => {}
             // Of the other packets, only the row is a single string with an @.
             _ => {
@@ -172,6 +178,8 @@ pub(crate) async fn current_user(database: &mut Packets, capabilities: u32) -> i
 /// reverse lookup, and never match.
 async fn host_matches(pattern: &str, client: IpAddr) -> bool {
     let pattern = pattern.to_ascii_lowercase();
+
+    // A network has a prefix length or a mask, as in `10.0.0.0/8` or `10.0.0.0/255.0.0.0`.
     if let Some((address, mask)) = pattern.split_once('/') {
         let masked = || IpNet::with_netmask(address.parse().ok()?, mask.parse().ok()?).ok();
         return pattern.parse().ok().or_else(masked).is_some_and(|network: IpNet| network.contains(&client));
@@ -182,6 +190,8 @@ async fn host_matches(pattern: &str, client: IpAddr) -> bool {
     if pattern == "localhost" || pattern.contains('%') || pattern.parse::<IpAddr>().is_ok() {
         return false;
     }
+
+    // What remains is a host name.
     let found = tokio::net::lookup_host((pattern.as_str(), 0)).await;
     found.is_ok_and(|mut found| found.any(|address| address.ip().to_canonical() == client))
 }

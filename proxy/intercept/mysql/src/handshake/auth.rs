@@ -38,6 +38,7 @@ pub(crate) struct AuthExchange<'a> {
     pub to_database: u8,
     /// The capabilities that client and server agreed on.
     pub capabilities: u32,
+    /// The state of the authentication plugin's exchange. It says what to do with each packet.
     pub method: &'a mut Method,
 }
 
@@ -149,6 +150,8 @@ impl AuthExchange<'_> {
                 let packet = self.client.packet(HANDSHAKE_LIMIT).await?;
                 self.to_client = packet.sequence.wrapping_add(1);
                 let action = self.method.on_client(&packet.payload, legs);
+
+                // The proxy itself answers a request for the public key, so the client goes on at once.
                 clients_turn = action == FromClient::GiveKey;
                 if let Some(failure) = self.on_client(&packet.payload, action).await? {
                     return Ok(Ending::Failure(failure));
@@ -170,10 +173,12 @@ impl AuthExchange<'_> {
                     (FromDatabase::Pass, Some(0x00)) => return Ok(Ending::Ok(packet.payload)),
                     (FromDatabase::Pass, Some(0xff)) => return Ok(Ending::Error(packet.payload)),
                     (FromDatabase::Pass, _) => {
+                        // `FAST_SUCCESS` expects no answer, because the server's OK follows.
                         clients_turn = *packet.payload != FAST_SUCCESS;
                         self.send_to_client(&packet.payload).await?;
                     }
                     (FromDatabase::Encrypt(password), _) => {
+                        // The packet has the server's public key after its first byte. `mixed` XORs the password with the nonce.
                         let hidden = encrypt(&packet.payload[1..], &mixed(&password, self.method.nonce()));
                         let hidden =
                             hidden.ok_or_else(|| malformed("the database's public key cannot be read"))?;
@@ -192,6 +197,7 @@ impl AuthExchange<'_> {
         match action {
             FromClient::Pass => self.send_to_database(packet).await?,
             FromClient::GiveKey => {
+                // The byte 1 marks a packet with further authentication data.
                 let mut result = vec![1];
                 result.extend(self.frontend.password_key.pem()?.as_bytes());
                 self.send_to_client(&result).await?;

@@ -66,6 +66,7 @@ pub(crate) async fn authenticate(
     let mut reply = tokio::select! {
         biased;
         reply = client.lone_packet(HANDSHAKE_LIMIT) => reply?,
+        // A client that stays silent must give its place to one that waits.
         () = ticket.displaced() => {
             client.send(&error::too_many_connections(Full::Unauthenticated), 2).await?;
             return Ok(None);
@@ -119,6 +120,8 @@ pub(crate) async fn authenticate(
     if !method.first_may_pass(legs(frontend, &client, &database)) {
         return refuse(client, error::cleartext_password_refused()).await;
     }
+
+    // The greeting has the sequence id 0, and a TLS request has taken 1.
     let (request, to_database) = frames(&own, if database.is_tls() { 2 } else { 1 });
     let exchange = AuthExchange {
         frontend,

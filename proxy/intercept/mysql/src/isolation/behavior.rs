@@ -1,10 +1,18 @@
 //! Judges what a statement may do if the proxy cannot know the keys of its rows, as for a CALL or a write with triggers.
 //!
-//! The judgement rests on keywords: those of the statement, and those of the views, routines and triggers that it runs. For
-//! example, `IGNORE` means that it may skip a duplicate. The result says how the statement is checked after it has run, and
-//! whether it can run again.
+//! The judgement rests on keywords: those of the statement (`own`), and those of the views, routines and triggers that it runs
+//! (`inner`). For example, `IGNORE` means that it may skip a duplicate. The result says how the statement is checked after it has
+//! run, and whether it can run again.
 //!
-//! A statement's *trace* is what it leaves on the rows that it has met: only changes, or also locks on unchanged rows.
+//! The check must find the undecided rows on which the statement has depended. A statement's *trace* says what it has left on
+//! those rows, and so how they can be recognized:
+//!
+//! * `Changes`: it has changed each of them.
+//! * `ExclusiveLocks`: it may have left some unchanged but locked, by storing the value that a row had, or by FOR UPDATE.
+//! * `AnyLocks`: it may have only a shared lock on some, by skipping a duplicate, or by FOR SHARE.
+//!
+//! A *search* is a use of a table in which a statement chooses rows by a condition. It shows which rows an undecided change may
+//! have hidden. A *second run* takes the statement back and repeats it, after it has met an undecided row.
 
 use super::rerun::{Rerun, Restart, Skips};
 use crate::plan::Literals;
@@ -51,6 +59,8 @@ pub(crate) struct Behavior {
 
 impl Behavior {
     /// Judges a statement together with the stored code that it runs. `params` are those of a prepared statement's execution.
+    /// `own` says whether the searches of its own text are `Wanted`, or were `Awaited` by its plan already. If the settings, the
+    /// text or the stored code are not known, the result is the default.
     pub(crate) async fn of(
         link: &Link,
         settings: Option<&Settings>,
@@ -61,6 +71,8 @@ impl Behavior {
         let Some(settings) = settings else { return Ok(Self::default()) };
         let mysql = &link.mysql;
         let sent = link.sql_under(sql, settings);
+
+        // An EXECUTE is judged by the text that it runs, in the schema that this was prepared in.
         let (sql, schema) = executed_in(link, &sent.plan, settings).unwrap_or((sent, &settings.schema));
         let schema = schema.as_ref().map(|schema| schema.to_lowercase());
         let plan = &sql.plan;
@@ -80,7 +92,9 @@ impl Behavior {
             behavior.searches =
                 mysql.searches_reached(objects, schema.as_deref(), sql.plan.code(), own).await?;
         }
-        // MySQL ignores SKIP LOCKED in a function.
+
+        // MySQL ignores SKIP LOCKED in a function. So it does not count if the words may come only from a function that the
+        // statement calls.
         let is_call = plan.starts_with(&["CALL"]);
         if !(mysql.is_mariadb() || is_call || objects.called.is_empty() || plan.has_skip_locked()) {
             behavior.skips = None;
@@ -111,13 +125,16 @@ impl Behavior {
             })
         };
 
-        // Find its trace. `leaves_rows` says that it may lock a row exclusively and leave it unchanged.
+        // Find its trace. `leaves_rows` says that it may lock a row exclusively and leave it unchanged, without its reply showing
+        // that. A locking read does so, and so may an UPDATE in stored code, a REPLACE and an ON DUPLICATE KEY UPDATE.
         let only_locks = plan.may_lock() && !((is("UPDATE") || is("DELETE")) && has_one_table());
         let leaves_rows = only_locks || says(inner, "update") || has("replace duplicate");
         // LOAD DATA LOCAL skips duplicates, and so may a routine's error handler.
         let skips_duplicates = has("ignore local handler");
         let trace = match () {
             () if skips_duplicates || has("share") => Trace::AnyLocks,
+            // An UPDATE may store the values that a row has. A DELETE gets here with that word only from a FOR UPDATE of its own
+            // rows.
             () if leaves_rows || has("update") && !is("DELETE") => Trace::ExclusiveLocks,
             () => Trace::Changes,
         };
@@ -130,6 +147,8 @@ impl Behavior {
         let are_plain = variables
             .iter()
             .all(|name| name.bytes().all(|b| b.is_ascii_alphanumeric() || b"@_$.".contains(&b)));
+
+        // `lasts` rules out a second run. `next` with `value` is MariaDB's `NEXT VALUE FOR` a sequence.
         let lasts = has(LASTING) || has("next") && has("value") || says(own, DIAGNOSTICS);
         let state = variables.into_iter().chain(has("last_insert_id").then(|| "LAST_INSERT_ID()".into()));
         Some(Self {
@@ -150,8 +169,11 @@ impl Behavior {
         })
     }
 
-    /// Prepares for a second run. Only a claim is worth the round trip that saves session state, and in a transaction only a
-    /// claim is checked in time.
+    /// Tells `rerun` how the statement can be taken back for a second run, unless it has been told already. `has_written` says
+    /// that the local transaction has written before.
+    ///
+    /// Only a claim is worth the round trip that saves session state, and in a transaction only a claim is checked in time. So
+    /// any other statement can run again only if it autocommits and has no such state.
     pub(crate) async fn set_up(
         &self,
         rerun: &mut Rerun,

@@ -1,7 +1,16 @@
 //! The steps of a locking read, inside or outside a global transaction: reserve its rows, lock and check them, run the read, and
 //! verify that it has returned no others.
 //!
-//! `super::locking_reads` explains the method, and the *key query* that takes the row locks before the read runs.
+//! The proxy takes the row locks with a *key query* of its own, which has the read's condition and returns the rows' keys. The
+//! client's read runs only once no other global transaction holds one of them. If the read could find other rows than the key
+//! query did, it is *restricted*: rewritten to name those keys. `super::locking_reads` has `Read` and `LockedRows`.
+//!
+//! `Rerun` is the state of the statement's runs. The plan's `locking` describes the read:
+//!
+//! * `exclusive`: it has FOR UPDATE. `skips`: it has SKIP LOCKED. `waits`: it has neither SKIP LOCKED nor NOWAIT.
+//! * `plain`: it returns one row for each table row or join match, with no aggregation.
+//! * `outer`: it has an outer join.
+//! * `nested`: the locking read is a derived table of a larger read.
 
 use super::guards::await_children;
 use super::{
@@ -62,6 +71,8 @@ pub(crate) async fn reserve_read(
     let expected =
         Expected { reservation, sql, values, settings, is_counter_update: false, is_nowait: !locking.waits };
     let reserved = Box::pin(reserve_expected(link, tx, expected)).await?;
+
+    // A read FOR UPDATE also waits for the undecided children of its rows.
     if reserved != Reserved::Refused
         && locking.exclusive
         && locking.waits
@@ -73,6 +84,9 @@ pub(crate) async fn reserve_read(
 }
 
 /// Whether [`try_lock_rows`] suits the read, and another row may have come first since it reserved its rows, as in a queue.
+///
+/// Another row can come first if the read has a LIMIT and does not name its row by key. `try_lock_rows` adds NOWAIT to a plain
+/// FOR UPDATE in an open transaction. That needs MySQL, because on MariaDB the error may end the transaction.
 fn may_meet_new_rows(link: &Link, tx: &Transaction, read: &Read<'_>) -> bool {
     let locking = &read.plan.locking;
     locking.limit.is_some()
@@ -100,7 +114,8 @@ pub(crate) async fn lock_and_wait(
     let locking = &read.plan.locking;
     let autocommit = link.state.autocommits();
     if !rerun.is_set_up() {
-        // Otherwise it takes a round trip to learn whether a transaction is open.
+        // Find out once how a run can be taken back. A read without SKIP LOCKED does so only if it has waited already, or if it
+        // is known whether a transaction is open. Otherwise it takes a round trip to learn that.
         let is_known =
             link.state.autocommit() || link.state.in_transaction() || reserved == Reserved::AfterWait;
         let may_restart = locking.skips || locking.waits && is_known;
@@ -114,7 +129,8 @@ pub(crate) async fn lock_and_wait(
         return Ok(locked);
     }
 
-    // Take the row locks.
+    // Take the row locks. A read that cannot give them back first tries without waiting. If it meets a row lock, its next run
+    // reserves that row before it waits.
     let taken = if !rerun.is_possible() && may_meet_new_rows(link, tx, read) && rerun.may_probe(reserved) {
         let Some(taken) = try_lock_rows(link, read, max_rows).await? else {
             rerun.met_row_lock();
@@ -170,6 +186,8 @@ pub(crate) async fn found_others(
     // opens no cursor, and clients then read its rows at once.
     let counted =
         read.plan.locking.plain && (run == ReadRun::OnItsRows || !read.statement.command.opens_cursor());
+
+    // A restricted read cannot find other rows, unless the read around a derived table locks further tables.
     let restricted = run == ReadRun::OnItsRows
         && read
             .plan
@@ -180,7 +198,9 @@ pub(crate) async fn found_others(
     if run == ReadRun::Unverified || counted && relayed.rows != taken.count {
         return Ok(OtherRows::Possible);
     }
-    // With too many rows the whole table was checked.
+
+    // An equal count is a proof too, except in an outer join, where a new row can take the place of NULLs. The count `u64::MAX`
+    // means that there were too many rows, so the whole table was checked.
     if restricted || counted && !read.plan.locking.outer || taken.count == u64::MAX {
         return Ok(OtherRows::None);
     }

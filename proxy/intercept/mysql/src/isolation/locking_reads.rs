@@ -8,6 +8,10 @@
 //!
 //! A read that could find other rows a moment later is restricted to the keys of its key query. It uses their index, so
 //! that the server does not lock every row.
+//!
+//! The plan's `locking` describes the read. `single` means that it reads one table, `skips` that it has SKIP LOCKED, and `nested`
+//! that it is a derived table of a larger read. It `drifts` if its rows may depend on something that it does not lock: the time,
+//! a subquery or an unknown function.
 
 use crate::{
     link::{Command, HeldReply, Link},
@@ -64,7 +68,11 @@ fn can_tell_locks(link: &Link, command: &Command, sql: &Sql, settings: &Settings
     settings.unreadable.is_none() && sql.is_readable() && link.reads_as(command, settings)
 }
 
-/// Whether a locking read returns only rows that it is known to lock. `sql` is the read under these settings.
+/// Whether a locking read returns only rows that it is known to lock. It then needs no check as a plain read. `sql` is the read
+/// under these settings.
+///
+/// That is not known under LOCK TABLES, with `session_track_transaction_info`, with `sql_select_limit` or with a cursor. Nor does
+/// it hold if the read also uses tables that it does not lock (`reads_more`).
 pub(crate) fn only_locks(link: &Link, command: &Command, sql: &Sql, settings: &Settings) -> bool {
     !link.state.tables_locked()
         && !link.state.is_tracked()
@@ -107,7 +115,8 @@ pub(crate) async fn analyze_read<'a>(
     };
     let mut read = Read { xid, statement, plan, values, added_at: None, takes_image: false };
 
-    // The reply to a read with added columns is held back and edited, so it must be one plain result of one row.
+    // The reply to a read with added columns is held back and edited, so it must be one plain result of one row. The columns are
+    // inserted into the client's own bytes, so the analysed text must not be a converted copy of those.
     let is_own_text = sql.text().as_ptr() == statement.sql.text().as_ptr();
     let has_plain_reply = !command.opens_cursor() && !link.has_long_data(command) && !link.state.is_tracked();
     if let (Some(added), [(entry, _)]) = (&read.plan.added, read.tables())
@@ -169,6 +178,8 @@ impl Read<'_> {
     /// Whether the unchanged read may return the same number of rows, but different ones.
     pub(crate) fn may_find_others(&self, taken: &LockedRows) -> bool {
         let locking = &self.plan.locking;
+
+        // A join that has found fewer rows than its LIMIT has found all that match, so the LIMIT has chosen nothing.
         let all_fit = !locking.single
             && locking.nested.is_none()
             && self.row_limit().is_some_and(|limit| taken.count < limit);
