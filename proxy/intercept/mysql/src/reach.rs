@@ -2,6 +2,9 @@
 //!
 //! The reach is judged only by the names in the statement, so it works for statements that the proxy cannot analyse. If even
 //! those do not tell, as for dynamic SQL, the reach is the whole database.
+//!
+//! The catalog's `writers` are the stored functions, and the views that call one or lock rows. `had_writing_views` says whether
+//! the last load found any such view. Usually there is none, and a read without a call then needs no lookup.
 
 use super::{
     link::{End, Link},
@@ -30,12 +33,15 @@ pub(crate) async fn calls_writers(link: &mut Link, sql: &Sql) -> Result<bool, En
 pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect, End> {
     let sql = link.certain_sql(sql).await?;
     let Some(names) = sql.plan.names() else { return Ok(SideEffect::Writes) };
+
+    // Without a call, only a view could hide a write or a lock.
     let by_view = names.called.is_empty();
     if by_view && (names.all.is_empty() || !link.mysql.catalog.had_writing_views()) {
         return Ok(SideEffect::Nothing);
     }
-    // Reads continue while the service account is disconnected. Without a call, only a view could hide a
-    // write.
+
+    // If the catalog cannot be read, a call counts as a write. A read without one goes on, so that reads continue while the
+    // service account is disconnected.
     let unknown = if by_view { SideEffect::Nothing } else { SideEffect::Writes };
     let Ok(mut writers) = link.mysql.writers(names, None, false).await else {
         return Ok(unknown);
@@ -60,6 +66,7 @@ pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect
 pub(crate) async fn reach_of(link: &mut Link, statement: &Statement) -> Result<Reach, End> {
     let settings = match link.settings.current() {
         Some(known) => known.clone(),
+        // This client would see the settings query in its transaction's tracked state.
         None if link.state.is_tracked() && !link.state.autocommits() => {
             return Ok(reach_without_query(link, &statement.sql).await);
         }
@@ -89,6 +96,8 @@ pub(crate) async fn reach_by(link: &Link, settings: &Settings, statement: &State
         return Reach::Everything;
     }
     let plan = &sql.plan;
+
+    // The EXECUTE of a plain read reaches nothing, unless a view may write.
     let reads = executes
         && plan.facts().kind == Kind::Read
         && plan.calls_no_stored_function(link.mysql.is_mariadb())
@@ -96,7 +105,9 @@ pub(crate) async fn reach_by(link: &Link, settings: &Settings, statement: &State
     if reads && !link.mysql.catalog.had_writing_views() {
         return Reach::only([].into());
     }
-    // In Oracle mode a function is called without parentheses.
+
+    // `objects` has only the names that may be tables, views or routines. In Oracle mode a function is called without
+    // parentheses, so there every name counts. A name outside ASCII can be looked up only if it is UTF-8.
     let names = if settings.unreadable.is_none() { plan.objects() } else { plan.names() };
     let names = names.filter(|names| settings.is_utf8() || names.all.iter().all(|n| n.is_ascii()));
     let Some(names) = names else { return Reach::Everything };
@@ -117,7 +128,7 @@ async fn reach_without_query(link: &Link, sql: &Sql) -> Reach {
     link.mysql.reach(names, schema.as_deref(), only_deletes(plan)).await
 }
 
-/// Whether the statement is a single DELETE.
+/// Whether the statement is a single DELETE. That adds no references, so the parents of its tables need no check.
 fn only_deletes(plan: &Plan) -> bool {
     plan.starts_with(&["DELETE"]) && !plan.may_be_multi_statement()
 }

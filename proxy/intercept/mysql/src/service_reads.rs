@@ -17,7 +17,7 @@ use atone_sql::table::Table;
 use quick_cache::Equivalent;
 use std::time::{Duration, Instant};
 
-/// A statement that waits longer for its read runs without it.
+/// How long a read waits for one of the service account's permits. After that, the client's statement runs without it.
 const READ_QUEUE_WAIT: Duration = Duration::from_secs(1);
 /// How long it is remembered that an account may run a query.
 const RIGHTS_TTL: Duration = Duration::from_secs(60);
@@ -55,7 +55,10 @@ pub(crate) async fn may_read_table(link: &mut Link, table: &Table) -> Result<boo
     may_select(link, table, "*").await
 }
 
-/// Leaves the values out of the proof for these rows, unless the session may read the compared columns. A client can time a wait.
+/// Drops the condition of these rows, unless the session may read the columns that it compares.
+///
+/// The proxy waits only for undecided rows that meet the condition. A client could time that wait, and so learn values that it
+/// may not read. Without the condition, any undecided row of the table counts.
 pub(crate) async fn limit_to_readable(link: &mut Link, rows: &mut Restricted) -> Result<(), End> {
     if let Some(query) = query_of_compared_columns(rows)
         && !may_run(link, &query).await?
@@ -83,7 +86,8 @@ impl Equivalent<(String, String)> for AccountAndQuery<'_> {
     }
 }
 
-/// Whether the session may run a query on one table. Like the result of [`is_allowed`], a yes is cached for its account.
+/// Whether the session may run a query on one table. The server checks that when it prepares the query. Like the result of
+/// [`is_allowed`], a yes is cached for its account.
 pub(crate) async fn may_run(link: &mut Link, query: &str) -> Result<bool, End> {
     let settings = link.settings().await?;
     let readable = &link.frontend.service_reads.readable;
@@ -110,7 +114,8 @@ pub(crate) async fn time_zone(link: &mut Link) -> Result<Option<String>, End> {
     Ok(link.server.query_one(TIME_ZONE).await?.text(0))
 }
 
-/// The rows of a query in a schema and, unless that is UTC, a time zone. `None` if it fails.
+/// Runs a query through the service account, once for each of the `visibilities`. `context` is the schema and the time zone,
+/// which is `None` for UTC. Returns `None` if the query fails.
 pub(crate) async fn read(
     frontend: &Frontend,
     context: (&str, Option<&str>),

@@ -1,4 +1,7 @@
 //! Follows the SQL commands PREPARE and EXECUTE, so that the proxy knows what an EXECUTE runs.
+//!
+//! The session keeps each name with its text, if that was one string literal, and with its *context epoch*. That is a counter of
+//! possible changes to the default schema and `sql_mode`. A statement keeps the meaning that it had at its epoch.
 
 use super::{
     link::{End, Link},
@@ -38,6 +41,8 @@ pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), E
     link.statements.with_values = None;
     let Some((epoch, text)) = named_text(link, plan).cloned() else { return Ok(()) };
     let (Ok(execute), Ok(prepared)) = (plan.outline(), tokens(&text, plan.mode())) else { return Ok(()) };
+
+    // The variables follow the three tokens `EXECUTE name USING`.
     let arguments = execute.cursor().without_semicolons().skip(3).items();
     let parameters = Vec::from_iter(prepared.iter().filter(|token| token.kind == Kind::Param));
     let is_variable = |argument: &Cursor<'_>| {
@@ -78,8 +83,8 @@ pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), E
     Ok(())
 }
 
-/// Forgets all names before a statement that may call a procedure, which may redefine them. An EXECUTE
-/// can do so only if its reach is unbounded.
+/// Forgets all names before a statement that may call a procedure, which may redefine them. An EXECUTE can do so only if the
+/// tables that it may `reach` are unknown.
 pub(crate) fn invalidate_prepared(link: &mut Link, plan: &Plan, reach: &Reach) {
     if *reach == Reach::Everything || !plan.starts_with(&["EXECUTE"]) {
         link.statements.forget_names();
@@ -116,8 +121,8 @@ fn named_text<'a>(link: &'a Link, plan: &Plan) -> Option<&'a (u64, Bytes)> {
     link.statements.with_values.as_ref().or_else(|| link.statements.named(&name))
 }
 
-/// Whether this is one read or write, or the EXECUTE of one. Its functions and triggers can neither
-/// commit nor prepare.
+/// Whether the statement stays within its transaction, because it is one read or write, or the EXECUTE of one. Its functions and
+/// triggers can neither commit nor prepare.
 pub(crate) fn stays_within(link: &Link, plan: &Plan) -> bool {
     let verbs = ["SELECT", "WITH", "INSERT", "UPDATE", "DELETE", "REPLACE", "LOAD", "DO", "SHOW", "EXPLAIN"];
     starts_with(named_text(link, plan).map_or(plan.text(), |(_, prepared)| prepared), &verbs)

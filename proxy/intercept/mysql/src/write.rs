@@ -7,6 +7,9 @@
 //! 3. **Check** (`global`, `local`): in autocommit, register or check those rows' keys, and commit.
 //!
 //! If the third stage meets a global lock that the first has not foreseen, it rolls back, and the driver starts another run.
+//!
+//! A table is *enlisted* if a global transaction has written or locked it in the last hour. Only such tables can have global
+//! locks. A write's *sources* are the other rows that it reads.
 
 use super::{
     capture::Attempt,
@@ -49,6 +52,8 @@ pub(crate) async fn run_write(
     if scope == Scope::Local && link.state.is_tracked() && !link.state.autocommits() {
         return Box::pin(run_unparsed(link, tx, statement, false, rerun)).await;
     }
+
+    // The capture may append its own queries, so a final semicolon must go.
     let unterminated = if scope == Scope::Global { statement.unterminated() } else { None };
     let unterminated = unterminated.map(|command| Statement { command, ..statement.clone() });
     let statement = unterminated.as_ref().unwrap_or(statement);
@@ -68,6 +73,8 @@ pub(crate) async fn run_write(
         Box::pin(await_ddl(link, tx, statement.plan(), true)).await?;
         reserved = boxed(|| reserve(link, tx, &input)).await?;
     }
+
+    // The write must not overwrite a commit that one of the session's reads has not seen, which would be a *stale save*.
     if reserved == Reserved::Refused {
         return Ok(Attempt::Answered);
     } else if let Err(error) = refuse_stale_save(link, tx, statement).await {

@@ -9,6 +9,12 @@
 //! | freed a unique value | the rows with that value |
 //! | created or removed a referenced value | its children |
 //! | added or removed a reference | its parent |
+//!
+//! For example, a branch has changed a user's unique `email` from 'a' to 'b'. Its undo needs that row unchanged, and needs 'a' to
+//! be free. So the rows to look at are that user's row, and any row whose `email` is 'a' or 'b'.
+//!
+//! A `History` is the series of states through which one branch has taken one row. An `Entry` is a table's definition in the
+//! proxy's catalog. If some rows of a branch cannot be listed, the branch is *unclear*, and counts as touched.
 
 use atone_protocol::{EXISTENCE, undecided::UndecidedBranch};
 use atone_proxy_database::{Entry, MySql};
@@ -37,9 +43,9 @@ pub(crate) struct Lookup {
     pub entry: Arc<Entry>,
     /// The undecided rows themselves.
     pub rows: BTreeSet<RowKey>,
-    /// The images of the undecided rows, if the table has no key.
+    /// All images of the undecided rows, if the table has no key. Such rows are looked up by their column values.
     copies: Vec<Row>,
-    /// The values to look for, by columns.
+    /// Maps a list of column names to the values to look for in those columns. Each value is one SQL literal for each column.
     values: BTreeMap<Vec<String>, BTreeSet<Vec<String>>>,
 }
 
@@ -106,6 +112,8 @@ impl Lookups {
         is_written: IsWritten<'_>,
     ) -> Option<()> {
         let mut with_image = BTreeSet::new();
+
+        // With `has_more_keys`, the coordinator has left some of the branch's keys out, so the list would be incomplete.
         for row in History::all(record).filter(|_| !branch.has_more_keys)? {
             // If the catalog fails, the caller treats the whole branch as touched.
             let entry = mysql.table(&row.shape.schema, &row.shape.name).await.ok()??;
@@ -124,6 +132,7 @@ impl Lookups {
             let up = foreign_keys.parents.iter().map(|key| (&key.table, &key.columns, false));
             let down = foreign_keys.children.iter().map(|key| (&key.child, &key.columns, true));
             for ((schema, name), columns, is_child) in up.chain(down) {
+                // `own` gets the foreign key's columns in this row's table, and `theirs` those in the other table.
                 let sides = columns.iter().map(|(child, parent)| match is_child {
                     true => (parent.as_str(), child.clone()),
                     false => (child.as_str(), parent.clone()),
@@ -135,7 +144,9 @@ impl Lookups {
                 }
             }
         }
-        // A row that was only locked has no image.
+
+        // A row that was only locked has no image, so its key comes from the global lock. An existence lock names no row: it
+        // protects a value that foreign keys reference.
         for key in branch.keys.iter().chain(&branch.shared) {
             if is_written(key.table()) && !key.index().starts_with(EXISTENCE) && !with_image.contains(key) {
                 let lookup = self.lookup(mysql, key.table()).await?;
@@ -164,6 +175,7 @@ impl Lookup {
     /// Adds an undecided row, and the unique values that it has freed. `None` if the table has changed since, or if the undo
     /// needs a value by which rows cannot be looked up: a prefix, or the value of an expression.
     fn add_row(&mut self, table: &Table, row: &History<'_>) -> Option<()> {
+        // The recorded key is of no use if the table's key columns have changed since.
         let names =
             |key: &Key| Vec::from_iter(key.parts.iter().map(|part| &*table.columns[part.column].name));
         let recorded = row.shape.key.iter().map(|at| row.shape.columns.get(*at as usize).map(|c| &*c.name));
@@ -178,6 +190,9 @@ impl Lookup {
         } else {
             self.rows.insert(row.entry.key.clone());
         }
+
+        // An index on a prefix or on an expression can make different column values collide, so a lookup by value would miss
+        // rows. `frees` says that the row has lost a value of these columns, which the undo may need back.
         let prefixes = table.uniques.iter().chain([&table.key]);
         let prefixes = prefixes.filter(|key| key.parts.iter().any(|part| part.prefix.is_some())).map(names);
         let expressions = table.derived.iter().map(|key| key.from.iter().map(String::as_str).collect());

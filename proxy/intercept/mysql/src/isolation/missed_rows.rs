@@ -4,6 +4,13 @@
 //! A row is *hidden* if it met the statement's condition until an undecided change. A duplicate key or a missing parent may rest
 //! on such a change too. The check gives a *finding*: the *suspects*, which are the undecided branches that may have affected the
 //! result. The statement waits for them, and must run again or fail if one is undone.
+//!
+//! For example, a branch has set an order's `state` from 'open' to 'cancelled'. `UPDATE orders … WHERE state = 'open'` then
+//! changes no row, which is wrong if the branch is undone. Likewise an INSERT must not fail as a duplicate of a row that an undo
+//! then deletes.
+//!
+//! `Duplicate` and `MissingParent` each describe one such key error, and their `find` gives its suspects. `tx.write_mark` is the
+//! moment before the write began. `Rerun` decides whether the statement can run again.
 
 use super::rerun::Rerun;
 use crate::capture::Job;
@@ -46,7 +53,10 @@ pub(crate) enum AfterRun {
     Failed(MissError),
 }
 
-/// Checks a statement that has `found` so many rows, and waits up to `wait` for the branches that may have hidden others.
+/// Checks a statement whose result has `found` rows, and waits up to `wait` for the branches that may have hidden others.
+///
+/// An earlier stage has left the check in `tx.miss_check`. A statement that names its rows by key, and has found them all, needs
+/// none.
 pub(crate) async fn check_missed_rows(
     link: &mut Link,
     tx: &mut Transaction,
@@ -81,7 +91,8 @@ pub(crate) async fn check_key_error(
     await_duplicate(link, tx, duplicate, rerun).await
 }
 
-/// Like [`check_key_error`], for a statement of which only the tables that it may write are known. `end` is its reply's last packet.
+/// Like [`check_key_error`], for a statement of which only the *reach* is known: the tables that it may write. `end` is its
+/// reply's last packet.
 pub(crate) async fn check_key_error_within(
     link: &mut Link,
     tx: &mut Transaction,
@@ -89,7 +100,8 @@ pub(crate) async fn check_key_error_within(
     end: &[u8],
     rerun: &mut Rerun,
 ) -> Result<AfterRun, End> {
-    // A statement of unknown reach is checked against the undecided rows of all tables anyway.
+    // An ERR packet starts with 0xff and the error code. A statement of unknown reach needs no check here, because it is checked
+    // against the undecided rows of all tables anyway.
     let ([0xff, low, high, ..], Reach::Tables(tables)) = (end, reach) else { return Ok(AfterRun::Stands) };
     let code = u16::from_le_bytes([*low, *high]);
     if code != DUPLICATE_KEY && !NO_PARENT.contains(&code) {
@@ -104,6 +116,7 @@ pub(crate) async fn check_key_error_within(
                 MissingParent::new(&entry, None).find(&resource.undecided, tx.xid(), tx.write_mark).await
             }
             Ok(Some(entry)) => {
+                // The duplicate may be in another of the tables. This one counts only if it has the index that the message names.
                 match duplicate_in(&entry, &message, tx).filter(Duplicate::is_in_known_index) {
                     Some(duplicate) => duplicate.find(&resource.undecided, tx.xid(), tx.write_mark).await,
                     None => continue,
@@ -140,10 +153,13 @@ fn duplicate_in(entry: &Arc<Entry>, message: &str, tx: &Transaction) -> Option<D
     Duplicate::new(entry, names_index, Some(message), tx.reservations.expected())
 }
 
-/// Whether the write has a plain value for each foreign key column that it sets. It has then reserved those parents.
+/// Whether the write has a literal or a parameter for each foreign key column that it sets. It has then reserved the keys of
+/// those parents before it ran, and so has already waited for their holders.
 fn gives_its_parents(job: Job<'_>) -> bool {
     let write = &job.plan.write;
     let Some(table) = job.plan.table() else { return false };
+
+    // With a trigger, a key on a generated column, a source query or a join, a row may get values that the text does not show.
     if !job.plan.entry.triggers.is_empty()
         || !table.derived.is_empty()
         || write.rows.query.is_some()
@@ -189,6 +205,9 @@ pub(crate) async fn check_skipped_duplicates(
     rerun: &mut Rerun,
 ) -> Result<AfterRun, End> {
     let Ok(table) = &entry.table else { return Ok(AfterRun::Stands) };
+
+    // That leaves two kinds of unique index to check: one on an expression or a generated column whose value the write may
+    // change, and one on plain columns that an UPDATE assigns.
     let computed = table.derived.iter().filter(|index| index.locked == Locked::WithRow);
     let computed = computed.filter(|index| write.verb == Verb::Insert || index.follows(&write.assigned));
     let is_assigned =
@@ -232,6 +251,8 @@ async fn await_suspects(
     let Err(error) = Box::pin(link.lock_check(tx.xid()).await_writers(finding, wait)).await else {
         return Ok(AfterRun::Stands);
     };
+
+    // Either a suspect was undone, so the result may be wrong, or the wait itself has failed.
     let runs_again = match &error {
         MissError::Undone => Box::pin(rerun.after_miss(link)).await?,
         MissError::Lock(error) => Box::pin(rerun.after_conflict(link, tx, error, wait)).await?,

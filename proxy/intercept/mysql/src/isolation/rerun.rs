@@ -15,6 +15,10 @@
 //!
 //! A *claim* is a statement by which a worker takes jobs from a table, with SKIP LOCKED or LIMIT. A *hold* is a short row lock of
 //! the service account on undecided rows, which makes SKIP LOCKED pass them (`super::skipping`).
+//!
+//! A *stage* is a step of the statement's route, such as the reservation or the check. To *take a run back* is to roll back and
+//! begin the same transaction again, which a `Restart` does. `Repeats` counts the further runs of one statement against a
+//! fixed budget.
 
 use crate::{
     link::{End, Link, QueryResult, ROLLBACK},
@@ -46,18 +50,22 @@ pub(crate) enum Skips {
 pub(crate) struct Restart(Vec<String>);
 
 impl Restart {
-    /// The restart for the statement that is about to run. `None` if the transaction has done more, or cannot be begun
-    /// identically.
+    /// Builds the restart for the statement that is about to run. `None` if the statement is not the first of its transaction, or
+    /// if the transaction cannot be begun identically. With `autocommit = 0` this may cost a ping.
     pub(crate) async fn of(link: &mut Link, has_written: bool) -> Result<Option<Self>, End> {
         let Some(opening) = link.transaction_start.opening(link.state.in_transaction()) else {
             return Ok(None);
         };
+
+        // A ROLLBACK must lose nothing and go unnoticed. So the transaction must not have written, been aborted or be an XA
+        // transaction, and the client must not track the transaction's state (`session_track_transaction_info`).
         let mut is_first = !has_written
             && link.state.aborted().is_none()
             && !link.state.is_tracked()
             && link.server.xa().is_none();
         if is_first && !link.state.autocommit() && !link.state.in_transaction() {
-            // An earlier error would have hidden an open transaction.
+            // An ERR packet has no status flags, so a failed statement may have opened a transaction unnoticed. The ping shows
+            // that.
             let QueryResult::Ok(ok, _) = link.server.ping().await? else { return Err(End::Done) };
             is_first =
                 ok.status & (IN_TRANS | AUTOCOMMIT) == 0 && !link.transaction_start.may_have_savepoint();
@@ -65,7 +73,7 @@ impl Restart {
         Ok(is_first.then(|| Self(opening.into_iter().map(str::to_owned).collect())))
     }
 
-    /// Like [`Self::of`], without a round trip.
+    /// Like [`Self::of`], without a round trip. It returns `None` if an earlier error may have made the status flags stale.
     pub(crate) fn if_certain(link: &Link, has_written: bool) -> Option<Self> {
         let state = &link.state;
         let is_first = !has_written
@@ -78,6 +86,9 @@ impl Restart {
     }
 
     /// Saves these user variables, or `LAST_INSERT_ID()`, so that the restart restores them. `None` if they cannot be saved.
+    ///
+    /// A ROLLBACK does not reset such values, so `SET n = (@n := @n + 1)` would otherwise count the first run too. Each value is
+    /// copied into a user variable of the proxy. `LAST_INSERT_ID(x)` is the way to set that function's value.
     pub(crate) async fn keeping(mut self, link: &mut Link, values: &[String]) -> Result<Option<Self>, End> {
         let mut save = Vec::new();
         let mut restore = Vec::new();
@@ -102,6 +113,7 @@ impl Restart {
         let statements: Vec<&str> = [ROLLBACK].into_iter().chain(self.0.iter().map(String::as_str)).collect();
         for result in link.server.query(&statements).await? {
             match result {
+                // ROLLBACK warns if it could not undo the changes to a table without transactions.
                 QueryResult::Ok(ok, _) if ok.warnings == 0 => {
                     link.state.server_replied(ok.status);
                     link.state.error_handled();
@@ -115,7 +127,11 @@ impl Restart {
     }
 }
 
-/// The runs of one statement.
+/// What one statement keeps from run to run.
+///
+/// Before the first run, a stage chooses the `restart`, with `set_up` or `tailor`. `progress` keeps later runs from choosing
+/// again. After a failed run, one of the `after_…` methods decides on another. Two limits apply: `retry` bounds the time spent on
+/// global locks, and `repeats` bounds the number of runs.
 #[derive(Default)]
 pub(crate) struct Rerun {
     progress: Progress,
@@ -162,6 +178,7 @@ impl Rerun {
         is_first
     }
 
+    /// Whether a stage has already chosen how a run is taken back, or found that it cannot be.
     pub(crate) fn is_set_up(&self) -> bool {
         self.progress >= Progress::SetUp
     }
@@ -177,7 +194,8 @@ impl Rerun {
         self.progress == Progress::Tailored
     }
 
-    /// Like [`Self::set_up`], for a statement whose behavior is known.
+    /// Like [`Self::set_up`], for a statement whose `Behavior` is known: whether it has SKIP LOCKED, and which session state a
+    /// run may change.
     pub(super) fn tailor(&mut self, restart: Option<Restart>, skips: Option<Skips>) {
         self.set_up(restart);
         self.progress = Progress::Tailored;
@@ -213,8 +231,11 @@ impl Rerun {
         self.repeats.may_avoid_waits()
     }
 
-    /// Whether a read should stop at a row lock, to reserve that row before it waits for it. After one such stop, a
-    /// reservation that has not waited shows that the row lock is no global transaction's.
+    /// Whether a read should try its row locks with NOWAIT. If it then stops at a row lock, it can reserve that row before it
+    /// waits.
+    ///
+    /// The read gives that up if it has stopped once, and the reservation after that had no wait (`Reserved::AtOnce`). The row
+    /// lock is then no global transaction's, so the read may simply wait for it.
     pub(super) fn may_probe(&self, reserved: Reserved) -> bool {
         self.may_avoid_waits() && !(self.has_met_row_lock && reserved == Reserved::AtOnce)
     }
@@ -231,7 +252,8 @@ impl Rerun {
         (self.may_avoid_waits() && begun.elapsed() < SKIPPING).then_some(skips)
     }
 
-    /// How long a run's lock check waits with its row locks.
+    /// How long a run's lock check waits while it keeps its row locks. A statement with SKIP LOCKED that can run again does not
+    /// wait at all, because its next run skips the row.
     pub(crate) fn lock_wait(&self, link: &Link) -> Duration {
         if self.skips().is_some() && self.restart.is_some() { Duration::ZERO } else { link.lock_wait() }
     }
@@ -249,10 +271,15 @@ impl Rerun {
         self.retry.note_call(error);
         let due = self.retry.due(link.lock_wait());
         let is_conflict = matches!(**error, CallError::Refused(Refusal::Conflict { .. }));
+
+        // The next run follows at once if it will skip the row, or if this check was given less than the session's lock wait.
         if is_conflict && (self.skips().is_some() || waited < link.lock_wait()) {
             self.repeats.spend();
             return restart.run(link).await;
         }
+
+        // Otherwise the statement waits for the key without its row locks. `due` is `None` if the lock wait timeout has passed,
+        // if the error was no conflict, or if the holder's rollback is blocked.
         let Some((key, begun)) = due else { return Ok(false) };
         Ok(restart.run(link).await? && Box::pin(await_keys(link, tx, key, begun)).await?)
     }
@@ -287,15 +314,16 @@ impl Rerun {
         Box::pin(await_keys(link, tx, keys, begun)).await
     }
 
-    /// Takes back a statement that has missed rows through no fault of its own: they were hidden, it was the victim of a
-    /// deadlock, perhaps with an undo, or it has lost its hold. Returns whether it runs again.
+    /// Takes back a run whose result is invalid through no fault of the statement, and returns whether it runs again. The causes
+    /// are: rows were hidden from it, it was the victim of a deadlock (perhaps with an undo), or it has lost its hold.
     pub(crate) async fn after_miss(&mut self, link: &mut Link) -> Result<bool, End> {
         if !self.is_possible() || !self.spend() {
             return Ok(false);
         }
         match &self.restart {
             Some(restart) if restart.run(link).await? => Ok(true),
-            // The caller could not report the first run any more.
+            // The ROLLBACK may have discarded the first run, so the caller can no longer report that run's result. The session
+            // ends.
             Some(_) | None => Err(End::Done),
         }
     }

@@ -1,6 +1,13 @@
 //! Takes the row locks of a locking read and identifies its rows, by a key query or by the read itself.
 //!
 //! The *key query* has the read's tables, condition and locking clause, but selects the primary keys (`super::locking_reads`).
+//!
+//! A read of one table may need no key query. The proxy then adds the key columns to the client's own read, and holds the reply
+//! back (`crate::link::added_columns`).
+//!
+//! A `Read` is one run of a locking read, with its plan and values. The result is `LockedRows`: the key of each locked row, and
+//! in `whole` the tables whose rows are too many or cannot be identified. The caller checks those tables as a whole for global
+//! locks.
 
 use super::locking_reads::{KeyQuery, LockedRows, Read};
 use crate::{
@@ -53,7 +60,8 @@ pub(crate) struct LockOptions {
     pub max_rows: Option<usize>,
 }
 
-/// Locks the rows except those in `passed`, and reads their keys.
+/// Locks the read's rows, and reads their keys. `passed` has the rows that a read with SKIP LOCKED must leave out, because other
+/// global transactions hold them.
 pub(crate) async fn lock_rows(
     link: &mut Link,
     read: &Read<'_>,
@@ -61,6 +69,8 @@ pub(crate) async fn lock_rows(
     passed: &[(Arc<Entry>, Captured)],
 ) -> Result<LockedRows, LockFailure> {
     link.server.found.will_be_replaced();
+
+    // Only one BEGIN is sent, even if the read with added columns fails and the key query follows it.
     let mut begins = autocommit;
     if let Some(at) = read.added_at {
         if std::mem::take(&mut begins) {
@@ -94,6 +104,7 @@ async fn read_once(
     let (reply, rows) =
         match read_with_added_columns(link, command, sql.text(), at, columns, count, autocommit).await? {
             ExtendedRead::Rows(reply, rows) => (reply, rows),
+            // `LOCKED` lists the errors that a key query would meet too, such as a lock wait timeout, a deadlock or a kill.
             ExtendedRead::Failed(error) if LOCKED.contains(&error.code) => {
                 return Err(LockFailure::Server(error));
             }
@@ -147,6 +158,8 @@ fn identify(
         }
         Some(QueryResult::Error(error)) => return Err(LockFailure::Unreadable(error.message())),
         Some(QueryResult::TooMany) => {
+            // The result has exceeded the limit of the proxy's own queries. The rows are unknown, so their tables count as a
+            // whole.
             (taken.whole, taken.count) = (read.names(), u64::MAX);
             Vec::new()
         }
@@ -177,6 +190,7 @@ fn identify(
     refuse_too_many(link, taken, max_rows)
 }
 
+/// Fails the read if it has locked more than `max_rows` rows, or rows that are unknown. Without a limit it always passes.
 fn refuse_too_many(
     link: &Link,
     taken: LockedRows,

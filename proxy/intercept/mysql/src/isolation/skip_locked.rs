@@ -51,6 +51,8 @@ pub(crate) async fn skip_locked(
 }
 
 /// The steps of `skip_locked`, with the hold and the attempts that the earlier runs have left.
+///
+/// `Hold::during` awaits a step, and releases the hold if the step outlasts the hold's time limit.
 async fn lock_free_rows(
     link: &mut Link,
     read: &Read<'_>,
@@ -61,12 +63,17 @@ async fn lock_free_rows(
     let (mut taken, met) = Hold::during(hold, lock_and_check(link, read, options, &[])).await?;
     let Some(mut met) = met else { return Ok(Locked::Rows(taken)) };
 
-    // If the row locks can be given back, the service account holds these rows, and the next run passes them.
+    // `taken` has all rows that this run has locked, and `met` those of them that have a global lock.
     let key = |at: &usize| lock_key(&taken.rows[*at].0.name, &taken.rows[*at].1.key);
+
+    // If the row locks can be given back, the service account holds these rows, and the next run passes them. `attempts` ends
+    // that after too many runs, or if one row keeps coming back although it was held.
     if let Some(restart) = rerun.restart().filter(|_| attempts.with(met.rows.iter().map(key)).is_ok()) {
         if !Hold::during(hold, restart.run(link)).await? {
             return Err(LockFailure::Refused(met.failure.because("Its row lock could not be released")));
         }
+
+        // Without the hold, another restart would only meet the same rows. So the next run excludes them by key.
         if !hold_rows(&link.resource, read, &taken, &met, hold).await {
             rerun.stop();
         }
@@ -96,7 +103,7 @@ async fn lock_free_rows(
     }
 }
 
-/// Locks the rows, and finds those that global transactions hold.
+/// Locks the read's rows except those in `passed`. Returns them, and those of them that other global transactions hold, if any.
 async fn lock_and_check(
     link: &mut Link,
     read: &Read<'_>,
@@ -126,8 +133,8 @@ async fn hold_undecided(link: &mut Link, read: &Read<'_>, hold: &mut Option<Hold
     }
 }
 
-/// Has the service account lock those of the rows that are unlocked. Returns false if it cannot, or has
-/// held them too long.
+/// Adds the rows in `met` to the hold, which is begun if there is none. The service account locks those that have no row lock.
+/// Returns false if it cannot, or if the hold has reached its time limit.
 async fn hold_rows(
     resource: &Resource,
     read: &Read<'_>,

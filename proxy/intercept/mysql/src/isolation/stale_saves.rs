@@ -2,6 +2,9 @@
 //!
 //! A write *saves* a row if it stores values that the application may have computed from an earlier read. That read may have been
 //! given a before image in place of an undecided row. If the change has committed since, the save would overwrite it unseen.
+//!
+//! For example, a branch has changed a balance from 50 to 40. A session reads the before image, 50, and the branch then commits.
+//! The session's `UPDATE … SET balance = 55` would lose the branch's change, so it fails.
 
 use crate::{
     link::{End, Link},
@@ -22,9 +25,13 @@ pub(crate) async fn refuse_stale_save(
     write: &Statement,
 ) -> Result<(), WaitError> {
     let xid = tx.binding.joined();
+
+    // Usually no read of this connection or global transaction was given a before image.
     if !link.resource.undecided.stale_rows().has_any(Reader { connection: link.server.id(), xid }) {
         return Ok(());
     }
+
+    // For the SQL command EXECUTE, the statement to check is the one that it runs.
     let executed = executed_sql(link, write.plan()).map(|sql| Statement::derived(write.command.clone(), sql));
     let write = executed.as_ref().unwrap_or(write);
     if !write.plan().may_assign() {
@@ -43,6 +50,7 @@ async fn saved_rows(link: &mut Link, write: &Statement) -> Result<Option<(TableU
     let is_readable = settings.unreadable.is_none() && !sql.plan.has_garbled_names();
     let Some(conditions) = sql.plan.conditions().filter(|_| is_readable) else { return Ok(None) };
 
+    // Resolve each table that the statement names. A view or an unknown table matters only if the statement may write it.
     let mut uses = Vec::new();
     for place in conditions.uses_with_upserts() {
         let mut path = place.path();

@@ -22,7 +22,8 @@ use atone_proxy_io::{
     },
 };
 
-/// At 10,000 kills a second, one BEGIN let 70 of 6,000 writes through, two let 4, and three none.
+/// The BEGINs that precede a wrapped statement. At 10,000 kills a second, one BEGIN let 70 of 6,000 writes commit unchecked, two
+/// let 4, and three none.
 pub(crate) const BEGINS: [&str; 3] = [BEGIN; 3];
 /// Not `BEGIN`, which starts a block under MariaDB's `sql_mode=ORACLE`.
 pub(crate) const BEGIN: &str = "START TRANSACTION";
@@ -50,7 +51,7 @@ pub(crate) async fn run_in_transaction(
     relay_in_transaction(link, &begun).await
 }
 
-/// Like [`run_in_transaction`], for a large command whose first frame has not been read yet.
+/// Like [`run_in_transaction`], for a large command whose first frame has not been read yet. `first` is that frame's length.
 pub(crate) async fn run_large_in_transaction(link: &mut Link, first: usize) -> Result<RunInTransaction, End> {
     link.server.restore_multi_statements(LARGE).await?;
     link.server.packets.write(&link.server.frames_of(&BEGINS)).await?;
@@ -83,11 +84,15 @@ pub(crate) fn log_unchecked_commit(resource: &Resource) {
 
 /// A statement's OK packet as if it had autocommitted: its own session state changes plus the GTID of the
 /// COMMIT.
+///
+/// `own` is the payload of the statement's OK, `ok` its parsed form, and `commit` the payload of the COMMIT's OK.
 pub(crate) fn combined(ok: &OkPacket, own: &[u8], commit: Option<&[u8]>) -> Vec<u8> {
     let reply =
         |payload: &[u8]| OkPacket::read(payload).map(|ok| changes::of(payload, &ok)).unwrap_or_default();
     let mut all = changes::of(own, ok);
-    // Keep variables, schema and the state-changed flag. Drop what the proxy's BEGIN caused.
+
+    // `COMMIT_NAME` is the kind of change that carries a GTID. The kinds below it are variables, the schema and the state-changed
+    // flag, which stay. Those above it describe the transaction, which the proxy's BEGIN caused.
     all.retain(|(kind, _)| *kind < COMMIT_NAME);
     all.extend(commit.map(reply).unwrap_or_default().into_iter().filter(|(kind, _)| *kind == COMMIT_NAME));
     changes::replaced(own, &OkPacket { status: outside(ok.status), ..ok.clone() }, &all)

@@ -72,11 +72,13 @@ impl Command {
         matches!(self.code(), command::QUERY | command::STMT_EXECUTE | command::STMT_BULK_EXECUTE)
     }
 
+    /// Whether the command is a COM_STMT_EXECUTE of the client's own statement, and not of one that the proxy has prepared.
     pub(super) fn is_clients_execution(&self) -> bool {
         self.code() == command::STMT_EXECUTE && !self.is_substitute
     }
 
-    /// Whether its rows are fetched later.
+    /// Whether the command opens a cursor, whose rows are fetched later. The flags follow the command byte and the 4-byte
+    /// statement id.
     pub(crate) fn opens_cursor(&self) -> bool {
         self.code() == command::STMT_EXECUTE && self.payload.get(5).is_none_or(|flags| flags & CURSORS != 0)
     }

@@ -1,4 +1,13 @@
 //! [`Link`]: both sockets of a session, and the steps that involve more than one part of its protocol state.
+//!
+//! The header of `super` lists the parts. These terms recur:
+//!
+//! * The *settings* are the session variables that change what a statement means, such as `sql_mode`. They are *known* if they
+//!   were queried and no statement can have changed them since. Otherwise they may be *predicted* from a cache, and must be
+//!   confirmed.
+//! * *Long data* is a parameter value that the client sends ahead of an execution, with COM_STMT_SEND_LONG_DATA.
+//! * A session is *tracked* if the client uses `session_track_transaction_info`, and so would see the proxy's own queries.
+//! * `End` as an error means that the session ends. A `ClientError` goes to the client, and the session continues.
 
 use super::isolation_level::{NamedLevel, level_query};
 use super::{
@@ -60,7 +69,7 @@ pub(crate) struct Link {
     pub statements: Statements,
     pub diagnostics: DiagnosticsArea,
     pub transaction_start: TransactionStart,
-    /// See [`Self::defer_begin`].
+    /// The client has got the OK for a BEGIN that the server has not seen yet. See [`Self::defer_begin`].
     pub(super) has_deferred_begin: bool,
     pub write_log: Arc<WriteLog>,
     /// The session's failed runs, and the turn that a starved statement gets (`atone_proxy_isolation::starvation`).
@@ -112,6 +121,7 @@ impl Link {
     /// If the arriving command names a handle, makes it name the server's statement. A handle is an id of the proxy for a
     /// prepared statement that several texts share (`super::handles`).
     pub(crate) async fn resolve_handle(&mut self, length: usize) -> Result<(), End> {
+        // The frame header, the command byte and the 4-byte statement id.
         const NAMED: usize = packet::HEADER + 5;
         if !self.statements.has_handles() || packet::HEADER + length < NAMED {
             return Ok(());
@@ -157,6 +167,9 @@ impl Link {
         if self.client.arrived()[packet::HEADER] == command::STMT_SEND_LONG_DATA {
             return Ok(());
         }
+
+        // `buffered` counts the bytes of the frames so far. Once the budget has refused, the remaining frames are read and
+        // dropped. A frame below the maximum length is the command's last.
         let mut buffered = 0;
         let mut has_room = true;
         loop {
@@ -249,8 +262,10 @@ impl Link {
         self.diagnostics.statement_discarded();
     }
 
-    /// Begins a command if it is an execution. Clients send its parameter types only once, so they are added if the
-    /// proxy has kept an earlier execution from the server.
+    /// Notes the start of a COM_STMT_EXECUTE, and returns `None` for any other command.
+    ///
+    /// Clients send the parameter types only with the first execution. If the proxy has refused or replaced that one, the server
+    /// has never seen them, so this adds them to `command`.
     pub(crate) fn begin_execution(&mut self, command: &mut Command) -> Option<Execution> {
         if command.code() != command::STMT_EXECUTE {
             return None;
@@ -267,7 +282,8 @@ impl Link {
         })
     }
 
-    /// Ends an execution. The server drops its long data even if it has not seen the execution.
+    /// Notes the end of an execution. The client expects it to have used up its long data. So if the server has not seen the
+    /// execution, a COM_STMT_RESET makes it drop that data.
     pub(crate) async fn end_execution(&mut self, execution: Execution, command: &Command) -> Result<(), End> {
         let was_sent = self.server.executions() != execution.executions_before;
         self.statements.forget_long_data(&command.payload);
@@ -353,7 +369,8 @@ impl Link {
         Ok(settings)
     }
 
-    /// The predicted settings. `None` if they are known, or must be queried first.
+    /// The predicted settings. `None` if the settings are known, or must be queried first: there is no prediction, or the session
+    /// is tracked or under LOCK TABLES.
     pub(crate) fn predicted_settings(&self) -> Option<Arc<Settings>> {
         if self.state.is_tracked() || self.state.tables_locked() {
             return None;
@@ -391,7 +408,7 @@ impl Link {
         Ok(self.sql_under(sql, &settings))
     }
 
-    /// The isolation level of the open or next transaction.
+    /// The isolation level of the open or next transaction: the one that it was given itself, or else the session's default.
     pub(crate) async fn named_level(&mut self, settings: &Arc<Settings>) -> io::Result<NamedLevel> {
         let levels = &mut self.settings.isolation;
         match levels.own_level() {
@@ -400,7 +417,8 @@ impl Link {
         }
     }
 
-    /// The isolation level of the next statement.
+    /// The isolation level of the next statement, as far as it matters to writes. It is `Unknown` if the transaction may have a
+    /// level of its own.
     pub(crate) async fn isolation_level(&mut self, settings: &Arc<Settings>) -> io::Result<IsolationLevel> {
         match self.settings.isolation.is_overridden() {
             true => Ok(IsolationLevel::Unknown),
@@ -491,8 +509,8 @@ impl Link {
         Ok(())
     }
 
-    /// Relays a command and its reply, but returns the final packet instead of sending it. With `ours`, the status
-    /// flags hide the proxy's transaction.
+    /// Relays a command and its reply, but returns the final packet instead of sending it. `ours` says that the proxy has begun
+    /// the open transaction, so the status flags that the client gets must not show it.
     pub(crate) async fn relay_but_end(
         &mut self,
         command: &Command,
@@ -532,6 +550,8 @@ impl Link {
     /// Pings the server to learn whether the local transaction is still open after this error.
     pub(crate) async fn is_open_after(&mut self, code: u16) -> Result<bool, End> {
         let QueryResult::Ok(mut ok, payload) = self.server.ping().await? else { return Err(End::Done) };
+
+        // The server reports a change of the transaction's state only once, and this report has gone to the proxy.
         if changes::transaction(&payload, &ok).is_some() {
             self.server.tracked.report_swallowed();
         }

@@ -6,9 +6,13 @@ use atone_proxy_config::Mode;
 use atone_proxy_io::wire::mysql::capability::IN_TRANS;
 
 impl Link {
-    /// Defers the running command if it is such a BEGIN. If so, the caller must answer it.
+    /// Defers the running command if it is a plain BEGIN in `mode = "xa"`. Returns whether it has, and then the caller must
+    /// answer it.
     pub(crate) fn defer_begin(&mut self, command: &Command) -> bool {
         let state = &self.state;
+
+        // The BEGIN must do nothing but open a transaction. It would also commit an open one, release LOCK TABLES, or be reported
+        // to a client that tracks the transaction's state.
         let may_defer = self.resource.backend.mode() == Mode::Xa
             && command.is_query()
             && state.autocommits()

@@ -1,5 +1,11 @@
 //! Preserves a statement's diagnostics (warnings, ROW_COUNT() and FOUND_ROWS()) for the client's next
 //! statement. The proxy's own queries, COMMIT and ROLLBACK overwrite them on the server.
+//!
+//! For example, a client sends an autocommit UPDATE and then SHOW WARNINGS. The proxy's COMMIT in between would have cleared the
+//! warnings. So the proxy fetches them before that COMMIT, and `super::diagnostics_reply` answers the client from the copy.
+//!
+//! `Diagnostics` is the copy for one statement, and `DiagnosticsArea` keeps it from one command to the next.
+//! `PendingDiagnostics` puts the fetch off, so that it can share a round trip with the proxy's next queries.
 
 use super::{
     relay::buffer_reply,
@@ -37,6 +43,9 @@ impl Diagnostics {
     /// Whether a warning may be about this column. The server puts the column's name in quotes when it converts a value with a loss.
     pub(crate) fn may_name_column(&self, server: &ServerConnection, name: &str) -> bool {
         let Some([warnings, _, count, _]) = &self.reply else { return false };
+
+        // The server lists only up to `max_error_count` warnings, so one that is left out may name the column. A name outside
+        // ASCII may be spelled in another character set.
         let is_complete =
             rows_in(warnings, server.deprecates_eof()) >= count_in(count, server.deprecates_eof());
         let text = String::from_utf8_lossy(warnings);
@@ -88,7 +97,8 @@ impl DiagnosticsArea {
         self.saved = self.on_refusal.take();
     }
 
-    /// A wait has overwritten these diagnostics of the client's statement. Those that the statement's stage has saved take precedence.
+    /// The proxy's queries during a lock wait have overwritten these diagnostics of the client's statement. They are kept, unless
+    /// the statement's stage has saved its own, which a saved ROW_COUNT() shows.
     pub(super) fn overwritten_by_wait(&mut self, overwritten: Diagnostics) {
         if self.saved.as_ref().is_none_or(|saved| saved.rows.is_none()) {
             self.saved =
@@ -106,7 +116,8 @@ impl DiagnosticsArea {
 pub(crate) struct DiagnosticsReplies([Vec<u8>; 4]);
 
 impl DiagnosticsReplies {
-    /// The statement's diagnostics. The replies are kept only if it `warned`.
+    /// Builds the statement's diagnostics, with `rows` as its ROW_COUNT(). The replies are kept only if the statement has
+    /// `warned`.
     pub(crate) fn left(self, rows: i64, warned: bool) -> Diagnostics {
         Diagnostics { rows: Some(rows), found: None, reply: warned.then_some(self.0) }
     }
@@ -120,6 +131,7 @@ pub(crate) enum PendingDiagnostics {
 }
 
 impl PendingDiagnostics {
+    /// The diagnostics of a statement with this ROW_COUNT(). Only one that has `warned` has anything to fetch.
     pub(crate) fn of(rows: i64, warned: bool) -> Self {
         match warned {
             true => Self::Unfetched(rows),
@@ -159,7 +171,8 @@ impl PendingDiagnostics {
 }
 
 impl Diagnostics {
-    /// Fetches the diagnostics that COMMIT would clear.
+    /// Fetches the diagnostics that COMMIT would clear. `rows` is the statement's ROW_COUNT(). Without warnings, no query is
+    /// needed.
     pub(crate) async fn keep(server: &mut ServerConnection, rows: i64, warned: bool) -> io::Result<Self> {
         if !warned {
             return Ok(Self { rows: Some(rows), ..Self::default() });
@@ -173,6 +186,9 @@ impl Diagnostics {
     }
 
     /// The frames of the diagnostics queries, to pipeline after a statement.
+    ///
+    /// If FOUND_ROWS() is not saved yet, `COUNTED` reads it between the two lists and the two counts, because the counts
+    /// overwrite it.
     pub(crate) fn queries(server: &ServerConnection) -> Vec<u8> {
         let [warnings, errors, counts @ ..] = DIAGNOSTICS;
         let found = server.found.saved().is_none().then_some(COUNTED);
@@ -182,6 +198,7 @@ impl Diagnostics {
 
     /// Reads the replies to [`Self::queries`]. `server.found` must not have changed in between.
     pub(crate) async fn results(server: &mut ServerConnection) -> io::Result<DiagnosticsReplies> {
+        // `found` says that `COUNTED` was sent. Its reply then comes before the third of the four others.
         let found = server.found.saved().is_none();
         let mut results = [const { Vec::new() }; 4];
         for (at, result) in results.iter_mut().enumerate() {

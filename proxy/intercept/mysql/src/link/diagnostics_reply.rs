@@ -1,4 +1,8 @@
 //! Answers SHOW WARNINGS, ROW_COUNT() and the like from the saved diagnostics, where the server's own would be wrong.
+//!
+//! They are wrong after the proxy has run queries of its own behind the client's statement (`super::diagnostics`). A SHOW
+//! statement gets the saved reply, and never reaches the server. A SELECT of diagnostic values runs on the server, which gives
+//! the reply its form, and the proxy puts the saved values into its row.
 
 use super::{
     command::{Command, End},
@@ -19,8 +23,8 @@ use atone_sql::{
 enum DiagnosticsQuery {
     /// A SHOW statement: the index of its saved reply, in the order of `diagnostics::DIAGNOSTICS`, and its LIMIT.
     Show(usize, Option<usize>),
-    /// Values for these columns, and whether one is a warning or error count. MariaDB keeps the diagnostics
-    /// after such a query.
+    /// A SELECT: the index and the saved value of each column to replace. The flag says whether the query selects a warning or
+    /// error count. MariaDB keeps the diagnostics after such a query.
     Values(Vec<(usize, i64)>, bool),
 }
 
@@ -37,7 +41,7 @@ fn number(text: &[u8]) -> Option<usize> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Parses one select item. `None`: it is something else, which may have any effect.
+/// Parses one select item, with an optional alias. `None`: it is no diagnostic value, and may have any effect.
 fn select_item(text: &[u8], item: &[Token]) -> Option<Item> {
     let (found, alias) = match item {
         [function, open, close, alias @ ..] if open.is_punct(text, b'(') && close.is_punct(text, b')') => {
@@ -87,6 +91,7 @@ pub(crate) async fn reply_from_diagnostics(
         sql.plan.may_ask_diagnostics() && (command.is_query() || prepared && !command.opens_cursor());
     let text = may_ask.then(|| sql.text());
     match (text.and_then(|text| diagnostics.parse_query(text, deprecate_eof)), &diagnostics.reply) {
+        // The saved replies have text rows, which do not suit a prepared SHOW.
         (Some(DiagnosticsQuery::Show(which, limit)), Some(reply)) if !prepared => {
             let cut = limit.and_then(|limit| first_rows(&reply[which], limit, deprecate_eof));
             link.client.write(cut.as_ref().unwrap_or(&reply[which])).await?;
@@ -103,6 +108,7 @@ pub(crate) async fn reply_from_diagnostics(
                 link.diagnostics.statement_left(Some(kept));
             }
         }
+        // The command goes its usual way. If the proxy refuses it, the saved diagnostics must still be there.
         (Some(DiagnosticsQuery::Show(..)) | None, _) => {
             link.diagnostics.keep_for_refusal(diagnostics);
             return Ok(false);
@@ -111,7 +117,8 @@ pub(crate) async fn reply_from_diagnostics(
     Ok(true)
 }
 
-/// A ping preserves the warnings, and MySQL's reply counts them.
+/// Relays a ping. A ping preserves the warnings, and MySQL's reply counts them. So the saved count is written into the reply,
+/// where it follows the two bytes of status flags.
 async fn ping(link: &mut Link, diagnostics: Diagnostics, command: &Command) -> Result<(), End> {
     let QueryResult::Ok(ok, payload) = link.server.run(command).await? else {
         return Err(End::Done);

@@ -5,6 +5,12 @@
 //!
 //! MySQL converts a parameter to the type that it had in an earlier execution: after a number, `'02134'` becomes 2134. So the
 //! statement is prepared again when a handle brings other types than it has seen.
+//!
+//! For example, `UPDATE t SET n = ? /*atone_xid='A'*/` and the same text with the xid B give two handles and one server
+//! statement. The server's statement has only one cursor and one set of parameter types. They belong to its *user*, the handle
+//! that has used it last. `super::prepared` hands the statement from one user to the next.
+//!
+//! `Comments` is what remains of a text's comments: its tag and its trace context.
 
 use atone_proxy_branch::tag::Comments;
 use atone_proxy_database::Entry;
@@ -89,6 +95,7 @@ struct Shared {
     seen_types: BTreeSet<(usize, ParamType)>,
 }
 
+/// A session's handles, and the server's statements that they share.
 #[derive(Default)]
 pub(super) struct Handles {
     /// The offset in `IDS` of the last handle that was issued.
@@ -117,8 +124,10 @@ impl Handles {
         self.handles.get_mut(&handle)
     }
 
-    /// The statement for a new handle. A text that comes again with the same tag gets a new one: the client may want two
-    /// cursors. So does one whose tables have changed, since its columns may be others `now`.
+    /// The server's statement that a new handle for this text can share. `now` is what the text's columns follow from at present.
+    ///
+    /// `None` means that the server must prepare the text. That is also so if it comes again with the same tag, because the
+    /// client may want two cursors, or if its tables have changed, because its columns may then differ.
     pub(crate) fn find(&self, text: &[u8], comments: Comments, now: &ColumnSource) -> Option<u32> {
         let statement = *self.by_text.get(text)?;
         let shared = self.shared.get(&statement)?;
@@ -175,7 +184,8 @@ impl Handles {
         }
     }
 
-    /// Whether the statement has run with another type for one of these parameters.
+    /// Whether the statement has run with another type for one of these parameters. A parameter that `types` lacks counts as
+    /// different. So with an empty list, this says whether the statement has run with any type at all.
     pub(crate) fn has_seen_other_types(&self, statement: u32, types: &[ParamType]) -> bool {
         let differs = |(at, seen): &(usize, ParamType)| {
             types.get(*at).is_none_or(|own| own[0] != NULL_TYPE && own != seen)

@@ -12,12 +12,15 @@ use atone_proxy_isolation::interrupt::InterruptGate;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// The period in which the running statement may be interrupted.
+/// What a session needs to recognize an error that the proxy itself has caused, and to replace it.
+///
+/// The *gate* is open while the client's statement runs. The monitor sends KILL QUERY only through an open gate, and leaves the
+/// deadlock's cycle in it. A KILL QUERY without a cycle came from a client, and its error stays as it is.
 #[derive(Default)]
 pub(crate) struct Interrupts {
-    /// The *gate* through which the monitor may interrupt the running statement, and the log that must learn of that.
+    /// The gate of the running statement, and the session's log of writes, which must learn that the statement has failed.
     gate: Option<(Arc<InterruptGate>, Arc<WriteLog>)>,
-    /// Watches the running statement for a wait on a prepared branch.
+    /// Watches the running statement for a wait on a row lock of a prepared XA branch.
     prepared_wait: Option<Arc<PreparedWait>>,
     /// The client's error, if the statement was interrupted as a deadlock victim.
     deadlock: Option<ClientError>,
@@ -66,6 +69,9 @@ impl Interrupts {
             return ServerError { code: error::code(failure), payload: error::payload(failure).into() };
         }
         let error = ServerError { code, payload };
+
+        // With `innodb_snapshot_isolation`, MariaDB fails a statement whose row has changed since the snapshot. Its message names
+        // the table in quotes. If an undo may be that change, the client gets an error that it will retry.
         if code == CHANGED_SINCE_SNAPSHOT
             && let Some((resource, since)) = &self.snapshot
             && let Some(table) = error.message().split('\'').nth(1)
@@ -80,7 +86,7 @@ impl Interrupts {
         error
     }
 
-    /// Ends the period. Returns whether an interrupt may have missed the statement.
+    /// Closes the gate. Returns true if an interrupt was sent but has not hit the statement, so that it might hit the next one.
     pub(super) async fn close_gate(&mut self) -> bool {
         let Some((gate, _)) = self.gate.take() else { return false };
         let has_hit = self.deadlock.take().is_some();

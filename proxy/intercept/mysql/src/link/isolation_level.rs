@@ -2,6 +2,10 @@
 //!
 //! The server shows only the session's default. A transaction keeps the level that it began with, and may have been
 //! given one of its own. The level then counts as unknown.
+//!
+//! A transaction gets its *own level* from `SET TRANSACTION ISOLATION LEVEL …` without SESSION, which applies to the next
+//! transaction only. A SET SESSION in an open transaction has a like result: the default changes, and the transaction keeps the
+//! old one.
 
 use super::QueryResult;
 use super::server::ServerConnection;
@@ -17,17 +21,21 @@ use atone_sql::{
 use std::{io, sync::Arc};
 
 /// Follows the statements that may set the level.
+///
+/// `overridden` is the main flag: it is set by a statement that may give a transaction its own level, and cleared once that
+/// transaction has ended, which `begun` shows. `lowered`, `is_serializable` and `given` say what is known of that level. They
+/// count only while `overridden` is set.
 #[derive(Default)]
 pub(crate) struct LevelTracker {
     /// The session's default, valid as long as these settings are.
     default: Option<(Arc<Settings>, NamedLevel)>,
     /// The open or next transaction may have another level.
     overridden: bool,
-    /// A SET may have given it a level below REPEATABLE READ.
+    /// A SET may have given the transaction a level below REPEATABLE READ.
     lowered: bool,
-    /// The last such SET has given it the level SERIALIZABLE.
+    /// The last SET of the transaction's own level has named SERIALIZABLE.
     is_serializable: bool,
-    /// The level that it has, if one SET has spelled that out.
+    /// The transaction's own level, if a single SET TRANSACTION before it has spelled that out.
     given: Option<NamedLevel>,
     /// A statement has followed that SET, and may have used the level up.
     is_given_level_used: bool,
@@ -59,6 +67,8 @@ impl LevelTracker {
         let sets = names_level && effect(sql) != Effect::None;
         if starts_with(sql, &["CALL", "EXECUTE"]) || sets && (in_transaction || !sets_only_default(sql)) {
             (self.overridden, self.begun) = (true, false);
+
+            // The level is certain only after a lone `SET TRANSACTION …` outside a transaction.
             let is_plain = second_word(sql).is_some_and(|word| word.eq_ignore_ascii_case(b"TRANSACTION"))
                 && effect(sql) == Effect::Settings;
             self.given = (sets && is_plain && !in_transaction).then(|| named_level(sql));
@@ -66,6 +76,8 @@ impl LevelTracker {
             if sets {
                 let level = named_level(sql);
                 self.is_serializable = level == NamedLevel::Serializable;
+
+                // Inside a transaction, the SET does not show which level that transaction has begun with.
                 self.lowered |=
                     in_transaction || !matches!(level, NamedLevel::RepeatableRead | NamedLevel::Serializable);
             }
@@ -159,6 +171,8 @@ fn named_level(sql: &[u8]) -> NamedLevel {
         all.kind(*at) != Some(Kind::String) && all.spelling(*at).to_ascii_uppercase().ends_with(b"ISOLATION")
     };
     let [at] = Vec::from_iter(all.indexes().filter(is_setting))[..] else { return NamedLevel::Other };
+
+    // The token in between is `LEVEL` or `=`.
     let value = all.spelling(at + 2).to_ascii_uppercase();
     match &value[..] {
         b"READ" if all.is(at + 3, "UNCOMMITTED") => NamedLevel::ReadUncommitted,

@@ -3,6 +3,7 @@
 //! The proxy sends multi-statements of its own to save round trips, so it enables the option even for a client that has
 //! not. It leaves the option on until the client could notice.
 
+/// Whether the client wants multi-statements, and whether the server's connection allows them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MultiOption {
     Off,

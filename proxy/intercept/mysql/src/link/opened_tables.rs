@@ -2,6 +2,8 @@
 //!
 //! DDL closes its table, so the count has changed by the time a transaction uses that table again. COM_STATISTICS
 //! reports it far more cheaply than any query, and leaves the diagnostics alone.
+//!
+//! The count is the server's `Opened_tables`. While it stays the same, no table can have been altered and then used again.
 
 use super::{
     result_set::QueryResult,
@@ -10,6 +12,7 @@ use super::{
 use atone_proxy_io::wire::mysql::{command, packet};
 use std::{io, num::NonZeroU64};
 
+/// A whole COM_STATISTICS frame: a length of 1, the sequence id 0, and the command.
 const REQUEST: [u8; packet::HEADER + 1] = [1, 0, 0, 0, command::STATISTICS];
 const REPLY_LIMIT: usize = 1 << 16;
 
@@ -41,7 +44,8 @@ impl ServerConnection {
     }
 }
 
-/// The number after `Opens:` in the reply to COM_STATISTICS. `None` for 0, which proxies report that answer for their servers.
+/// The number after `Opens:` in the reply to COM_STATISTICS. `None` if it is 0. Another proxy that answers in its server's place
+/// reports 0, which says nothing.
 fn count_in(reply: &[u8]) -> Option<NonZeroU64> {
     std::str::from_utf8(reply).ok()?.split_once(" Opens: ")?.1.split(' ').next()?.parse().ok()
 }

@@ -9,6 +9,10 @@
 //! A *handle* is an id of the proxy for a statement that several tagged texts share (`super::handles`). An *epoch* is a counter
 //! of possible changes to the settings (`super::session_settings`). Most methods take the `payload` of a command, and work on the
 //! statement that it names. `attributes` says whether commands carry query attributes.
+//!
+//! *Long data* is a parameter value that the client sends in pieces before the execution, with COM_STMT_SEND_LONG_DATA. The
+//! *user* of a shared statement is the handle that has used it last. A `head` is the start of a command that has not been read in
+//! full. In each command that names a statement, bytes 1 to 4 are the statement's id.
 
 use super::{
     command::Command,
@@ -51,9 +55,10 @@ const NAMING: [u8; 6] = [
     command::STMT_CLOSE,
 ];
 
+/// What the proxy knows of a session's prepared statements, those of the binary protocol and those of the SQL command PREPARE.
 #[derive(Default)]
 pub(crate) struct Statements {
-    /// By the server's id. A shared one has the tag and the types of the handle that has used it last.
+    /// The statements by the server's id. A shared one has the tag and the types of its user.
     known: BTreeMap<u32, Prepared>,
     handles: Handles,
     /// The number of bytes of long data that are kept for all statements.
@@ -65,7 +70,8 @@ pub(crate) struct Statements {
     has_oversized: bool,
     /// Statements prepared with the SQL command PREPARE, by name: the context epoch at that time, and the text.
     by_name: BTreeMap<String, (u64, Bytes)>,
-    /// The one that the running EXECUTE names, with the values of its variables in place of its parameters, if those were read.
+    /// The entry of `by_name` that the running EXECUTE names, with the values of its USING variables in place of its parameters.
+    /// `None` if those were not read.
     pub with_values: Option<(u64, Bytes)>,
 }
 
@@ -85,7 +91,8 @@ struct Prepared {
     types: Vec<ParamType>,
     /// The server has not seen `types`, because the execution that sent them was refused.
     types_unsent: bool,
-    /// The handle that has made all its executions, if one has. That handle may change its types as it could without the proxy.
+    /// The handle that has made all executions of this statement, if a single one has. That handle may change its types without a
+    /// new prepare, as it could without the proxy.
     typed_by: Option<u32>,
     /// For each parameter, the long data that was sent for the next execution.
     long: Vec<Option<Vec<u8>>>,
@@ -166,7 +173,7 @@ impl Statements {
         params::with_types(payload, count, attributes, &prepared.types)
     }
 
-    /// See [`params::selection`].
+    /// Builds an execution that has only the `chosen` parameters of this one. See [`params::selection`].
     pub(super) fn selection(&self, payload: &[u8], attributes: bool, chosen: &[usize]) -> Option<Vec<u8>> {
         let prepared = self.get(payload)?;
         let count = usize::from(prepared.params);
@@ -218,8 +225,9 @@ impl Statements {
         Some(reply)
     }
 
-    /// The statement of the handle that an execution or long data names, and the types that it will run with. They are empty if
-    /// the start of the command, `head`, does not give them.
+    /// For an execution or long data that names a handle: the server's id of its statement, and the parameter types that it will
+    /// run with. An execution that omits its types keeps the handle's last ones. The list is empty for long data, or if `head`
+    /// cannot be decoded.
     fn coming_types(&self, head: &[u8], attributes: bool) -> Option<(u32, Vec<ParamType>)> {
         let handle = params::statement_id(head)?;
         let own = self.handles.get(handle)?;
@@ -235,7 +243,8 @@ impl Statements {
         Some((own.statement, types))
     }
 
-    /// The shared statement that must be prepared again before this command, because other handles have run it with other types.
+    /// The server's id of the shared statement, if that must be prepared again before this command, because other handles have
+    /// run it with other types.
     pub(super) fn outdated_by(&self, head: &[u8], attributes: bool) -> Option<u32> {
         let (id, types) = self.coming_types(head, attributes)?;
         let is_inherited = self.known.get(&id)?.typed_by != params::statement_id(head);
@@ -245,6 +254,8 @@ impl Statements {
     /// Follows an execution or long data that names a handle.
     pub(super) fn note_handle_types(&mut self, head: &[u8], attributes: bool) {
         let Some((id, types)) = self.coming_types(head, attributes) else { return };
+
+        // A fresh statement has not run with any type yet, so this handle is the first to give it types.
         let is_fresh = !self.handles.has_seen_other_types(id, &[]);
         self.handles.note_types(id, &types);
         self.known.entry(id).and_modify(|prepared| {
@@ -261,9 +272,15 @@ impl Statements {
         self.handles.replace(old, new);
     }
 
-    /// Hands a shared statement to the handle that a command names. `None`: it names none.
+    /// Makes the handle that a command names the user of its statement, and returns the id to send to the server. `None` if the
+    /// command names no handle.
+    ///
+    /// The id is `NO_STATEMENT` if the command must not reach the statement: a close while other handles remain, or a fetch from
+    /// a cursor that is gone.
     pub(super) fn resolve(&mut self, head: &[u8], is_mariadb: bool) -> Option<Resolved> {
         let named = params::statement_id(head).filter(|_| NAMING.contains(&head[0]))?;
+
+        // On MariaDB the id -1 means the last prepared statement.
         let handle = if named == u32::MAX && is_mariadb { self.last? } else { named };
         let id = self.handles.get(handle)?.statement;
         let user = self.handles.user(id)?;
@@ -275,7 +292,7 @@ impl Statements {
                 return Some(if self.handles.remove(handle) { Resolved { id, ..unknown } } else { unknown });
             }
             _ if user == handle => return Some(Resolved { id, ..unknown }),
-            // Another handle has closed its cursor.
+            // Another handle has used the statement since, which has closed this handle's cursor.
             command::STMT_FETCH => return Some(unknown),
             _ => {}
         }
@@ -284,7 +301,7 @@ impl Statements {
         let statement = [&head[..1], &id.to_le_bytes()].concat();
         let needs_reset = self.sent_ahead(&statement).then_some(id);
         if needs_reset.is_some() {
-            // It cannot be executed without its long data.
+            // The last user cannot be executed without its long data, so its handle becomes invalid.
             self.handles.remove(user);
             self.forget_long_data(&statement);
         }
@@ -321,6 +338,7 @@ impl Statements {
         self.by_name.clear();
     }
 
+    /// The context epoch and the text of a statement that the SQL command PREPARE has defined, if they are known.
     pub(crate) fn named(&self, name: &str) -> Option<&(u64, Bytes)> {
         self.by_name.get(name)
     }
@@ -376,7 +394,7 @@ impl Statements {
         }
     }
 
-    /// Records long data that was too large to keep.
+    /// Records long data that was too large to keep. The parameter, whose index is in bytes 5 and 6, still counts as sent ahead.
     pub(crate) fn too_long(&mut self, payload: &[u8]) {
         let id = params::statement_id(payload);
         let id = if id == Some(u32::MAX) { self.last } else { id };

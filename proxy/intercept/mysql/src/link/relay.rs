@@ -2,6 +2,13 @@
 //!
 //! A reply streams through as it arrives, and is only scanned for its end. A caller that may still have to change the outcome
 //! holds the final packet back: the client cannot act on a result before it has seen that packet.
+//!
+//! A `Tracker` does that scan. `Expect` tells it which kind of reply the command has. Each `advance` returns a `Progress` with
+//! the number of bytes that can be forwarded: `More` must be read, the client must send a `File`, or these bytes `End` the reply.
+//!
+//! `server.tracked` is another thing: it corrects the transaction state that the server reports to a client with
+//! `session_track_transaction_info` (`super::tracking`). A packet that starts with 0xff is an error, and one with 0xfe ends a
+//! result set.
 
 use super::{
     command::{Command, End},
@@ -53,6 +60,8 @@ pub(crate) async fn relay_reply(
 ) -> Result<Relayed, End> {
     let code = command.code();
     let Some(expect) = expect(code) else { return reply_to_unknown(client, server).await };
+
+    // The proxy's own queries have changed the tracked state, so the final packet must be rewritten.
     if TRACKED_COMMANDS.contains(&code) && !server.tracked.leaves_replies_unchanged() {
         let (relayed, end) = reply_but_end(client, server, expect, false).await?;
         if end.payload.first() == Some(&0xfe) {
@@ -72,8 +81,8 @@ pub(crate) async fn relay_reply(
     Ok(relayed)
 }
 
-/// Relays a reply, but returns the final packet instead of sending it. With `ours`, the status flags hide the proxy's
-/// transaction.
+/// Relays a reply, but returns the final packet instead of sending it. `ours` says that the proxy has begun the open transaction,
+/// so the status flags that the client gets must not show it.
 pub(crate) async fn reply_but_end(
     client: &mut Packets,
     server: &mut ServerConnection,
@@ -83,6 +92,8 @@ pub(crate) async fn reply_but_end(
     let mut tracker = Tracker::new(expect, server.capabilities());
     loop {
         let progress = tracker.advance(server.packets.arrived());
+
+        // Forward all bytes before the final packet, which starts at `tracker.last`.
         let count = match progress {
             Progress::End(_) => tracker.last,
             Progress::More(count) | Progress::File(count) => count,
@@ -103,6 +114,7 @@ pub(crate) async fn reply_but_end(
                 }
                 return Ok((Relayed { rows: tracker.rows, outcome: tracker.outcome }, end));
             }
+            // The count is 0, because the bytes have been forwarded above.
             Progress::File(_) => progressed(Progress::File(0), &mut tracker, client, server).await?,
             Progress::More(_) => progressed(Progress::More(0), &mut tracker, client, server).await?,
             wrong @ Progress::Malformed(_) => progressed(wrong, &mut tracker, client, server).await?,
@@ -110,7 +122,7 @@ pub(crate) async fn reply_but_end(
     }
 }
 
-/// Reads a reply's final packet.
+/// Reads a reply's final packet. An error that the proxy has caused, as by interrupting a deadlock victim, is replaced.
 async fn end(server: &mut ServerConnection, tracker: &mut Tracker) -> io::Result<Packet> {
     let mut end = server.packets.packet(END_LIMIT).await?;
     if let Some(code) = tracker.outcome.error {
@@ -135,7 +147,7 @@ pub(crate) async fn stream_command(
     }
 }
 
-/// Streams a large command to the server.
+/// Streams a large command to the server. `first` is the length of its first frame. A frame below the maximum length is the last.
 pub(crate) async fn pass_frames(
     client: &mut Packets,
     server: &mut ServerConnection,
@@ -187,7 +199,8 @@ async fn reply(client: &mut Packets, server: &mut ServerConnection, expect: Expe
     }
 }
 
-/// Forwards a part of a reply that is not its end.
+/// Forwards a part of a reply that is not its end. Then it waits for more bytes, or streams the file that the server has
+/// requested.
 async fn progressed(
     progress: Progress,
     tracker: &mut Tracker,
@@ -256,8 +269,8 @@ async fn copy_both_ways(client: &mut Packets, server: &mut ServerConnection) -> 
     }
 }
 
-/// Buffers the whole command, so that a slow client cannot prolong a fence. Returns its size and last
-/// sequence id.
+/// Waits until the whole command is buffered, and returns its size and last sequence id. Otherwise a slow client could prolong a
+/// fence, the lock that keeps global transactions out of the command's tables.
 pub(crate) async fn await_whole(client: &mut Packets) -> Result<(usize, u8), End> {
     let mut bytes = 0;
     while bytes <= MAX_LENGTH {

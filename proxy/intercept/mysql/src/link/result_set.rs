@@ -1,4 +1,12 @@
 //! The results of the proxy's own queries: decoded into rows, or buffered as raw frames and edited in place.
+//!
+//! A raw result set consists of these frames, each with its sequence id in the last byte of its header:
+//!
+//! ```text
+//! column count | one definition for each column | EOF, unless `deprecate_eof` | rows… | OK or EOF
+//! ```
+//!
+//! So the first row is the frame with the index `columns + 1 + usize::from(!deprecate_eof)`.
 
 use crate::error::STOPPED;
 use atone_proxy_branch::ServerError;
@@ -73,7 +81,8 @@ pub(crate) fn last_payload(mut reply: &[u8]) -> &[u8] {
     last
 }
 
-/// Replaces these columns in a one-row result.
+/// Replaces values in a one-row result. `values` has the index and the new value of each column to replace. `binary` says that
+/// the row is in the binary protocol.
 pub(crate) fn with_values(
     result: &[u8],
     values: &[(usize, i64)],
@@ -143,7 +152,7 @@ pub(crate) fn first_rows(result: &[u8], max_rows: usize, deprecate_eof: bool) ->
     Some(reply)
 }
 
-/// Splits a text row into its columns.
+/// Splits a text row into its columns. The byte 0xfb stands for NULL.
 pub(crate) fn text_row(payload: &[u8], columns: usize) -> Option<TextRow> {
     let mut reader = PayloadReader(payload);
     let mut row = Vec::with_capacity(columns);
@@ -162,6 +171,7 @@ pub(crate) fn text_row(payload: &[u8], columns: usize) -> Option<TextRow> {
 pub(crate) fn end_packet(end: &[u8], deprecate_eof: bool) -> Option<OkPacket> {
     match *end {
         [0xff, ..] => None,
+        // The old EOF packet has only the warning count and the status flags.
         [0xfe, a, b, c, d, ..] if !deprecate_eof => {
             let warnings = u16::from_le_bytes([a, b]);
             let status = u16::from_le_bytes([c, d]);

@@ -2,6 +2,13 @@
 //!
 //! Each call is *pinned*: it is rewritten to read a user variable, which is set just before the statement. A query for nothing
 //! but such values is left to `diagnostics_reply`, which also keeps the warnings.
+//!
+//! In outline, `INSERT INTO log VALUES (ROW_COUNT())` becomes:
+//!
+//! ```text
+//! SET @`proxy row count` = 3;
+//! INSERT INTO log VALUES (@`proxy row count`)
+//! ```
 
 use super::{
     command::{Command, End},
@@ -60,6 +67,10 @@ pub(crate) fn with_pinned_counts(sql: &Sql) -> Option<Vec<u8>> {
     pin_counts(sql.text(), sql.plan.mode())
 }
 
+/// Rewrites the calls in the first statement of a text. `None` if there is none to rewrite.
+///
+/// A qualified name such as `db.ROW_COUNT()` is a stored function, and stays. A text that already has the variable was pinned
+/// before.
 fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
     let all = tokens(text, mode).ok().filter(|_| !asks_only_diagnostics(text))?;
     let all = all.split(|token| token.is_punct(text, b';')).next()?;
@@ -88,7 +99,8 @@ fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
             (is_call && !is_qualified && !is_pinned).then(|| (call[0].start..call[2].end, new.into_bytes())),
         );
     }
-    // A column without an alias is named after its text.
+
+    // A column without an alias is named after its text. So a rewritten item gets its original text as an alias.
     for item in select_list(text, all).into_iter().filter(|item| !has_alias(text, item)) {
         let start = item.first()?.start;
         let end = item.last()?.end;
@@ -114,6 +126,9 @@ fn select_list<'t>(text: &[u8], all: &'t [Token]) -> Vec<&'t [Token]> {
     let mut start = all.iter().take_while(|token| is_any(token, &BEFORE_LIST)).count();
     let mut items = Vec::new();
     let mut depth = 0;
+
+    // With `start` at 0 the statement does not begin with SELECT. An item ends at a comma outside parentheses. The last one ends
+    // at a word of `AFTER_LIST`, or at the end of the tokens.
     for at in (start..=all.len()).filter(move |_| start > 0) {
         match all.get(at) {
             Some(token) if token.is_punct(text, b'(') => depth += 1,
@@ -131,6 +146,8 @@ fn select_list<'t>(text: &[u8], all: &'t [Token]) -> Vec<&'t [Token]> {
 }
 
 /// Whether a select item seems to end with an alias, with or without AS.
+///
+/// It does if its last token is a name or a string that follows no operator. END, NULL, TRUE and FALSE end an expression instead.
 fn has_alias(text: &[u8], item: &[Token]) -> bool {
     let [.., before, last] = item else { return false };
     matches!(last.kind, Kind::Word | Kind::Quoted | Kind::String)
@@ -139,6 +156,9 @@ fn has_alias(text: &[u8], item: &[Token]) -> bool {
 }
 
 /// Sets the variables that a statement reads. A query is rewritten here, and a prepared statement was before.
+///
+/// A variable gets the value that the proxy has saved. If there is none, the server still has the right one, and the SET reads
+/// it.
 pub(crate) async fn pin_row_counts(link: &mut Link, command: &mut Command, sql: &mut Sql) -> Result<(), End> {
     if !command.runs_sql() || !sql.plan.may_read_counts() {
         return Ok(());

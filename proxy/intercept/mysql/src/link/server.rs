@@ -1,5 +1,8 @@
 //! A session's connection to the server, and the proxy's own queries on it. They run between the client's
 //! statements, and the client never sees their results.
+//!
+//! There are two ways to save round trips. *Pipelined* queries are separate commands that are sent together, and each runs even
+//! if an earlier one fails. A *multi-statement* is one command, which stops at its first error.
 
 use super::{
     command::Command,
@@ -64,8 +67,11 @@ enum RowFormat {
 /// The session's database connection.
 pub(crate) struct ServerConnection {
     pub packets: Packets,
+    /// The FOUND_ROWS() that the client must see.
     pub found: FoundRows,
+    /// The transaction state that a client with `session_track_transaction_info` must see.
     pub tracked: StateTracker,
+    /// Replaces the error of a statement that the proxy has interrupted as a deadlock victim.
     pub interrupts: Interrupts,
     pub(super) waits: Waits,
     /// The capabilities that client and server agreed on.
@@ -185,7 +191,8 @@ impl ServerConnection {
         self.capabilities & DEPRECATE_EOF != 0
     }
 
-    /// A COM_QUERY payload.
+    /// A COM_QUERY payload. With query attributes, it starts with their number, 0, and the number of their sets, which is always
+    /// 1.
     pub(crate) fn query_payload(&self, sql: &str) -> Vec<u8> {
         let start: &[u8] = if self.has_attributes() { &[command::QUERY, 0, 1] } else { &[command::QUERY] };
         [start, sql.as_bytes()].concat()
@@ -210,7 +217,8 @@ impl ServerConnection {
         self.query_with(queries, Some(&[])).await
     }
 
-    /// With `behind`, the queries and then these frames are pipelined. The replies to the frames stay unread.
+    /// Runs the queries, and returns their results. With `behind`, they are pipelined together with those frames, whose replies
+    /// stay unread. With `None`, each query has its own round trip.
     pub(super) async fn query_with<Q: AsRef<str>>(
         &mut self,
         queries: &[Q],
@@ -316,11 +324,15 @@ impl ServerConnection {
                 probed = true;
             }
             self.packets.fill_to(packet::HEADER).await?;
+
+            // A reply to another command starts its sequence ids anew. So a gap shows that the multi-statement was killed.
             if self.packets.arrived()[packet::HEADER - 1] != self.sequence.wrapping_add(1) {
                 results.push(QueryResult::Error(self.error(Bytes::from_static(KILLED)).await));
                 break;
             }
         }
+
+        // Drop the reply to the probe.
         if probed {
             self.next().await?;
         }
@@ -415,11 +427,13 @@ impl ServerConnection {
         Ok(self.result_of(RowFormat::Binary).await?.0)
     }
 
-    /// Reads one result, and whether another follows.
+    /// Reads one result with text rows, and whether another follows.
     fn result(&mut self) -> impl Future<Output = io::Result<(QueryResult, bool)>> {
         self.result_of(RowFormat::Text)
     }
 
+    /// Reads one result, and whether another follows. Its first packet is an OK (0x00), an error (0xff), or the column count of a
+    /// result set.
     async fn result_of(&mut self, format: RowFormat) -> io::Result<(QueryResult, bool)> {
         let first = self.next().await?;
         match first.first() {
@@ -464,7 +478,8 @@ impl ServerConnection {
                 continue;
             };
 
-            // 0xff starts an error, and 0xfe the end of the rows. A long row may start with 0xfe too.
+            // 0xff starts an error, and 0xfe the end of the rows. A row whose first value has 16 MiB or more starts with 0xfe
+            // too, so the packet's length decides.
             match payload.first() {
                 Some(0xff) => return Ok((QueryResult::Error(self.error(payload).await), false)),
                 Some(0xfe) if payload.len() < if deprecate_eof { packet::MAX_PAYLOAD } else { 9 } => {
@@ -501,6 +516,7 @@ pub(crate) fn one_row(query: &str) -> String {
     format!("{query} LIMIT 1")
 }
 
+/// Whether the queries are small enough to be written before any reply is read.
 pub(crate) fn fit_in_pipeline<Q: AsRef<str>>(queries: &[Q]) -> bool {
     queries.iter().map(|query| query.as_ref().len()).sum::<usize>() <= PIPELINE_LIMIT
 }

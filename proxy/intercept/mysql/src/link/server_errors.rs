@@ -28,7 +28,8 @@ pub(crate) async fn report_failure(
         return Err(End::Done);
     }
     if autocommit {
-        // The trailing queries cleared the error, which MariaDB would keep for more than one statement.
+        // The queries that were pipelined behind the write have cleared its error. MariaDB would keep that error for more than
+        // one statement, so it is raised again.
         let forgotten = reply.is_some() && link.mysql.is_mariadb();
         let diagnostics = match reply {
             Some(reply) => reply.left(NO_ROWS, true),
@@ -47,11 +48,14 @@ pub(crate) async fn report_failure(
     link.send_reply(&error.payload).await
 }
 
-/// Raises `error` on the server again, so that SHOW WARNINGS returns it instead of later errors.
+/// Raises `error` on the server again, so that SHOW WARNINGS returns it instead of later errors. It does nothing if the message
+/// is too long for SIGNAL.
 pub(crate) async fn raise_again(server: &mut ServerConnection, error: &ServerError) -> io::Result<()> {
     if error.message().chars().count() > SIGNALLED {
         return Ok(());
     }
+
+    // The SQLSTATE follows the byte 0xff, the error number and a `#`.
     let state = error.payload.get(4..9).and_then(|state| std::str::from_utf8(state).ok());
     let state = state.unwrap_or("HY000");
     let text = hex(error.message().as_bytes());

@@ -27,7 +27,8 @@ pub(crate) struct Waits {
     resource: Arc<Resource>,
     /// The client's running statement, whose own timeout applies to its waits.
     pub(super) statement: Option<Sql>,
-    /// The diagnostics that a wait has overwritten, with [`Packets::sends`] after that wait.
+    /// The diagnostics that a wait has overwritten, and the value of [`Packets::sends`] after that wait. If that value has
+    /// changed, another command has reached the server, and these diagnostics are out of date.
     overwritten: Option<Box<(Diagnostics, u64)>>,
     /// When the last waiting statement was sent.
     sent_at: Instant,
@@ -81,6 +82,7 @@ impl ServerConnection {
 impl ServerWait for ServerConnection {
     fn begin_wait(&mut self, lock: WaitLockId, kind: WaitKind) -> BoxFuture<'_, Result<bool, Stopped>> {
         Box::pin(async move {
+            // A reservation comes before the client's statement, so there are no diagnostics of that statement to save yet.
             let diagnostics = match self.take_overwritten_diagnostics() {
                 None if kind != WaitKind::Reservation => self.read_diagnostics().await?,
                 known => known,
@@ -101,6 +103,7 @@ impl ServerWait for ServerConnection {
                     Err(Stopped::StatementTimeout(code))
                 }
                 Some(INTERRUPTED) => Err(Stopped::Cancelled),
+                // A NULL says that the query was stopped, but not why. It was the statement timeout if that much time has passed.
                 None if matches!(result, QueryResult::Rows(_)) && result.text(0).is_none() => {
                     let timeout = result
                         .text(1)

@@ -5,6 +5,10 @@
 //!
 //! While the settings are unknown, they can be *predicted*: a session may have run the same statements before, and the cache has
 //! the result.
+//!
+//! A prepared statement keeps the meaning that it had when it was prepared. So it remembers the `Epochs` of that moment, which
+//! are counters of possible changes. An epoch also rises for a statement that changes nothing, such as a USE of the same schema.
+//! So `contexts` keeps the real values, by which two epochs can still be found equal.
 
 use super::isolation_level::LevelTracker;
 use crate::{
@@ -41,7 +45,12 @@ pub(crate) struct Epochs {
 }
 
 /// What the proxy knows of one session's settings.
+///
+/// `current` goes through a cycle. `note_effect` stores what a statement may change in `pending`. `take_effect` then clears
+/// `current`, raises the context epoch, and adds the statement to `since`. `confirm` sets `current` again from the server's
+/// reply.
 pub(crate) struct SessionSettings {
+    /// The settings. `None` if they may have changed since they were last queried.
     current: Option<Arc<Settings>>,
     /// The last value seen of `@atone_lock_wait_ms`.
     pub(super) lock_wait: Option<Duration>,
@@ -166,6 +175,7 @@ impl SessionSettings {
     /// Records a statement outside a global transaction. There, a stored function or trigger may create a temporary table.
     /// `views_call`: some view may call a stored function.
     pub(crate) fn note_unchecked(&mut self, plan: Option<&Plan>, views_call: impl FnOnce() -> bool) {
+        // The tables in `real_tables` stay confirmed only if the statement certainly runs no stored code.
         let calls_nothing = |plan: &Plan| {
             if plan.starts_with(&["SELECT"]) {
                 !views_call() && self.current.is_some() && (!plan.may_call() || plan.calls_only_built_ins())
@@ -199,7 +209,8 @@ impl SessionSettings {
         self.skipped_foreign_keys |= !settings.foreign_key_checks;
         (self.lock_wait, self.current) = (settings.lock_wait, Some(settings.clone()));
         self.since.end(&settings, cache);
-        // The running statement may still move it.
+
+        // The schema is certain again, unless the running statement may still change it.
         self.may_have_moved &= self.may_have_changed();
         self.contexts.insert(
             self.epochs.context,

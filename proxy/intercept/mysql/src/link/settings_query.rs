@@ -61,6 +61,8 @@ pub(crate) async fn send_between(
     let query = reads_settings.then(|| settings_query(link, None));
     let mut all: Vec<&str> = query.as_deref().into_iter().chain(before.iter().copied()).collect();
     let mut found = link.server.found.add_query(&mut all);
+
+    // The queries behind the command overwrite FOUND_ROWS() too, so it must be saved even if no SELECT comes before.
     if found.is_none() && link.server.found.saved().is_none() && !behind.is_empty() {
         found = Some(all.len());
         all.push(FOUND_ROWS_QUERY);

@@ -89,7 +89,8 @@ impl ProtocolState {
         self.unverified_error
     }
 
-    /// The error that every statement gets, from a rollback that the client did not request until it ends the transaction.
+    /// The error that every statement gets after a rollback that the client did not request. It lasts until the client ends its
+    /// transaction.
     pub(crate) fn aborted(&self) -> Option<&ClientError> {
         self.aborted.as_ref()
     }

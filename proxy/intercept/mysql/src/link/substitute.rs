@@ -40,8 +40,10 @@ pub(crate) fn code_of(result: &[u8]) -> Option<u16> {
     error.first_chunk().map(|code| u16::from_le_bytes(*code))
 }
 
-/// Prepares a replacement for a prepared read, to get binary rows. Returns the command that executes and
-/// closes it. `None`: the server rejects it, as it will usually reject the original.
+/// Prepares a replacement for a prepared read, to get binary rows. The replacement has no parameters. Returns the command that
+/// executes and closes it. `None`: the server rejects it, as it will usually reject the original.
+///
+/// The five bytes behind the statement id are the flags, 0, and the iteration count, 1.
 pub(crate) async fn prepare_once(server: &mut ServerConnection, sql: &str) -> Result<Option<Command>, End> {
     Ok(prepare(server, sql.as_bytes())
         .await?

@@ -2,6 +2,9 @@
 //!
 //! The server reports each state change once, possibly in reply to one of the proxy's queries. The client
 //! must get the changes that it caused, and no others.
+//!
+//! For example, the proxy's image query sets the flag for a read, although the client has only written. The tracker notes such
+//! flags as *ours*, and blanks them in what the client gets, until a statement of the client would have set them too.
 
 use atone_proxy_io::wire::mysql::{
     changes::{self, TRANSACTION},
@@ -24,7 +27,7 @@ pub(crate) struct StateTracker {
     real: TrackedState,
     /// The state last reported to the client.
     reported: TrackedState,
-    /// Flags that only the proxy's queries have set.
+    /// The flags that only the proxy's queries have set. Bit n stands for the character at index n of the state.
     ours: u8,
     /// The server would report the state next, even if it is unchanged.
     must_report: bool,
@@ -81,6 +84,8 @@ impl StateTracker {
         let Some(ok) = OkPacket::read(payload).filter(|_| payload[0] != 0xff) else {
             return Cow::Borrowed(payload);
         };
+
+        // `own` is the state that the packet reports, if any. `reported` is the one that it must report.
         let own = changes::transaction(payload, &ok);
         let mut state = self.real;
         for (at, letter) in state.iter_mut().enumerate() {
@@ -95,6 +100,8 @@ impl StateTracker {
         }
         let mut all = changes::of(payload, &ok);
         all.retain(|(kind, _)| *kind != TRANSACTION);
+
+        // The state is sent as a string with its length, 8, before it.
         all.extend(reported.map(|state| (TRANSACTION, [&[8], &state[..]].concat())));
         Cow::Owned(changes::replaced(payload, &ok, &all))
     }

@@ -1,6 +1,10 @@
 //! How the open transaction began, so that the proxy can roll it back and begin it again unnoticed.
 //!
 //! That is possible only while nothing has run in it but a plain BEGIN, perhaps after a SET TRANSACTION ISOLATION LEVEL.
+//!
+//! The *opening statements* are those in `OPENS` and `LEVELS`. The proxy can send them again. *Characteristics* are the isolation
+//! level and access mode that SET TRANSACTION gives to the next transaction only. If they were set in any other form than
+//! `LEVELS`, the proxy cannot repeat them.
 
 use atone_proxy_io::wire::{mysql::scan::starts_with, text::mentions};
 
@@ -22,6 +26,15 @@ const LEVELS: [&str; 4] = [
 ];
 
 /// How the transaction began, as long as nothing else has run in it.
+///
+/// Each command moves `last` to `by`. Only an opening statement fills `last` again:
+///
+/// | current command | `by` | `last` afterwards |
+/// |---|---|---|
+/// | `SET TRANSACTION ISOLATION LEVEL …` | empty | the SET |
+/// | `BEGIN` | the SET | the SET and BEGIN |
+/// | the first UPDATE | the SET and BEGIN | empty |
+/// | the second UPDATE | empty | empty |
 #[derive(Debug, Default)]
 pub(crate) struct TransactionStart {
     /// The opening statements that end with the current command, if that is one.
@@ -30,7 +43,7 @@ pub(crate) struct TransactionStart {
     by: Vec<&'static str>,
     /// A transaction was open when the last command arrived.
     in_one: bool,
-    /// Another statement may have set characteristics for the next transaction only.
+    /// Characteristics that the proxy cannot repeat may have been set for the open or next transaction.
     characterized: bool,
     /// A savepoint may exist. Without autocommit, the server does not report that as an open transaction.
     saved: bool,
@@ -43,6 +56,8 @@ impl TransactionStart {
     }
 
     /// Whether the current command is certainly the first in its transaction.
+    ///
+    /// It is if it directly follows the BEGIN of the open transaction, or if there is neither a BEGIN nor an open transaction.
     pub(crate) fn is_first(&self, in_transaction: bool) -> bool {
         let is_opened = self.by.last().is_some_and(|last| OPENS.contains(last));
         !self.characterized && is_opened == in_transaction
@@ -96,7 +111,8 @@ impl TransactionStart {
     }
 }
 
-/// The one of these statements that a plan's text is.
+/// Returns the entry of `statements` that equals a plan's text, apart from case, spaces and a final semicolon. A plan's text has
+/// ` /**/` in place of any comment behind that semicolon.
 fn canonical(text: &[u8], statements: &[&'static str]) -> Option<&'static str> {
     let text = text.strip_suffix(b" /**/").unwrap_or(text);
     let text = std::str::from_utf8(text).ok()?.trim().trim_end_matches(';');
@@ -116,6 +132,9 @@ fn characterizes(text: &[u8]) -> bool {
     if !says(b"TRANSACTION") && !says(b"TX_") {
         return false;
     }
+
+    // Only a lone SET SESSION or SET GLOBAL certainly does not. A comment may hide the SET or its scope, and a comma may add an
+    // assignment.
     let comment = says(b"/*") || says(b"--") || says(b"#");
     let mut words = text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
     let set = words.next().is_some_and(|word| word.eq_ignore_ascii_case(b"SET"));

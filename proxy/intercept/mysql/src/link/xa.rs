@@ -3,6 +3,7 @@
 use atone_protocol::{BranchId, Xid};
 use atone_proxy_database::XaName;
 
+/// The branch of a global transaction that the open XA transaction is, and its name on the server.
 pub(crate) struct OpenXa {
     pub xid: Xid,
     pub branch: BranchId,
@@ -10,7 +11,8 @@ pub(crate) struct OpenXa {
 }
 
 impl OpenXa {
-    /// The statements that prepare or commit it, each with its semicolon.
+    /// The statements that end the XA transaction, each with its semicolon. With `prepare` they prepare it, and otherwise they
+    /// commit it in one phase.
     pub(crate) fn end(&self, prepare: bool, mariadb: bool) -> String {
         let name = &self.name;
         match (prepare, mariadb) {

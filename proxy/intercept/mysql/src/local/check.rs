@@ -1,8 +1,17 @@
 //! The lock check of local writes: reads the keys that are still missing, and waits until none has a global lock.
 //!
-//! A local write is one outside any global transaction. Its *entries* in the write set have its keys, or rows whose new keys must
-//! still be read, or only the tables that it may have written. For such tables, `super::touched` finds the undecided rows that
-//! the session has touched.
+//! A local write is one outside any global transaction. The *write set* has *entries* for each of them:
+//!
+//! | `WriteEntry` | holds | the check |
+//! |---|---|---|
+//! | `Keys` | the lock keys | uses them as they are |
+//! | `Rows` | the rows as they were read | reads them once more if `again` is set, for their new unique values |
+//! | `Inserted` | the primary keys of new rows | reads the rows, for their other keys |
+//! | `Unknown` | only the tables that it may have written | finds the undecided rows that were touched (`super::touched`) |
+//! | `Searched` | the conditions of its routines and triggers | waits for the branches that may have hidden rows from them |
+//!
+//! A `Reach` is a set of tables, or all of them. A `Trace` says whether a statement only changes rows, or may also lock rows that
+//! it leaves unchanged. In `Rows`, `linked` says that values of foreign keys may have changed, which have global locks too.
 //!
 //! A parameter `left` holds the diagnostics that the client's statement has left. They are saved before the first query of the
 //! check.
@@ -96,6 +105,8 @@ async fn check(
     wait: Duration,
 ) -> Result<(), CheckFailure> {
     let Touched { locks, unclear } = keys_to_check(link, entries, left).await?;
+
+    // This is true only with a deliberate bug, in a test build (`super::planted`).
     if skips_check() {
         return Ok(());
     }
@@ -107,10 +118,11 @@ async fn check(
         Box::pin(check_searches(link, entries, wait)).await?;
     }
 
-    // Wait for the branches that the session may or may not have touched.
+    // Wait for the branches that the session may or may not have touched. `unclear` has one key of each.
     let mut undo_ends = None;
     loop {
-        // The coordinator refuses a wait for an undo. If this one finishes, it has needed nothing that the session has locked.
+        // The coordinator refuses a wait for an undo, which may need the session's row locks. So the check polls for a short
+        // time. If the undo finishes, it has needed nothing that the session has locked.
         match link.lock_check(None).await_free(request(unclear.clone()), wait).await {
             Err(CheckError::Call(error))
                 if matches!(
@@ -239,6 +251,8 @@ async fn known_keys(
                 found += 1;
             }
         }
+
+        // These rows were not found again, so all their old references count as changed.
         before.values().for_each(|was| wanted.locks.references(&entry.name, was));
         // A key was stored differently than given, or its row is gone.
         if found < expected {
@@ -251,7 +265,8 @@ async fn known_keys(
     Ok((wanted.locks, unknown))
 }
 
-/// Runs XA END, after which no query can read keys. An error may have ended the transaction, so it causes a full rollback.
+/// Runs the client's XA END. No query can read keys after it, so the entries are first reduced to their keys, which XA PREPARE or
+/// XA COMMIT then checks. An error in that step may have ended the transaction, so it causes a full rollback.
 pub(crate) async fn run_xa_end(link: &mut Link, tx: &mut Transaction, command: &Command) -> Result<(), End> {
     match keys_to_check(link, tx.writes.entries(), &mut PendingDiagnostics::none()).await {
         Ok(_) if tx.writes.is_clear() => {}

@@ -1,4 +1,8 @@
 //! The commit of local writes, after their lock check: by the client's statement, or by the proxy for one that autocommits.
+//!
+//! The check waits until none of the written rows has a global lock (`super::check`). The `entries` say what was written. An
+//! autocommit statement runs in a transaction of the proxy, and the last packet of its reply is held back until that has
+//! committed.
 
 use super::{
     check::{LockVerdict, check_statement, check_writes},
@@ -32,6 +36,9 @@ pub(crate) enum Checked {
 }
 
 /// Runs a statement that commits or may commit, unless the writes so far fail their check.
+///
+/// `how` names the kind of statement: COMMIT AND CHAIN (`AndChain`), LOCK TABLES (`AndLock`), BEGIN or UNLOCK TABLES
+/// (`AndUnlock`), or the end of an XA transaction (`Xa`). With `Perhaps`, only the status flags show whether it has committed.
 pub(crate) async fn run_committing(
     link: &mut Link,
     tx: &mut Transaction,
@@ -76,6 +83,8 @@ pub(crate) async fn fail_all(link: &mut Link, tx: &mut Transaction, failure: Cli
 }
 
 /// Checks and commits an autocommit statement. Returns the client's OK payload, and saves its diagnostics.
+///
+/// `reply` is the statement's OK packet, parsed and raw. Without one, the returned payload is empty. `left` has its diagnostics.
 pub(crate) async fn check_and_commit(
     link: &mut Link,
     tx: &mut Transaction,
@@ -84,6 +93,7 @@ pub(crate) async fn check_and_commit(
     mut left: PendingDiagnostics,
     rerun: &mut Rerun,
 ) -> Result<Checked, End> {
+    // First check the rows that the write has read, as the SELECT of an INSERT does. Then check those that it has written.
     if let Check::Failed(failure) = check_sources(link, tx).await? {
         return link.roll_back().await.map(|()| Checked::Failed(error::payload(&failure)));
     }
@@ -94,12 +104,13 @@ pub(crate) async fn check_and_commit(
             return link.roll_back().await.map(|()| Checked::Failed(error::payload(&failure)));
         }
     }
-    // The statement may have changed the settings that the next one is parsed with.
+
+    // The statement may have changed the settings that the next one is parsed with. They are then queried with the COMMIT.
     let unsettled = link.server.identity().is_some() && link.settings.may_have_changed();
     let queries = [COMMIT, SETTINGS_QUERY];
     let mut results = left.query(&mut link.server, &queries[..1 + usize::from(unsettled)]).await?;
     if let Some(result) = results.pop_if(|_| unsettled) {
-        // The settings query may have been killed.
+        // Discard the old settings first, because the settings query may have been killed.
         link.settings.take_effect();
         store_settings(link, &result);
     }
@@ -142,6 +153,7 @@ pub(crate) async fn finish_or_repeat(
     failed: bool,
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
+    // After a packet above `max_allowed_packet`, the server has closed the connection.
     if failed && end.get(1..3) == Some(&TOO_LARGE.to_le_bytes()) {
         link.client.send(end, sequence).await?;
         return Err(End::Done);
@@ -151,6 +163,8 @@ pub(crate) async fn finish_or_repeat(
     let deprecate_eof = link.server.deprecates_eof();
     let ok = OkPacket::read(end).filter(|_| end.first() == Some(&0));
     let last = OkPacket::read(end).filter(|_| deprecate_eof && end.first() == Some(&0xfe)).or(ok.clone());
+
+    // An error counts as a warning. So does an old EOF packet, whose count is not read here.
     let (rows, warned) = match (&ok, failed) {
         (_, true) => (NO_ROWS, true),
         (Some(ok), _) => (ok.affected.cast_signed(), ok.warnings > 0),

@@ -10,6 +10,10 @@
 //!
 //! DDL is *additive* if undo records from before it still apply after it, as with a new column. A *fence* keeps global
 //! transactions out of whole tables. While a table is *closed*, new users of it wait (`atone_proxy_isolation::closure`).
+//!
+//! A `QueuedDdl` is the statement's place in that queue, and keeps its tables closed. `Taken` names the objects whose undo
+//! records the statement would invalidate: some tables, a whole schema, or one table with an `Extension`, a change that may turn
+//! out to be additive.
 
 use super::check::check_so_far;
 use crate::{
@@ -71,8 +75,10 @@ impl Affected {
         Ok(affected)
     }
 
-    /// An ALTER TABLE that copies its table locks the parents at its end. It would deadlock with a transaction that has written one
-    /// and waits for the table. So the parents are closed for as long as that one would wait.
+    /// Closes the parents of the tables for `wait`, and briefly waits for the local transactions that are open on them.
+    ///
+    /// An ALTER TABLE that copies its table locks the parents at its end. It would deadlock with a transaction that has written a
+    /// parent and waits for the altered table. `wait` is as long as such a transaction would wait.
     async fn close_parents(&self, resource: &Resource, session: u64, wait: Duration) -> Option<Closure> {
         let parents = Vec::from_iter(self.parents.difference(&self.tables).map(String::as_str));
         if parents.is_empty() {
@@ -112,7 +118,8 @@ pub(crate) async fn run_ddl(
     if let Some(denial) = access_denial(link, &affected).await? {
         return link.fail(&denial).await;
     }
-    // Under LOCK TABLES no other transaction can write them.
+
+    // Under LOCK TABLES no other transaction can write these tables, so a wait for their global locks suffices.
     if affected.tables.is_empty() || link.state.tables_locked() {
         let tables = if is_additive { BTreeSet::new() } else { affected.tables };
         return match link.await_free(None, LockRequest::tables(Tables::only(tables))).await {
@@ -148,7 +155,8 @@ pub(crate) async fn run_ddl(
         Err(stopped) => return link.fail(&ClientError::stopped(&stopped)).await,
     };
 
-    // Run it.
+    // Run it. For additive DDL the tables stay closed only until the statement has got its metadata lock. Other DDL keeps its
+    // fence to the end.
     if is_additive {
         let mysql = link.mysql.clone();
         let mut relay = Box::pin(tx.relay(link, command));
@@ -200,7 +208,9 @@ pub(crate) async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, plan
 /// rows.
 async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -> Result<bool, End> {
     let Extension { changes_columns: true, redefined, added_types, .. } = extension else { return Ok(true) };
-    // The undo must be able to describe the table afterwards.
+
+    // The undo must be able to describe the table afterwards, so each new column needs a known type. The list has the synonyms
+    // that the catalog never shows.
     let is_known = |word: &String| {
         ColumnKind::of_mysql_type(word, Some(""), "").is_some()
             || ["integer", "bool", "boolean", "numeric", "dec", "real", "character"].contains(&word.as_str())

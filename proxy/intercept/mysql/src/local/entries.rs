@@ -2,6 +2,10 @@
 //!
 //! The *write set* lists what the open local transaction has written, so that its keys can be checked for global locks before the
 //! commit (`super::check`). A write whose rows cannot be identified gets an entry for its whole table.
+//!
+//! `Seen` has the results of those queries: the values of an INSERT's key expressions (`key_queries`), the distance between
+//! generated keys (`step`), the rows that matched before the write (`image`), and the rows that were read after it (`behind`).
+//! The `RunPlan` has the statement's analysis with this run's values. The header of `super::check` lists the kinds of entry.
 
 use crate::{
     capture::{Seen, Trailing, resolved_keys},
@@ -27,6 +31,7 @@ pub(crate) fn write_entries(
     seen: Seen,
 ) -> Vec<WriteEntry> {
     let entries = match plan.write.verb {
+        // The proxy's queries use literals in place of the client's values, and those might find other rows than the write did.
         _ if !plan.has_proven_values => None,
         Verb::Insert => inserted(plan, ok, seen),
         Verb::Delete => matched(plan, ok.affected, seen),
@@ -36,10 +41,11 @@ pub(crate) fn write_entries(
     entries.unwrap_or_else(|| vec![WriteEntry::table(&plan.entry, trace)])
 }
 
-/// What a statement that names one row by its key writes, if that row exists. `None`: the row must be read first.
+/// The entry for a statement that names one row by an integer key, provided that the row exists. `None`: the row must be read
+/// first.
 ///
-/// If an UPDATE touches no unique column and no foreign key, only the row's key must be free. A holder of one
-/// of its other values also holds the row, unless the value came from a write that was itself checked.
+/// If an UPDATE assigns no key, unique column or foreign key (`keeps_links`), only the row's key must be free. A holder of one of
+/// its other values also holds the row, unless the value came from a write that was itself checked.
 pub(crate) fn entry_by_key(plan: &RunPlan) -> Option<WriteEntry> {
     let named = plan.named.as_ref()?;
     let table = plan.table()?;
@@ -67,11 +73,16 @@ fn inserted(plan: &RunPlan, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>
     // Otherwise compute their primary keys. The rows must still be read, unless integer keys are all that needs a check.
     let keys = resolved_keys(plan, table, seen.key_queries).ok()?;
     let step = if plan.needs_step() { seen.step? } else { 0 };
+
+    // `last_insert_id` is the first generated key, and the others follow at the distance `step`. That holds only if all rows or
+    // none have a generated key, and if each row was inserted.
     let number = |at: u64| ok.last_insert_id.saturating_add(step.saturating_mul(at)).to_string();
     if auto_increment::mixes(&keys) || ok.affected != keys.len() as u64 {
         return None;
     }
     let keys = auto_increment::numbered(keys, (0..).map(number))?;
+
+    // After a warning, the server may have stored another key than the given one.
     let surely = ok.warnings == 0 && table.has_only_its_key();
     let lock = |key: &Vec<String>| Some(lock_key(&entry.name, &mysql_images::key_of_numbers(table, key)?));
     let exclusive = keys.iter().map(lock).collect::<Option<_>>().filter(|_| surely);
@@ -85,6 +96,8 @@ fn inserted(plan: &RunPlan, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>
 fn matched(plan: &RunPlan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
     let table = plan.table()?;
     let entry = plan.entry.clone();
+
+    // The plan has no image query if the statement names its row by key.
     if plan.image.is_none() && written <= 1 {
         return entry_by_key(plan).map(|entry| Vec::from_iter((written == 1).then_some(entry)));
     }
@@ -97,6 +110,8 @@ fn matched(plan: &RunPlan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> 
     if written != images.len() as u64 || images.len() > MAX_LOCAL_KEYS {
         return None;
     }
+
+    // If the UPDATE assigns key columns, the image query has the computed new values behind each row's own columns.
     let width = mysql_images::widths_of_keys(table);
     let mut rows = Vec::with_capacity(images.len());
     for mut row in images {

@@ -22,13 +22,19 @@ use std::time::Instant;
 pub(crate) async fn commits_by_itself(link: &Link, sql: &Sql) -> bool {
     let settings = link.likely_settings();
     let sql = settings.as_ref().map_or_else(|| sql.clone(), |settings| link.sql_under(sql, settings));
+
+    // The proxy cannot tell where the statements of this text end. It may hold a COMMIT if the client may send several.
     if sql.plan.may_be_multi_statement() && !sql.is_readable() {
         return link.server.multi_statements();
     }
     let is_multi_statement = sql.plan.may_be_multi_statement() && !sql.plan.ends_plainly();
+
+    // The functions and triggers of one read or write cannot commit.
     if !is_multi_statement && stays_within(link, &sql.plan) {
         return false;
     }
+
+    // Otherwise it depends on the words of the text, or of the one that an EXECUTE runs, and on the routines that it names.
     let plan = executed_sql(link, &sql.plan).unwrap_or(sql).plan;
     let schema = settings.as_ref().and_then(|settings| settings.lowercase_schema());
     let Some(names) = plan.names() else {
@@ -57,8 +63,8 @@ pub(crate) async fn run_fenced(
     // It may have committed, and begun another transaction. Rows that stay locked are still checked at the commit.
     tx.reservations.release();
     if !lift_fence(&mut link.server, fence, relayed).await? {
-        // An error does not show whether a transaction is still open, which the proxy's next BEGIN would
-        // commit.
+        // The statement has failed. An error does not show whether a transaction is still open, which the proxy's next BEGIN
+        // would commit. So this pings the server. The code 0 stands for an error whose number is not known.
         tx.forget_if_ended(link, 0).await?;
     }
     Ok(())

@@ -1,6 +1,9 @@
 //! Large commands outside global transactions, which are buffered only if necessary.
 //!
 //! Large statements are buffered even with `local_writes = "pass"`, because a tag may be at the very end.
+//!
+//! The other limits are one frame (`MAX_PAYLOAD`, 16 MiB) and `STATEMENT_LIMIT`, above which no statement is analysed. A *fence*
+//! keeps global transactions out of tables while a statement runs that cannot be checked before it commits (`super::fenced`).
 
 use super::{
     commit::finish_relayed,
@@ -22,13 +25,13 @@ const LONG_DATA: usize = 7;
 
 /// How a large command is handled.
 pub(crate) enum Large {
-    /// Streamed.
+    /// The command is streamed without any check.
     Passed,
-    /// Buffered and analysed like a small one.
+    /// The command is buffered and analysed like a small one.
     Held,
-    /// Streamed, and assumed to write any table.
+    /// The command is streamed, and is checked as if it had written every table.
     Guarded,
-    /// Buffered but not analysed, and assumed to write and commit anything.
+    /// The command is buffered but not analysed. It may write and commit anything, so it runs behind a fence.
     Fenced,
 }
 
@@ -38,6 +41,9 @@ pub(crate) async fn classify_large(link: &mut Link, length: usize, checks_reads:
     link.client.fill_to(HEADER + LONG_DATA).await?;
     let head = &link.client.arrived()[HEADER..HEADER + LONG_DATA];
     let code = head[0];
+
+    // At `read_committed` a read must be checked even if writes are not. Only a prepared write that reads no other rows is known
+    // to be no read.
     let is_plain_write = |sql: &Sql| sql.plan.is_write() && !sql.plan.has_sources();
     let may_read = checks_reads
         && match code {
@@ -55,8 +61,10 @@ pub(crate) async fn classify_large(link: &mut Link, length: usize, checks_reads:
         {
             Large::Held
         }
+        // From here on, the command has several frames. A query is buffered, to learn its size.
         command::QUERY if await_whole(&mut link.client).await?.0 <= STATEMENT_LIMIT => Large::Held,
         command::QUERY => Large::Fenced,
+        // An execution whose reads need no check is not buffered.
         command::STMT_EXECUTE | command::STMT_BULK_EXECUTE if !may_read => Large::Guarded,
         command::STMT_EXECUTE | command::STMT_BULK_EXECUTE => {
             if await_whole(&mut link.client).await?.0 <= STATEMENT_LIMIT {
@@ -81,7 +89,8 @@ pub(crate) async fn fence_large(link: &mut Link, tx: &mut Transaction, length: u
             link.state.tables_unlocked();
             let relayed = relay_large(link, length).await;
             lift_fence(&mut link.server, fence, relayed).await?;
-            // It may have failed and left a transaction open.
+
+            // It may have failed and left a transaction open. The code 0 stands for an error whose number is not known.
             tx.forget_if_ended(link, 0).await
         }
         Err(Stop::Refused(failure)) => link.refuse_large(&failure).await,

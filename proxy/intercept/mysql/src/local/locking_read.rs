@@ -1,4 +1,8 @@
 //! Reads outside a global transaction that may lock or write. A locking read waits until its rows have no global lock.
+//!
+//! The usual way is by key: the read waits for its rows, a key query locks and identifies them (`crate::isolation`), and then the
+//! client gets its result. A read whose rows cannot be identified is checked *by table*: it waits for all holders of global locks
+//! in its tables (`super::opaque_read`).
 
 use super::{
     commit::finish_relayed,
@@ -46,9 +50,13 @@ pub(crate) async fn lock_in_local(
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
     let command = &statement.command;
+
+    // The text only looks like a locking read.
     if statement.plan().is_surely_free() {
         return tx.relay(link, command).await.map(|_| Attempt::Answered);
     }
+
+    // The proxy's BEGIN would release table locks, and a client that tracks its transaction's state would see the key query.
     if link.state.tables_locked() || link.state.is_tracked() {
         return Box::pin(lock_by_table(link, tx, statement, rerun)).await;
     }
@@ -64,7 +72,8 @@ pub(crate) async fn lock_in_local(
         Err(NoRead::Unclear) => return Box::pin(lock_by_table(link, tx, statement, rerun)).await,
     };
 
-    // Wait for its rows, and lock them.
+    // Wait for its rows, and lock them. A table without a key is checked by table. So is a read that *drifts*: its rows depend on
+    // the clock or on a subquery, so a key query may find others.
     let reserved = reserve_read(link, tx, &read, &settings).await?;
     if reserved == Reserved::Refused {
         return Ok(Attempt::Answered);
@@ -83,6 +92,7 @@ pub(crate) async fn lock_in_local(
             let failure = if autocommit { failure } else { failure.for_whole_transaction() };
             tx.fail_local(link, &failure).await?;
         }
+        // The key query has failed, or the read is an unordered join with LIMIT, which may choose other rows than it did.
         Ok(Locked::Rows(_)) | Err(LockFailure::Unreadable(_)) => {
             if autocommit {
                 link.roll_back().await?;
@@ -104,6 +114,9 @@ async fn return_rows(
     let SentRows { relayed, end, run } = send_locked_rows(link, read, &mut taken, autocommit).await?;
     let failed = relayed.failed();
     let warned = has_warnings(&end.payload, link.server.deprecates_eof());
+
+    // Find out whether the read has returned rows that the key query did not lock. A `plain` read has no aggregation, so each of
+    // its result rows is a table row or a join match.
     let others = if failed {
         OtherRows::None
     } else if warned && !read.plan.locking.plain {
@@ -137,7 +150,7 @@ async fn return_rows(
     end_read(link, tx, &relayed, more.as_slice(), &end).await
 }
 
-/// Whether a reply's final packet reports warnings.
+/// Whether a reply's final packet reports warnings. The old EOF packet has their number in bytes 1 and 2.
 fn has_warnings(end: &[u8], deprecate_eof: bool) -> bool {
     match deprecate_eof {
         true => OkPacket::read(end).is_none_or(|ok| ok.warnings > 0),

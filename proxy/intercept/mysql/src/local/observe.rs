@@ -27,7 +27,8 @@ pub(crate) async fn observe_local(
         return Ok(statement.sql.clone());
     }
 
-    // A prepared statement that only reads needs nothing more.
+    // `depth` says how closely the statement must be inspected: not at all, for the functions that it calls, or fully. A prepared
+    // statement that only reads needs nothing more, unless it may name a view that calls a writing function.
     let depth = plan.inspection(!tx.writes.is_clear() || link.state.tables_locked());
     let matters = || depth != Inspection::None || plan.may_lock();
     let names_view = || plan.is_read() && link.mysql.catalog.had_writing_views();
@@ -54,9 +55,10 @@ pub(crate) async fn observe_local(
 fn note_effect(link: &mut Link, Statement { command, body, sql }: &Statement) {
     let plan = matches!(body, Body::Text).then_some(&*sql.plan);
     if let Some(plan) = plan.filter(|plan| plan.effect() != Effect::None) {
+        // An EXECUTE counts as changing the settings, unless the statement that it runs is known and does not.
         let executed = executed_sql(link, plan).filter(|_| command.is_query());
         if executed.is_none_or(|executed| executed.plan.effect() != Effect::None) {
-            // The parameters follow the statement id.
+            // The new settings depend on the parameters too, which follow the command byte and the statement id.
             let values = command.payload.get(5..).filter(|_| !command.is_query()).unwrap_or_default();
             link.settings.note_effect(plan.effect(), Some(&[sql.text(), values].concat()));
         }

@@ -1,5 +1,9 @@
 //! Local reads whose rows cannot be identified, and that lock or write. The reply is buffered, and is sent once the
 //! tables that they may reach have no undecided writer.
+//!
+//! An example is a SELECT of a stored function that has a `FOR UPDATE` inside. A `Reading` describes the read for its check: its
+//! tables, and whether it locks rows, calls functions, or may be repeated. The check gives a `ReadVerdict`: the result `Stands`,
+//! a writer of its rows was `Undone`, or the wait has `Failed`.
 
 use super::{
     check::check_writes,
@@ -38,6 +42,8 @@ pub(crate) async fn lock_by_table(
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
     let command = &statement.command;
+
+    // `run_unparsed` handles table locks, and SKIP LOCKED below, for which the read must skip the holders' rows and not wait.
     if link.state.tables_locked() {
         return run_unparsed(link, tx, statement, false, rerun).await;
     }
@@ -47,6 +53,9 @@ pub(crate) async fn lock_by_table(
     } else if skips_locked(link, &statement.sql).await {
         return run_unparsed(link, tx, statement, false, rerun).await;
     }
+
+    // The read has no xid and calls no function that writes. It can be repeated unless it has long data, which its first run uses
+    // up.
     let plain = Reading::new(None, RowsRead::whole(reach), false, !link.has_long_data(command));
     let reading =
         Reading { locks: true, nowait: statement.plan().outline().is_ok_and(Outline::is_nowait), ..plain };
@@ -56,7 +65,8 @@ pub(crate) async fn lock_by_table(
     read_and_await_holders(link, tx, &reading, command).await.map(|()| Attempt::Answered)
 }
 
-/// Runs such a read in the client's transaction.
+/// Runs a locking read of unknown rows in the client's transaction. Its reply is held until the current holders of global locks
+/// in its tables have finished.
 async fn read_and_await_holders(
     link: &mut Link,
     tx: &mut Transaction,
@@ -115,6 +125,9 @@ pub(crate) async fn checked_autocommit_read(
     }
 
     link.roll_back().await?;
+
+    // The check did not wait for an undo while the read held row locks. The ROLLBACK has released those, so it can wait now. In
+    // any case the result is gone, so the read must run again or fail.
     if matches!(&checked, ReadVerdict::Failed(error) if is_being_undone(error)) {
         checked = check_read(link, reading, window, false).await?;
     }

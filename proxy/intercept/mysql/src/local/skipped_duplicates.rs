@@ -18,6 +18,9 @@ pub(crate) fn is_computed_value(entry: &Entry, key: &LockKey) -> bool {
 }
 
 /// The entries for a statement that may write the tables of `reach`, and has `reserved` these keys.
+///
+/// If the statement has reserved its values for such an index, exactly those are checked. Otherwise every undecided value of the
+/// index counts as touched (`Trace::AnyComputedValue`).
 pub(crate) async fn entries_for_skipped(mysql: &MySql, reach: &Reach, reserved: &Locks) -> Vec<WriteEntry> {
     let Reach::Tables(tables) = reach else {
         return vec![WriteEntry::Unknown(Reach::Everything, Trace::AnyComputedValue)];

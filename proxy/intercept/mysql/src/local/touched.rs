@@ -13,6 +13,13 @@
 //!
 //! A write's *reach* is the tables that it may write. Its *trace* says whether it only changes rows, or may also lock rows that
 //! it leaves unchanged.
+//!
+//! The traces are ordered, and each includes the earlier ones: `Changes`, `ExclusiveLocks`, `AnyLocks`, `AnyComputedValue`. Locks
+//! count only where they must, because at REPEATABLE READ a scan also locks the rows that it merely passes.
+//!
+//! For example, a procedure has written unknown rows of `stock`, where the rows 7 and 9 are undecided. Step 1 finds that row 7
+//! has an uncommitted change. In step 2 the session can lock it, so the change is its own. The commit then waits for the global
+//! lock on row 7 only.
 
 use super::skipped_duplicates::is_computed_value;
 use crate::{
@@ -69,8 +76,9 @@ impl CheckFailure {
 /// The keys that must be free before a commit.
 #[derive(Default)]
 pub(crate) struct Touched {
+    /// The keys that the writes have touched, or may have.
     pub locks: Locks,
-    /// See [`Lookups::unclear`].
+    /// One key of each undecided branch whose rows could not all be looked up, so that the session may have touched them.
     pub unclear: Locks,
 }
 
@@ -92,6 +100,9 @@ pub(crate) async fn find_touched(
     if branches.is_empty() {
         return Ok(Touched::default());
     }
+
+    // `trace_in` gives the strongest trace that a write may have left in a table. Keep only the branches that have a key in such
+    // a table, or in one whose rows may have gained references. A branch whose keys are not all listed stays too.
     let trace_in =
         |table: &str| unknown.iter().filter(|(reach, _)| reach.writes(table)).map(|write| write.1).max();
     branches.retain(|branch| {
@@ -205,7 +216,10 @@ impl Look<'_> {
         // An undecided row is locked if SKIP LOCKED skips it. The trace decides which locks count.
         let undecided: HashSet<&RowKey> = rows.iter().collect();
         committed.retain(|row| undecided.contains(&key(row)));
-        // A duplicate is locked only in the index where it was found.
+
+        // Each probe pairs the least trace that needs it with an index. To find any lock, it tries an exclusive one, through
+        // every unique index: a duplicate is locked only in the index where it was found. To find an exclusive lock, it tries a
+        // shared one through the primary key.
         let by_any_key = table.uniques.iter().chain([&table.key]).map(|key| (Trace::AnyLocks, key));
         let probes = by_any_key.chain([(Trace::ExclusiveLocks, &table.key)]);
         for (finds, index) in probes.filter(|(finds, _)| *finds <= trace) {

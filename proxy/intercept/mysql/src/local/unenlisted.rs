@@ -8,12 +8,18 @@ use atone_proxy_isolation::enlistment::Unchecked;
 
 /// Admits a write to one table that has no triggers or cascades, and that calls no stored function. `None` if the write must be
 /// checked.
+///
+/// The caller keeps the `Unchecked` until the server has finished the write. The first global write to the table waits for that.
 pub(crate) async fn admit_unchecked(link: &Link, statement: &Statement) -> Option<Unchecked> {
     let command = &statement.command;
+
+    // A cheap first test by the bare name.
     let target = statement.plan().sole_target()?;
     if !link.resource.enlistment.may_admit(&target.name) {
         return None;
     }
+
+    // The name must certainly mean this table: the settings are known, and a prepared statement still reads as it did.
     let settings = link.settings.current().filter(|settings| settings.unreadable.is_none())?;
     let sql = link.sql_under(&statement.sql, settings);
     let target = sql.plan.sole_target().filter(|_| sql.is_readable())?;
@@ -30,5 +36,7 @@ pub(crate) async fn admit_unchecked(link: &Link, statement: &Statement) -> Optio
     }
     // A write that is not admitted is checked.
     link.frontend.planner(settings, Scope::Local).refuse_writers(sql.plan.names()).await.ok()?;
+
+    // The table's parents and children by foreign keys must not be enlisted either.
     link.resource.enlistment.admit(entry.neighborhood().collect())
 }

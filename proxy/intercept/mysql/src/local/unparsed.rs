@@ -7,6 +7,10 @@
 //! A statement's *reach* is the tables that it may write, through views, routines and triggers too. A *claim* takes jobs from a
 //! table, with SKIP LOCKED or LIMIT. A *hold* is the service account's short lock on undecided rows, which makes SKIP LOCKED pass
 //! them.
+//!
+//! A `Behavior` sums up what the statement and its routines may do: claim rows, skip locked rows or duplicates, and *search*,
+//! which is to choose rows by a condition. A search may miss a row that an undecided change has hidden, so it is checked too.
+//! `Skipped` has the undecided rows that a statement with SKIP LOCKED must pass.
 
 use super::{
     check::{LockVerdict, check_so_far, check_statement},
@@ -63,6 +67,8 @@ pub(crate) async fn run_unparsed(
     if only_reads_on_replica(link, statement).await? {
         return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered);
     }
+
+    // No check can come before a commit inside the statement, so it runs behind a fence.
     if !link.state.tables_locked() && commits_by_itself(link, &statement.sql).await {
         return Box::pin(run_fenced(link, tx, statement)).await.map(|()| Attempt::Answered);
     }
@@ -128,7 +134,8 @@ async fn run_reaching(
     let command = &statement.command;
     let plan = statement.plan();
 
-    // Forget what it may invalidate unseen.
+    // Anything but a single read or write may set savepoints or prepare statements where the proxy cannot see it. So forget what
+    // is known of those.
     let executes = plan.starts_with(&["EXECUTE"]);
     let unclear = plan.may_be_multi_statement() || !stays_within(link, plan);
     if unclear {
@@ -158,6 +165,8 @@ async fn run_reaching(
     let current = link.settings.current().cloned();
     let settings = predicted.or(current.as_deref()).filter(|_| reach != Reach::Everything);
     let arguments = link.params_of(command).unwrap_or_default();
+
+    // With a `miss_check`, the statement's plan has already waited for its own rows. Otherwise they count as searches too.
     let own_rows = if tx.miss_check.is_some() { OwnSearches::Awaited } else { OwnSearches::Wanted };
     let behavior = match Box::pin(Behavior::of(link, settings, &statement.sql, arguments, own_rows)).await {
         Ok(behavior) => behavior,
@@ -187,7 +196,9 @@ async fn run_reaching(
         let input = WriteInput::new(link, statement, settings);
         rewritten = skipped.exclude(link, command, &input);
     }
-    // The locks of an autocommit statement delay no undo for long.
+
+    // A rewritten write leaves the undecided rows out, but may still lock them in passing. In autocommit that delays no undo for
+    // long, so it needs no hold.
     let hold = if rewritten.is_some() && link.state.autocommits() {
         None
     } else {
@@ -285,6 +296,8 @@ impl Run<'_> {
         let first = held.as_ref().ok().and_then(|held| held.get(HEADER..)).unwrap_or_default();
         // It counts even if it has failed: a procedure may have written before the error.
         let mut entries = self.entries(link, tx, first).await;
+
+        // The error number is 0 if there is none. A claim that was a deadlock victim, perhaps of an undo, runs again.
         let error = if let [0xff, low, high, ..] = first { u16::from_le_bytes([*low, *high]) } else { 0 };
         if error == DEADLOCK && self.behavior.is_claim && rerun.after_miss(link).await? {
             return Ok(Attempt::Repeat);
@@ -335,7 +348,9 @@ impl Run<'_> {
         let command = &self.statement.command;
         let plan = self.statement.plan();
         let reads_settings = self.reads_settings(link);
-        // A multi-statement that fails midway has still written.
+
+        // `one` says that the text starts as a single write, which has written nothing if it fails. `more` says that it may be a
+        // multi-statement, which has still written if it fails midway.
         let one = plan.is_write() || plan.starts_with(&["LOAD", "WITH"]);
         let more = link.server.multi_statements() && plan.may_be_multi_statement();
         // No result is sent before all statements are committed. LOAD DATA requests a file midway, so the results before it

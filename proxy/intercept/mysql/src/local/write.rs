@@ -1,5 +1,9 @@
 //! Runs a write outside any global transaction: plans it, records its keys and, in autocommit, checks them for global locks and
 //! commits.
+//!
+//! This is the path of a plain write to one table, whose keys are known or are read in its own round trip. Any other write is
+//! checked *by table*: `super::unparsed` relays it, and then looks which undecided rows of its tables it has touched. The
+//! *entries* of a write are what the write set records of it (`super::entries`).
 
 use super::{
     check::{LockVerdict, check_statement},
@@ -35,9 +39,12 @@ pub(crate) async fn write_in_local(
     if !is_readable || sql.plan.has_skip_locked() || link.state.read_only() {
         return Box::pin(run_unparsed(link, tx, statement, true, rerun)).await;
     }
+
+    // The proxy's own queries must stay below the server's packet limit, with some room to spare.
     let fits = |query: &String| query.len() + 1024 <= settings.max_allowed_packet;
     let needs_no_check = match input.plan(link, Scope::Local).await {
         Ok(mut plan) if !plan.write.returning && plan.key_queries().iter().chain(&plan.image).all(fits) => {
+            // The statement gives the only key that needs a check, so its row need not be read.
             if entry_by_key(&plan).is_some() {
                 plan.image = None;
             }
@@ -91,6 +98,7 @@ async fn execute_local(
             let attempt = Attempt::failed_with(error.code);
             return report_failure(link, error, reply, autocommit).await.map(|()| attempt);
         }
+        // The write has not run, because a query before it has failed.
         KeyedOutcome::Unreadable => {
             if autocommit {
                 link.roll_back().await?;
@@ -105,6 +113,8 @@ async fn execute_local(
             link.note_matched(plan.write.verb, &ok);
             let reply = seen.behind.as_mut().and_then(|behind| behind.reply.take());
             let diagnostics = reply.map(|reply| reply.left(ok.affected.cast_signed(), ok.warnings > 0));
+
+            // If the real settings differ from the planned ones, the write may have gone to other tables than the plan says.
             let entries = match reach_unless(link, settings, statement).await {
                 Some(reach) => vec![WriteEntry::anything(reach)],
                 None => write_entries(&link.server, plan, &ok, seen),
@@ -176,6 +186,8 @@ async fn finish_local(
         match Box::pin(check_statement(link, tx, &entries, &mut pending, rerun)).await? {
             LockVerdict::Passed => {
                 link.diagnostics.statement_left(pending.known());
+
+                // The keys are checked, so an empty entry only records that the transaction has written.
                 tx.writes.add(vec![WriteEntry::Keys(Locks::default())]);
                 link.send_reply(&payload).await?;
             }

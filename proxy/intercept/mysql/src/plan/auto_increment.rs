@@ -1,4 +1,8 @@
 //! Completes the keys of inserted rows with computed values and AUTO_INCREMENT numbers.
+//!
+//! Each key part of an INSERT is a `KeyGiven`: a literal, a number that the server generates, or an expression that a query has
+//! computed before the INSERT. `resolve` fills in the computed ones. `numbered` fills in the generated ones, once the INSERT has
+//! run.
 
 use super::{
     keys::{KeyGiven, is_zero},
@@ -14,7 +18,8 @@ pub(crate) type Key = Vec<Option<String>>;
 /// or leaves.
 pub(crate) const STEP_QUERY: &str = "SELECT CAST(@@auto_increment_increment AS BINARY) LIMIT 1";
 
-/// Fills in the values that the server computed. `Err` is a reason for the client.
+/// Returns the key of each row, with the computed values filled in. `results` has the value of each of the plan's key
+/// expressions. `Err` is a reason for the client.
 pub(crate) fn resolve(plan: &RunPlan, table: &Table, results: &[Option<Datum>]) -> Result<Vec<Key>, String> {
     let part = |given: &KeyGiven| match given {
         KeyGiven::Literal(literal) => Ok(Some(literal.clone())),
@@ -24,6 +29,9 @@ pub(crate) fn resolve(plan: &RunPlan, table: &Table, results: &[Option<Datum>]) 
                 return Err("the result of a key query is missing".to_owned());
             };
             let column = &table.columns[expression.column];
+
+            // In an AUTO_INCREMENT column (`auto`), NULL asks for a generated number. So does 0, unless `NO_AUTO_VALUE_ON_ZERO`
+            // is set (`zero_is_zero`).
             match results.get(*at).and_then(Option::as_deref) {
                 None if expression.auto => Ok(None),
                 None => Err(format!("the INSERT gives no value for its key column {}", column.name)),

@@ -1,9 +1,27 @@
 //! Plans how to find the rows of an INSERT from the values that it gives to unique keys.
 //!
 //! This is for an INSERT whose primary keys do not simply stand in its text: an upsert, an `INSERT … SELECT`, or one whose keys
-//! the server makes. The server evaluates the *given values* first, and `capture::inserted` then looks the rows up by them.
+//! the server makes. The server evaluates the *given values* first, and `capture::inserted` then looks the rows up by them:
 //!
-//! A value that would differ the second time, such as `UUID()`, is *pinned*: the evaluated value is written into the statement.
+//! ```text
+//! INSERT INTO users (mail, n) VALUES (LOWER('A@x'), 1) ON DUPLICATE KEY UPDATE n = n + 1
+//! ```
+//!
+//! Here a SELECT first evaluates `LOWER('A@x')` as the column `mail` would store it. The row with that value is read before and
+//! after the INSERT.
+//!
+//! So each value is evaluated twice, once by that query and once by the INSERT. Its `Evaluation` says whether that works. A value
+//! that would differ the second time, such as `UUID()` (`Volatile`) or the next number of a sequence (`Once`), is *pinned*: the
+//! evaluated value is written into the statement, at a `Place`.
+//!
+//! Further terms:
+//!
+//! * An INSERT *overwrites* if it is a REPLACE or has ON DUPLICATE KEY UPDATE, so that its `Conflict` is not `Keep`. Each unique
+//!   key must then be evaluated, since an existing row may conflict in any of them.
+//! * A value's form *proves* what is stored if the query and the INSERT certainly convert it alike, as for an integer in an
+//!   integer column. The row's image then needs no read of the table.
+//! * A `Prediction` says how reliably a query foretells what the INSERT's own query will find (`super::reads`).
+//! * `Fragments` is SQL with holes, into which each run puts its values.
 
 use super::{
     keys::{Run, Text, VALUES_PER_QUERY, check_width, is_zero},
@@ -34,11 +52,12 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct GivenValues {
     /// The unique keys by which its rows are found.
     pub(crate) keys: Vec<Key>,
-    /// The names of those that are on generated columns or expressions. Their parts are the inputs of those.
+    /// The names of the unique keys that are on generated columns or expressions. Their parts are the stored columns from which
+    /// the values are computed.
     computed_keys: Vec<String>,
     /// All columns of a table without keys are evaluated, and the form of each value proves what is stored.
     pub(crate) has_whole_rows: bool,
-    /// The columns that are evaluated.
+    /// The indexes of the table's columns that are evaluated, in ascending order.
     pub(crate) columns: Vec<usize>,
     /// The queries' results are the values of those columns, row after row.
     pub(crate) queries: Vec<String>,
@@ -54,7 +73,7 @@ pub(crate) struct GivenValues {
     assigned_key: BTreeMap<usize, String>,
     /// The values that are written into the statement: the row, the index into `columns`, and the place.
     pinned: Vec<(usize, usize, Place)>,
-    /// The columns that this adds to the column list.
+    /// The columns that pinning adds to the INSERT's column list, because a default of theirs is pinned.
     added: Vec<String>,
     /// While the plan is built: the SQL for [`GivenPlan::to_prove`].
     to_prove: Vec<(usize, String)>,
@@ -109,7 +128,7 @@ struct Column {
     expressions: Vec<String>,
     /// The rows whose value must be written into the statement.
     pinned: Vec<(usize, Place)>,
-    /// The column list does not have it.
+    /// The INSERT's column list does not have this column.
     omitted: bool,
     /// The SQL of the values that the statement gives, except for pinned ones.
     given: Vec<String>,
@@ -142,6 +161,8 @@ impl<C: Catalog> Planner<'_, C> {
             let locked = Selection::of(query, mode).locked(!self.catalog.is_mariadb());
             *query = locked;
         }
+
+        // A query on a view may return stale rows. The keys of rows to overwrite, and pinned values, must not rest on those.
         let overwrites = write.conflict != Conflict::Keep && !given.keys.is_empty();
         if given.prediction == Prediction::Stale && (overwrites || given.pins()) {
             let why = "the statement takes its keys from a view, whose rows cannot be locked (select from the view's tables)";
@@ -159,6 +180,9 @@ impl<C: Catalog> Planner<'_, C> {
         // Split the queries at their markers, so that each run can fill in its values.
         let queries = given.queries.drain(..).map(|query| Fragments::of(query, mode)).collect();
         let assigned_key = self.assigned_key(table, text);
+
+        // `is_given` says that the column is assigned the value which was to be inserted, as by `VALUES(c)`. Any other assignment
+        // to a key column gives the row a value that was not evaluated.
         given.reassigns_keys =
             assigned_on_conflict(text.sql, mode, write).into_iter().any(|(name, is_given)| {
                 let is_in = |key: &Key| key.parts.iter().any(|part| Some(part.column) == table.column(&name));
@@ -202,14 +226,19 @@ impl<C: Catalog> Planner<'_, C> {
         if let Some(why) = table.conflicts_unknown().filter(|_| overwrites) {
             return Err(refused(why));
         }
+
+        // `place` gives a column's position in the INSERT's column list, and `column` plans its evaluation.
         let place = |column: usize| names.iter().position(|name| table.column(name) == Some(column));
         let column = |at: usize, pins: bool| self.column(table, text, &rows, at, place(at), pins);
         let mut keys = Vec::new();
         let mut columns = BTreeMap::new();
-        // If every row gets a new number, the rows can be found by it.
+
+        // `numbered` is the AUTO_INCREMENT column if the INSERT omits it. Every row then gets a new number, and can be found by
+        // it.
         let numbered = table.auto_increment.filter(|at| place(*at).is_none());
 
-        // A plain INSERT into a table that takes any row has all its columns evaluated, if they prove the rows' images.
+        // A table without any key (`takes_any_row`) gives no way to find a row. So a plain INSERT into it has all its columns
+        // evaluated, if their values can prove the rows' images.
         let is_plain = !overwrites && !write.ignore && !write.has_query && write.rows.query.is_none();
         if is_plain && table.takes_any_row() {
             let provable = |at: usize| {
@@ -237,9 +266,13 @@ impl<C: Catalog> Planner<'_, C> {
         } else if numbered.is_none() || write.is_upsert() {
             let mut refusal = None;
             for key in [&table.key].into_iter().chain(&table.uniques).chain(&computed) {
+                // A key with a new number cannot conflict.
                 if key.parts.iter().any(|part| Some(part.column) == numbered) {
                     continue;
                 }
+
+                // The statement is rewritten only for a key that is needed: any key if it overwrites, and otherwise the primary
+                // key.
                 let pins = overwrites || *key == table.key && numbered.is_none();
                 let parts = key.parts.iter().map(|part| Ok((part.column, column(part.column, pins)?)));
                 match parts.collect::<Result<Vec<_>, String>>() {
@@ -250,7 +283,9 @@ impl<C: Catalog> Planner<'_, C> {
                     Err(why) => refusal = refusal.or(Some(why)),
                 }
             }
-            // Another key finds the new rows only if none of its values is NULL, which the count shows.
+
+            // A key that cannot be evaluated is fatal if the INSERT overwrites, or if nothing else finds its rows. Another key
+            // finds the new rows only if none of its values is NULL, which the count of rows shows later.
             if let Some(why) = refusal.filter(|_| overwrites || keys.is_empty() && numbered.is_none()) {
                 return Err(refused(why));
             }
@@ -274,6 +309,9 @@ impl<C: Catalog> Planner<'_, C> {
         let all =
             (0..count).flat_map(|row| columns.values().map(move |column| column.expressions[row].clone()));
         let all: Vec<String> = all.collect();
+
+        // `all` has the expressions row after row. For an `INSERT … SELECT` they are selected from its query, which thus runs
+        // twice. For VALUES they form select lists of their own.
         match text.write.rows.query.as_ref().filter(|_| count > 0) {
             Some(query) => {
                 let sql = probe::text_of(text.sql, query.clone(), text.write, text.markers);
@@ -325,6 +363,8 @@ impl<C: Catalog> Planner<'_, C> {
         // The server would spend more time on rounding a bulk insert's keys than on its rows. A smaller statement may have a
         // template, whose plan must serve any value.
         let is_bulk = rows.len() > MAX_VALUES;
+
+        // An `INSERT … SELECT` counts as one row without values. Its columns come from the query.
         let no_values = Row::new();
         let query_row = write.rows.query.as_ref().map(|_| &no_values);
         for (at, row) in rows.iter().copied().chain(query_row).enumerate() {
@@ -339,6 +379,7 @@ impl<C: Catalog> Planner<'_, C> {
                 (Some(value), _) => probe::text_of(text.sql, value.span.clone(), write, text.markers),
             };
             match evaluation(&expression, self.settings.mode, write) {
+                // The row takes the column's default, or its value from the query.
                 Evaluation::Repeatable if value.is_none_or(|value| value.kind == ValueKind::Default) => {
                     found.has_unproved_default |=
                         !proof::default_proves(table, column, default, self.settings.mode);
@@ -388,7 +429,8 @@ impl GivenValues {
         first.len() == second.len() && comparable(first) == comparable(second)
     }
 
-    /// The values of each row, from the rows that the queries returned.
+    /// The literals of each row. `results` are the rows that the queries returned, whose values follow each other row after row.
+    /// A 0 that asks for an AUTO_INCREMENT number becomes `None`.
     pub(crate) fn values(
         &self,
         plan: &RunPlan,
@@ -411,7 +453,8 @@ impl GivenValues {
             .collect()
     }
 
-    /// The value that a row gives to a key. None if it cannot conflict.
+    /// The value that a row gives to a key. `None` if it cannot conflict, because a part is NULL or yet to be generated. A
+    /// computed key may have a value even if an input is NULL, so there the NULL is kept.
     pub(crate) fn of_key(&self, key: &Key, row: &RowLiterals) -> Option<Vec<String>> {
         let null = || self.is_computed(key).then(|| "NULL".to_owned());
         let value = |column: usize| row.get(self.columns.binary_search(&column).ok()?)?.clone().or_else(null);
@@ -431,7 +474,8 @@ impl GivenValues {
             .then(|| probe::with_values(sql, &plan.write, &plan.params, &self.added, values.collect()))
     }
 
-    /// Without a key: the scope of the evaluated values in the columns of the chosen kinds. A column that is given NULL is left
+    /// For a table without a key: the part of the table that contains the new rows. A `Scope` lists the values that some columns
+    /// may have. This one has the evaluated values of the columns whose kind `is_chosen`. A column that is given NULL is left
     /// open, because it may store something else.
     pub(crate) fn scope(
         &self,

@@ -3,6 +3,17 @@
 //!
 //! A *table plan* is built once for a statement's template and its table's definition, and each *run* fills in its values. A
 //! *guard* is a test of those values that each run makes (`crate::plan`).
+//!
+//! There is one type for each case. Each has `plan`, which builds the table plan, and a method that applies it to a run:
+//!
+//! | type | statement | a run gets |
+//! |---|---|---|
+//! | `InsertedKeys` | `INSERT INTO t (id) VALUES (?)` | the key of each new row |
+//! | `NamedKey` | `UPDATE t … WHERE id = ?` | the key of the only row that can match |
+//! | `AssignedKey` | `UPDATE t SET id = ? …` | a `KeyChange`, which gives each row's new key |
+//!
+//! A `Value` is an expression in the plan's text. A literal of the client is usually a `ValueKind::Param` there, since the
+//! template has a marker in its place. A `KeyValue` is the number or string that a run has for it.
 
 use super::{
     planner::NoPlan,
@@ -50,6 +61,7 @@ pub(crate) struct InsertedKeys {
     expressions: Vec<(Fragments, usize)>,
 }
 
+/// Where one key part of one inserted row comes from.
 enum KeySource {
     /// The part is the same in every run.
     Constant(KeyGiven),
@@ -82,7 +94,7 @@ impl InsertedKeys {
         Ok(keys)
     }
 
-    /// `value` is what a row gives to this key column, if it has the column at all.
+    /// Plans one key part of one row. `value` is what the row gives to this column, and `None` if the INSERT omits the column.
     fn plan_part(
         &mut self,
         table: &Table,
@@ -170,6 +182,7 @@ fn key_given(
         KeyValue::String { text: None, .. } => false,
     };
     match given {
+        // A YEAR column stores the string '0' as 2000, and the number 0 as 0000. So the stored key would be uncertain.
         Some(value @ KeyValue::String { .. })
             if table.storage(column) == Storage::Year && is_zero(&value) =>
         {
@@ -194,6 +207,8 @@ impl NamedKey {
     pub(crate) fn plan(table: &Table, write: &Write) -> Option<Self> {
         let value_of = |part: &KeyPart| {
             let name = table.columns[part.column].name.to_lowercase();
+
+            // `pinned` has the columns that the condition sets equal to a value.
             let (_, value) = write.pinned.iter().find(|(pinned, _)| pinned.to_lowercase() == name)?;
             (part.prefix.is_none() && value.kind != ValueKind::Expression).then(|| value.clone())
         };
@@ -233,6 +248,8 @@ impl AssignedKey {
         for (at, (name, value)) in write.assigned.iter().zip(&write.values).enumerate() {
             let Some(column) = table.column(name) else { continue };
             let Some(part) = table.key.parts.iter().position(|part| part.column == column) else { continue };
+
+            // `SET id = id` changes nothing.
             if assigns_itself(sql, settings.mode, write, at) {
                 continue;
             }
@@ -278,6 +295,8 @@ impl AssignedKey {
             let literal =
                 run.plain(value).map(|given| key_literal(name, &table.columns[column].kind, &given));
             change.plain &= table.storage(column) != Storage::Year && matches!(literal, Some(Ok(_)));
+
+            // The plan has left this assigned part open, because it has no expression for it. So it needs the run's literal.
             if change.parts[*part] == NewPart::Kept {
                 change.parts[*part] = NewPart::Literal(literal.ok_or_else(no_value)??);
             }

@@ -2,6 +2,10 @@
 //!
 //! A *table plan* is the part of a statement's plan that depends on the definitions of its tables. This one has the *key query*,
 //! which takes the same row locks as the read and returns the rows' keys.
+//!
+//! `Locking` is the analysis of the read's text: its tables, its clauses, and whether it is `plain`, which means one result row
+//! for each table row or join match. `Locks` wraps that, or says that the read locks nothing, or that its rows are `Unclear`. A
+//! call of an unknown function makes them unclear, and `KnownFunctions` lists those that do not.
 
 use super::{
     method::PreparedQuery,
@@ -109,7 +113,8 @@ impl<C: Catalog> Planner<'_, C> {
             }
         }
 
-        // Values after a derived table are not part of its LIMIT.
+        // Find the indexes of the values in the LIMIT. The range ends with the locking clause, since values after a derived table
+        // are not part of its LIMIT.
         let index_of = |offset: usize| locking.params.partition_point(|at| *at < offset);
         let counts =
             locking.limit.as_ref().map_or(0..0, |limit| index_of(limit.start)..index_of(locking.clause.end));
@@ -171,7 +176,8 @@ impl<C: Catalog> Planner<'_, C> {
                 Some((limited, locking))
             }
             (Locks::Of(locking), _) => Some((sql.to_owned(), locking)),
-            // Outside a global transaction, derived tables are checked by table.
+            // The read may lock rows in a derived table. Outside a global transaction that needs no analysis, since such a read
+            // is checked by table.
             (Locks::Unclear, None) if self.scope == Scope::Global => {
                 let sql = with_inner_clause(sql.as_bytes(), plan.mode()).unwrap_or_else(|| sql.into());
                 let locking = nested_locks(&sql, plan.mode())?;

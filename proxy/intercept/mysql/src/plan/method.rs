@@ -1,4 +1,8 @@
 //! [`RunPlan`]: the queries and keys by which the rows of one write are found.
+//!
+//! A *table plan* is what the proxy has worked out once for a statement's template and its tables (`super::write`). The *image
+//! query* locks and reads the rows of an UPDATE or DELETE before it runs. Where that cannot name the written rows exactly, they
+//! are found *by comparison*: a wider set of rows is read before and after the write.
 
 use super::{
     given::GivenValues,
@@ -23,11 +27,12 @@ pub(crate) struct RunPlan {
     pub(crate) method: Method,
     /// UPDATE, DELETE: the query that locks and reads the rows.
     pub(crate) image: Option<String>,
-    /// The same query with the client's parameters, if their literals might choose other rows, and nothing would show that.
+    /// The image query as a prepared statement with the client's own parameters. It is set if their literals might choose other
+    /// rows than the parameters do, and no later check would show that.
     pub(crate) prepared_image: Option<PreparedQuery>,
     /// How reliably the rows of the image query are those that the write will change.
     pub(crate) prediction: Prediction,
-    /// The statements around the image query that keep the user variables as they are.
+    /// Two statements, to run before and after the image query. They save and restore the user variables that it assigns.
     pub(crate) keep_variables: Option<[String; 2]>,
     /// UPDATE of key columns: how to find the new keys.
     pub(crate) key_change: Option<KeyChange>,
@@ -86,8 +91,9 @@ impl RunPlan {
         if let Method::Matching(targets) = &self.method { targets } else { &[] }
     }
 
-    /// Whether its rows would not all be found if its tables had gained or reordered columns. An INSERT without a column list would
-    /// have other keys, and a comparison would miss a row in which only a new column has changed.
+    /// Whether the write's rows might not all be found if its tables had gained or reordered columns since the plan was built. An
+    /// INSERT without a column list would have other keys. A comparison would miss a row in which only a new column has changed,
+    /// as by a REPLACE or by an assignment to a column that the plan does not know.
     pub(crate) fn assumes_columns(&self) -> bool {
         let tables = || {
             self.targets().iter().filter_map(|target| target.entry.table.as_ref().ok()).chain(self.table())

@@ -32,6 +32,8 @@ pub(super) fn lex(text: &[u8], mode: SqlMode) -> (Lexed, Option<Box<StatementOpt
     if !starts_with(text, &["SET"]) {
         return (Lexed::of(text, tokens, Dialect::MySql), None);
     }
+
+    // Read ahead, and keep the tokens. `count` of them are options. Those beyond go back before the rest of the stream.
     let mut read = Vec::new();
     let count = statement_options(
         text,

@@ -2,6 +2,9 @@
 //!
 //! A *table plan* is the part of a statement's plan that depends on the definitions of its tables. `super::table_plans` says how
 //! long it is valid.
+//!
+//! An `Entry` is a table's definition in the catalog. *Excluded* tables are those in the setting `exclude_tables`, which Atone
+//! does not protect.
 
 use super::{
     sql::Plans,
@@ -141,6 +144,8 @@ impl<'a, C: Catalog> Planner<'a, C> {
         let entry = self.look_up(schema, &name.name).await?.ok_or_else(|| {
             NoPlan::NoTable(TableName { schema: Some(schema.clone()), name: name.name.clone() })
         })?;
+
+        // The proxy's queries spell names in UTF-8, which a session in a double-byte character set would misread.
         let foreign =
             |table: &Table| !entry.name.is_ascii() || table.columns.iter().any(|c| !c.name.is_ascii());
         if self.settings.mode.double_byte.is_some() && entry.table.as_ref().is_ok_and(foreign) {
@@ -185,7 +190,8 @@ impl Planner<'_> {
         self.check_calls(names, &[]).await.map(drop)
     }
 
-    /// Like [`Self::refuse_writers`], for a statement that also calls these procedures.
+    /// Like [`Self::refuse_writers`], for a statement that also calls these procedures. After `accept_routines`, it accepts
+    /// routines that write only excluded tables, and the result says so.
     pub(crate) async fn check_calls(
         &self,
         names: Option<&Names>,
@@ -202,6 +208,8 @@ impl Planner<'_> {
         if let Some(view) = writers.locking(names, schema).filter(|_| self.scope == Scope::Global) {
             return Err(Unsupported::new(format!("view {view}, whose definition locks rows,")).into());
         }
+
+        // `unchecked` is a name in the statement that is or calls a stored function which may write.
         let mut unchecked = writers.writing(names, schema);
         if unchecked.is_none() && procedures.is_empty() {
             return Ok(Calls::OnlyRead);

@@ -1,6 +1,9 @@
 //! [`ReadTables`]: the table plan that says which rows a query reads, for the check of `read_committed`.
 //!
 //! A *table plan* is the part of a statement's plan that depends on the definitions of its tables (`super::table_plans`).
+//!
+//! A *use* is one place where the statement names a table, with its conditions on that table. `TableUses` collects them, each as
+//! a `Restricted`. By those conditions the check can prove that an undecided change does not affect the result.
 
 use super::{
     planner::{NoPlan, Planner},
@@ -23,6 +26,7 @@ const SERVER_SCHEMAS: [&str; 2] = ["information_schema", "performance_schema"];
 pub(crate) struct ReadTables {
     /// The tables with the statement's conditions, which have numbered markers in place of its values.
     pub uses: Arc<TableUses>,
+    /// The names of those tables.
     pub reach: Arc<Reach>,
     /// The [`query_of_compared_columns`] for each table in `uses`.
     pub compared_queries: Vec<Option<String>>,
@@ -57,7 +61,8 @@ impl<C: Catalog> Planner<'_, C> {
     async fn build_read_tables(&self, plan: &Plan) -> Option<ReadTables> {
         let mut uses = Vec::new();
         for place in plan.conditions()?.uses() {
-            // SKIP LOCKED skips the undecided rows of the tables that it locks.
+            // A table that the statement writes has a check of its own. SKIP LOCKED skips the undecided rows of the tables that
+            // it locks.
             if !place.is_only_read() || place.skips_locked() && place.is_locked() {
                 continue;
             }
@@ -69,6 +74,7 @@ impl<C: Catalog> Planner<'_, C> {
             }
             match self.entry(&name).await {
                 Ok(entry) if !entry.is_view() => uses.push((place, entry)),
+                // The name is that of a common table expression, whose own tables are uses too.
                 Err(NoPlan::NoTable(_)) if place.may_be_common_table() => {}
                 // The caller then checks all rows of the tables that the statement can reach.
                 Ok(_) | Err(_) => return None,

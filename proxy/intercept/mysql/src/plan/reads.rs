@@ -9,6 +9,9 @@
 //!
 //! The queries in a single-table UPDATE at READ COMMITTED need no locking clause: the write and the image query both
 //! read a fresh snapshot.
+//!
+//! For example, before `DELETE FROM a WHERE id IN (SELECT id FROM b)` the *image query* reads the rows of `a` with the same
+//! condition. Without a locking clause, its subquery would see the snapshot of `b`, while the DELETE sees the current rows.
 
 use super::{
     planner::{NoPlan, Planner},
@@ -33,6 +36,9 @@ pub(crate) enum Prediction {
 
 impl<C: Catalog> Planner<'_, C> {
     /// How reliably a query predicts the write, once all its blocks have a locking clause.
+    ///
+    /// The locks fix the result at REPEATABLE READ, where gap locks keep new rows out. At a lower level they suffice only if the
+    /// query is *monotone*: other sessions can add rows to its result, but not remove any.
     pub(super) async fn prediction(
         &self,
         query: &Selection<'_>,
@@ -49,6 +55,7 @@ impl<C: Catalog> Planner<'_, C> {
         })
     }
 
+    /// Whether the query may read a view. That is also assumed if its tables are not all known.
     async fn may_read_view(&self, query: &Selection<'_>) -> Result<bool, NoPlan> {
         let Some(tables) = query.tables() else { return Ok(true) };
         for table in Vec::from_iter(tables) {
@@ -75,7 +82,8 @@ pub(crate) fn refuse_unrepeatable(query: &Selection<'_>) -> Result<(), Unsupport
     })
 }
 
-/// The statements that save and restore the user variables which a query assigns, so that they advance only once.
+/// The two statements that save and restore the user variables which a query assigns, so that they advance only once. `None` if
+/// it assigns none.
 pub(crate) fn keeping_variables(query: &Selection<'_>) -> Option<[String; 2]> {
     let assignments = query.assigned_variables().into_iter().enumerate().map(|(at, name)| {
         let copy = format!("@`atone {at}`");

@@ -2,6 +2,9 @@
 //!
 //! A statement *reserves* its keys: it takes a place in the queue for their global locks, before it takes any row lock. A *table
 //! plan* is the part of a statement's plan that depends on the definitions of its tables.
+//!
+//! `ExpectedRows` has the keys that the text gives, as in `WHERE id = ?`. For other conditions it has a query, which the service
+//! account runs without locks to find the rows.
 
 use super::{
     planner::{Keyed, Planner},
@@ -26,7 +29,8 @@ pub(crate) struct Reservation {
     /// The tables whose rows it locks. There is at least one.
     pub tables: Vec<Keyed>,
     pub(crate) rows: ExpectedRows,
-    /// What the client must be allowed to read for the query of `rows`. `None`: there is no such query, or it may not run.
+    /// The names in the query of `rows`. The service account runs it, so the client's account must be allowed to read them too.
+    /// `None`: there is no such query, or it may not run.
     pub(crate) query_names: Option<QueryNames>,
     /// For a write: how the server computes the unique keys that its text does not give.
     pub(crate) proposed: Option<ProposedKeys>,
@@ -104,6 +108,8 @@ impl<C: Catalog> Planner<'_, C> {
             let name = source.map_or(&write.table, |source| &source.name);
             // A failed lookup is repeated for the capture, which reports it.
             let Ok((entry, Some(keys))) = self.keyed(name).await else { continue };
+
+            // In a join, only the tables that the write changes count.
             if source
                 .zip(entry.table.as_ref().ok())
                 .is_none_or(|(source, whole)| is_target(write, source, whole))
@@ -141,6 +147,8 @@ impl<C: Catalog> Planner<'_, C> {
 }
 
 /// Whether a multi-table write changes this table of its join.
+///
+/// It does if a DELETE lists the table, or if an UPDATE assigns one of its columns, with its alias or without any.
 fn is_target(write: &Write, source: &Source, table: &Table) -> bool {
     let is_named = |name: &String| name.eq_ignore_ascii_case(&source.alias);
     let mut assigned = write.assigned.iter().zip(&write.qualifiers);

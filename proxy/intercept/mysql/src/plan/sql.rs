@@ -12,6 +12,11 @@
 //! cannot be sure where a string with a backslash ends, or whether `"a"` is a string at all. A statement with such a token gets
 //! no template, because a wrong one could hide a second statement inside a supposed value. A stage that has learnt the settings
 //! calls [`Plans::under`], and gets the statement as those settings read it.
+//!
+//! # Terms
+//!
+//! The *template* is the statement without comments, and with a `?` in place of each value. It is the key of the plan cache. A
+//! text without one, such as a multi-statement or a bulk insert, gets a plan of its own that is built from the whole text.
 
 use super::{
     classify::Parts,
@@ -131,6 +136,7 @@ impl Plans {
         self.under(sql, settings)
     }
 
+    /// Finds the plan of a lexed text in the cache, or builds it. A text without a template always gets a new one.
     fn find_plan(&self, lexed: Arc<LexedText>, settings: Option<&Settings>) -> Sql {
         let template = lexed.lexed.template.as_deref();
         let build = || {
@@ -297,7 +303,8 @@ impl Sql {
         self.lexed.lexed.error.is_none()
     }
 
-    /// Whether the proxy's lexer agrees with the server's on this text. In some character sets a non-ASCII name may hide a quote.
+    /// Whether the proxy's lexer agrees with the server's on this text. In a double-byte character set a non-ASCII name may hide
+    /// a quote, so a text that is not ASCII must have been lexed to its end.
     pub(crate) fn is_readable(&self) -> bool {
         self.plan.mode().double_byte.is_none() || self.is_lexed() || self.text().is_ascii()
     }

@@ -2,6 +2,10 @@
 //!
 //! A plan never changes, but most of its parts are computed on first use. A read that is only relayed thus never pays for the
 //! analysis of a locking read, and a statement without a template pays only for what its route needs.
+//!
+//! The *template* is the statement without comments, and with a `?` in place of each value. The methods come in groups, by their
+//! cost: byte scans of the text, analyses of its tokens that are kept, and analyses of rare statements that are not. Most
+//! analyses start from the `Outline`, which has the tokens and the statement's structure.
 
 use super::{
     classify::{self, Facts, Inspection, Kind, Mentions, Parts, Role, Words},
@@ -45,6 +49,8 @@ use std::{
 };
 
 /// The functions and keywords whose effect a rollback does not take back.
+///
+/// It is a list for `Cursor::is`, which matches any one of these words.
 pub(crate) const LASTING: &str =
     "nextval setval get_lock release_lock release_all_locks outfile dumpfile load temporary";
 
@@ -225,6 +231,7 @@ impl Plan {
         self.words.may_claim
     }
 
+    /// Whether the statement has the word FROM, and is no SHOW.
     pub(crate) fn may_read_table(&self) -> bool {
         self.words.may_read_table
     }
@@ -267,6 +274,7 @@ impl Plan {
         (**self.lazy.outline.get_or_init(read)).as_ref()
     }
 
+    /// What kind of statement it is, to a global transaction, to a local one and to `read_committed`.
     pub(crate) fn facts(&self) -> &Facts {
         self.lazy.facts.get_or_init(|| Facts::of_outline(self.outline(), self.mode))
     }
@@ -288,6 +296,7 @@ impl Plan {
         self.lazy.mentions.get_or_init(find).as_ref()
     }
 
+    /// Whether `atone` occurs outside the statement's comments.
     pub(crate) fn names_atone(&self) -> bool {
         self.mentions().is_some()
     }
@@ -337,6 +346,7 @@ impl Plan {
         self.facts().kind == Kind::Read && self.calls_no_stored_function(is_mariadb)
     }
 
+    /// Whether all functions that the statement calls are built into every supported server.
     pub(crate) fn calls_only_built_ins(&self) -> bool {
         self.names().is_some_and(|names| names.called.is_empty())
     }
@@ -451,6 +461,8 @@ impl Plan {
     /// Whether the statement is a write that reads other rows than it writes.
     pub(crate) fn has_sources(&self) -> bool {
         *self.lazy.has_sources.get_or_init(|| {
+            // Cheap tests rule most statements out. Only the rest have their conditions analysed. If that fails, the words
+            // decide.
             let may_query = || self.says(b"SELECT") || self.says(b"TABLE");
             let may_write_from_query = match self.role() {
                 Role::Neutral | Role::Begin | Role::Commit | Role::Rollback | Role::Read => false,
@@ -498,7 +510,8 @@ impl Plan {
         self.lazy.conditions.get_or_init(|| conditions_of(self.outline().ok()?)).as_ref()
     }
 
-    /// Its searches, calls and writes, with numbered markers too.
+    /// The statement as a piece of code: the conditions by which it searches for rows, its calls and its writes. Numbered markers
+    /// stand for its values.
     pub(crate) fn code(&self) -> &Code {
         let numbered = || with_numbered_markers(self.outline().ok()?);
         self.lazy.code.get_or_init(|| {
@@ -579,6 +592,7 @@ impl Plan {
     }
 }
 
+/// The *shape* is the statement without its values, under which operators see it.
 impl HasShape for Plan {
     fn shape(&self) -> &Arc<Shape> {
         self.lazy.shape.get_or_init(|| {
@@ -588,6 +602,8 @@ impl HasShape for Plan {
             let is_guessed = matches!(self.text, PlanText::Whole { is_guessed: true, .. });
             let is_doubtful =
                 |token: &Token| token.kind == TokenKind::String && token.text(text).contains(&b'\\');
+
+            // So the tokens are taken up to and including the first such string.
             let mut has_ended = false;
             let certain = stream(text, self.mode).take_while(|token| {
                 let is_last = is_guessed && token.as_ref().is_ok_and(is_doubtful);

@@ -68,6 +68,8 @@ impl Values {
         settings: &Settings,
     ) -> Result<Self, Unsupported> {
         let unbound = || Unsupported::new("a statement with unbound parameters");
+
+        // Each marker of the template stands for a literal of the text, or for the client's next parameter.
         let mut params = params.into_iter();
         let mut origins = Vec::with_capacity(sql.values().map_or(params.len(), <[_]>::len));
         for value in sql.values().unwrap_or_default() {
@@ -103,6 +105,8 @@ impl Values {
     /// The values of a write.
     pub(crate) fn of_write(sql: &Sql, params: Vec<Param>, settings: &Settings) -> Result<Self, Unsupported> {
         let write = sql.plan.write()?;
+
+        // All values from the LIMIT on are row counts, which must be written as plain numbers.
         let first_count =
             write.limit.map_or(usize::MAX, |limit| write.params.partition_point(|at| *at < limit));
         let values = Self::of(sql, params, first_count..usize::MAX, settings)?;
@@ -146,7 +150,8 @@ impl Values {
         origins.any(|origin| matches!(origin, Origin::Parameter(Param::Text(text) | Param::Blob(text)) if is_zero(text)))
     }
 
-    /// Whether a parameter of a query is a number from 1 to 99, or its text.
+    /// Whether a parameter of a query is a number from 1 to 99, or its text. A YEAR column may take such a value for a year of
+    /// two digits.
     pub(super) fn has_short_year(&self, query: &Fragments) -> bool {
         let number = |origin: &Origin| match origin {
             Origin::Parameter(Param::Number(digits)) => digits.parse().ok(),
@@ -181,7 +186,7 @@ impl Values {
         (!parameters.is_empty()).then(|| PreparedQuery { text: query.fill(&filling), parameters })
     }
 
-    /// Whether a parameter has a part that its literal keeps, and that the server may ignore.
+    /// Whether a parameter has the type DATE but carries a time. Its literal keeps the time, and the server may ignore it.
     pub(super) fn has_date_with_time(&self) -> bool {
         self.origins.iter().any(|origin| matches!(origin, Origin::Parameter(Param::DateWithTime(_))))
     }
@@ -217,6 +222,7 @@ pub(super) fn constant_key_value(sql: &str, value: &Value) -> Option<KeyValue> {
     }
 }
 
+/// The value of a quoted literal. Its `text` is known only if it has no escape and no inner quote.
 fn string_value(literal: &str) -> KeyValue {
     let content = literal.get(1..literal.len() - 1).filter(|content| !content.contains(['\\', '\'', '"']));
     KeyValue::String { literal: literal.to_owned(), text: content.map(str::to_owned) }

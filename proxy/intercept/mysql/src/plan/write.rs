@@ -2,6 +2,15 @@
 //!
 //! A *table plan* is the part of a statement's plan that depends on the definitions of its tables. The *image query* locks and
 //! reads the rows that an UPDATE or DELETE matches. A *guard* is a test of the values that each run makes (`crate::plan`).
+//!
+//! A write is *direct* if it changes only the rows that it names or matches in one table with a key. Any other write is captured
+//! *by comparison*: a wider set of rows is read before and after it. That concerns a join, a cascade, IGNORE, an upsert, and a
+//! table without a key.
+//!
+//! The condition of an UPDATE or DELETE is *stable* if it selects the same rows twice in a row: it has no LIMIT, subquery,
+//! variable or volatile function. Otherwise a direct write *runs on its captured keys*: the proxy replaces its condition by the
+//! keys that the image query has found. A `Prediction` says how reliably that query foretells the write (`super::reads`). A
+//! *local* write, outside any global transaction, needs only its keys.
 
 use super::keys::are_stored_as_given;
 use super::{
@@ -54,6 +63,7 @@ enum WrittenRows {
     Matched(MatchedRows),
 }
 
+/// The plan for the rows of an UPDATE or DELETE.
 struct MatchedRows {
     /// The query that locks and reads the rows.
     image: Fragments,
@@ -62,7 +72,9 @@ struct MatchedRows {
     keep_variables: Option<[String; 2]>,
     /// The tables whose rows are compared before and after the write. `None`: the image query suffices.
     compared: Option<Arc<[Target]>>,
+    /// The key columns that an UPDATE assigns, if any.
     assigned_key: Option<AssignedKey>,
+    /// Where the condition gives the whole key, if it does.
     named_key: Option<NamedKey>,
 }
 
@@ -107,6 +119,8 @@ impl Planner<'_> {
     }
 
     /// Refuses a write if it, or its undo, would fire a trigger whose effects cannot be protected.
+    ///
+    /// A `Firing` lists the events (INSERT, UPDATE, DELETE) that the write and its undo fire, and what the capture relies on.
     async fn refuse_triggers(&self, run: &RunPlan, resource: &Resource) -> Result<(), NoPlan> {
         let write = &run.write;
         let joined = run.targets().iter().skip(1).map(|target| &target.entry);
@@ -123,10 +137,13 @@ impl Planner<'_> {
             } else {
                 Firing::of(write.verb, entry)
             };
+
+            // Conflicting rows are found by the unique values in the text, so no trigger may change those.
             firing.relies_on_unique_values = overwrites || write.ignore;
             let gives_keys = matches!(run.method, Method::Direct) && !run.generates_keys();
             firing.may_omit_key = may_prepare || write.verb == Verb::Insert && !gives_keys;
             if self.scope == Scope::Local {
+                // A local write has no undo, and its keys are taken from its text.
                 firing = Firing {
                     by_undo: Vec::new(),
                     relies_on_unique_values: true,
@@ -198,7 +215,9 @@ impl<C: Catalog> Planner<'_, C> {
         let sql = plan.sql()?;
         let write = plan.write()?.clone();
         let is_local = variant == Variant::Local;
-        // A system variable such as `@@warning_count` would see the effect of the proxy's queries.
+
+        // A local write is planned only if its keys can be read in its own round trip. A system variable such as
+        // `@@warning_count` would see the effect of the proxy's queries.
         let is_plain =
             write.join.is_none() && write.rows.query.is_none() && !write.ignore && !write.is_upsert();
         if is_local && (!is_plain || !write.stable || sql.contains("@@")) {
@@ -263,6 +282,8 @@ impl<C: Catalog> Planner<'_, C> {
     ) -> Result<MatchedRows, NoPlan> {
         let Text { sql, write, markers, settings } = *text;
         let table = protectable(&targets[0].entry)?;
+
+        // Only MySQL has `FOR SHARE OF`, which names the tables to lock.
         let by_table = !self.catalog.is_mariadb();
 
         // Build the query from the write's own tables and condition.
@@ -287,7 +308,9 @@ impl<C: Catalog> Planner<'_, C> {
         if write.join.is_some() || write.has_query && !write.stable && !reads_snapshot {
             let query = Selection::of(&image, settings.mode);
             prediction = self.prediction(&query, level).await?;
-            // Other writes run on the captured keys, without their condition.
+
+            // These writes keep their own condition, so the server evaluates it twice: in the image query and in the write. Other
+            // writes run on the captured keys, without their condition.
             if write.join.is_some() || prediction == Prediction::Stale || table.is_keyless() {
                 refuse_unrepeatable(&query)?;
                 keep_variables = keeping_variables(&query);
@@ -330,7 +353,9 @@ impl<C: Catalog> Planner<'_, C> {
             );
         }
 
-        // In a join, a table is a target if the statement deletes from it or assigns one of its columns.
+        // In a join, a table is a target if the statement deletes from it or assigns one of its columns. `placed` marks the
+        // assignments whose table is found. `own` has the indexes of those that may belong to this table. The table is `certain`
+        // to be a target if it is deleted from, or if a column is qualified with its alias.
         let mut targets = Vec::new();
         let mut placed = vec![false; write.assigned.len()];
         for source in &join.sources {
@@ -420,14 +445,19 @@ impl WritePlan {
                 plan.named = rows.named_key.as_ref().and_then(|key| key.literals(table, run));
 
                 // The image query has literals where the write may have parameters. Find out whether both choose the same rows.
+                // `condition` is the offset of the WHERE clause, and `first` the index of its first value.
                 let condition = self.write.tail.as_ref().map_or(usize::MAX, |tail| tail.start);
                 let first = self.write.params.partition_point(|at| *at < condition);
                 let has_year = (0..table.columns.len()).any(|column| table.storage(column) == Storage::Year);
+
+                // MySQL takes the parameter '0' for the year 0000, and the literal '0' for 2000.
                 if has_year && run.values.has_zero_as_text(first) {
                     let what = "a condition with the string parameter '0' on a table with a YEAR column (send it as a number)";
                     return Err(Unsupported::new(what).into());
                 }
-                // MySQL 8.0 adds the century to a literal, and not to a parameter.
+
+                // MySQL 8.0 adds the century to a literal such as 24, and not to a parameter. That matters if the condition names
+                // a YEAR column.
                 let has_short_year = || run.values.has_short_year(&rows.image);
                 let may_lack_century = has_year && has_short_year() && {
                     let condition = run.sql.get(condition..).unwrap_or_default().to_lowercase();
@@ -437,8 +467,9 @@ impl WritePlan {
                 plan.has_proven_values = !may_lack_century
                     && (plan.named.is_some() || run.values.compare_as_literals(&rows.image));
 
-                // A write that runs on its captured keys cannot show that a literal has chosen other rows than its parameter. Any
-                // other shows it by its count, so the further round trip is spent only on values that are known to differ.
+                // If they may differ, the image query can be prepared with the client's own parameters, which costs a round trip.
+                // A write that runs on its captured keys needs that, since it cannot show that a literal has chosen other rows.
+                // Any other write shows it by its count, so the round trip is spent only on values that are known to differ.
                 let may_run_on_keys = !self.write.stable || rows.compared.is_some();
                 let may_differ = may_run_on_keys || may_lack_century || run.values.has_zone(&rows.image);
                 // The types of the other tables' columns are not known here, so any of them may be a year.

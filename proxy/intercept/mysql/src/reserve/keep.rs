@@ -1,6 +1,9 @@
 //! Which reservations outlast their statement: those of the rows that the transaction still has locked.
 //!
 //! A *reservation* is a statement's place in the queue for a global lock, taken before the row lock.
+//!
+//! The reservation of a written row stays until the local transaction ends, so that others queue at the coordinator and not
+//! behind the row lock.
 
 use crate::{
     error::DEADLOCK,
@@ -17,13 +20,16 @@ use atone_proxy_isolation::{
 };
 use atone_undo_log::images::mysql::key_of_numbers;
 
-/// Keeps the reservations of a write that has changed rows. `before` is [`Transaction::recorded`] before it. `met_duplicate` says
-/// that the write has failed with a duplicate key.
+/// Keeps the reservations of a write that has changed rows. `before` is the number of changes that the transaction had recorded
+/// before it ([`Transaction::recorded`]). `met_duplicate` says that the write has failed with a duplicate key.
 pub(crate) fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met_duplicate: bool) {
     let mut locks = tx.reservations.expected().clone();
+
+    // The write has changed nothing.
     if tx.recorded() <= before {
         // InnoDB keeps a shared lock on the row that an insert has met as a duplicate.
         if met_duplicate && link.state.in_transaction() {
+            // In a global transaction, reservations last only while there is a branch: see `release_if_ended`.
             if tx.scope() == Scope::Global {
                 tx.branch.get_or_insert_with(|| Branch::new(atone_proxy_io::ids::branch()));
             }
@@ -31,6 +37,9 @@ pub(crate) fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met
         }
         return;
     }
+
+    // Add the keys that were not expected, such as generated ones. Those of inserted rows are known here only if they are
+    // integers.
     if let Some(branch) = &tx.branch {
         locks.extend(&locks_since(branch, before));
         for change in &branch.changes[before..] {
@@ -54,6 +63,9 @@ pub(crate) fn release_if_ended(link: &Link, tx: &mut Transaction) {
     if !link.state.tables_locked() {
         tx.table_lock = None;
     }
+
+    // A bound session has something to keep only while it has a branch. Any other has while its transaction is open. A deadlock
+    // has ended that, although no status flags show it yet.
     let continues = match tx.binding.is_bound() {
         true => tx.branch.is_some(),
         false => link.state.in_transaction() && link.state.unverified_error() != Some(DEADLOCK),

@@ -2,6 +2,16 @@
 //!
 //! The statement then *reserves* those keys: it waits for their global locks before it takes a row lock. A key is *given* if its
 //! value stands in the statement, as in `WHERE id = 7`.
+//!
+//! The `Reservation` is the part of the statement's plan for this, with its tables and its queries. There are three sources of
+//! keys, from the cheapest on:
+//!
+//! 1. `given`: the values in the statement.
+//! 2. `read`: the service account runs the statement's condition, as for `WHERE state = 'open'`.
+//! 3. `further`: unique values that only the server can compute, and the rows that cascades would reach.
+//!
+//! The service account reads either the `Committed` version of each row, or the `Latest`, which includes uncommitted changes. A
+//! key that is missed here only costs the wait: the check at the commit still finds its global lock.
 
 use crate::{
     link::{End, Link, TextRow},
@@ -32,7 +42,9 @@ pub(crate) struct Expected<'a> {
     pub sql: &'a str,
     pub values: &'a Values,
     pub settings: &'a Settings,
+    /// The statement only adds to declared counters, and so takes locks that such updates share.
     pub is_counter_update: bool,
+    /// The statement must not wait for any lock.
     pub is_nowait: bool,
 }
 
@@ -77,6 +89,8 @@ impl<'a> Expected<'a> {
             .await
             .unwrap_or_default()
         };
+
+        // Each row is taken once without an image, for the keys that need no query, and once more with its image if it has one.
         let computed = computed.into_iter().zip(images.into_iter().map(Some));
         for (row, image) in given_rows.iter().map(|row| (row, None)).chain(computed) {
             let keys = rows.keys(table, row, image);
@@ -144,6 +158,7 @@ impl<'a> Expected<'a> {
             }
         }
 
+        // Follow each cascade that leads to a table with undecided rows.
         let Some(cascading) = cascading else { return Ok(locks) };
         let write = Cascading { table: entry, intent: rows.intent, assigned: &cascading.assigned, xid };
         let mysql = link.mysql.clone();

@@ -3,6 +3,10 @@
 //! A *reservation* is a place in the queue for a global lock. The statement takes it before any row lock, so that it does not
 //! block the holder's undo while it waits. If the statement does not give all its keys, `atone_proxy_isolation::row_wait` finds
 //! them.
+//!
+//! `Expected` is one run of the statement, with its values (`super::keys`). Its `Intent` is to insert, update, delete or share
+//! its rows. A row is *hidden* if it met the condition until an undecided change. The wait ends with a `MissCheck`, by which the
+//! session looks for such rows once the statement has run.
 
 use super::{
     keys::{Expected, Given},
@@ -40,7 +44,7 @@ pub(crate) enum Reserved {
     Refused,
 }
 
-/// A statement that waits for its rows.
+/// A statement that waits for its rows. As a `Waiter`, it does the steps that `RowWait` needs from the session.
 struct Waiting<'a> {
     link: &'a mut Link,
     tx: &'a mut Transaction,
@@ -79,14 +83,20 @@ pub(crate) async fn reserve_expected(
 ) -> Result<Reserved, End> {
     let Reservation { tables, rows, .. } = expected.reservation;
     let given_rows = expected.given_rows();
+
+    // `is_complete` says that the given keys name all rows that the statement can lock.
     let is_complete = rows.is_complete(&tables[0].1, &given_rows);
     let is_excluded = tables.iter().all(|(entry, _)| link.resource.rules.excludes(&entry.name));
     expected.is_nowait |= expected.settings.lock_wait == Some(Duration::ZERO);
+
+    // Excluded tables have no global locks. Under unreadable settings the proxy may misread the statement.
     if is_excluded || expected.settings.unreadable.is_some() {
         return Ok(Reserved::AtOnce);
     }
     let begun = Instant::now();
-    // InnoDB locks a new row's parents until the local commit. During a later wait, that would hold up their undo.
+
+    // InnoDB locks a new row's parents until the local commit. During a later wait, that would hold up their undo. So in a
+    // transaction the parents are reserved too.
     let with_parents = !link.state.autocommits() && !expected.is_nowait;
     let Given { locks, parents, names_rows } = expected.given(link, &given_rows, with_parents).await;
     // If the query for a key has failed, the rows are found as if the statement gave none.
@@ -114,7 +124,9 @@ pub(crate) async fn reserve_expected(
     if !has_waited {
         return Ok(Reserved::AtOnce);
     }
-    // A failure comes again at the check of those sources after the write.
+
+    // The rows that the write reads may have changed during the wait, so their check starts anew. A failure comes again at the
+    // check of those sources after the write.
     Box::pin(renew_sources(link, tx)).await.map(|_| Reserved::AfterWait)
 }
 
@@ -135,7 +147,8 @@ impl Waiting<'_> {
         let xid = self.tx.xid();
         let is_insert = rows.intent == Intent::Insert;
 
-        // If it gives all its keys, one request suffices.
+        // If it gives all its keys, one request suffices. The exception is an exclusive lock on a row with counters: `RowWait`
+        // first looks whether that row matches, to spare it a needless lock.
         let may_spare_counter =
             mode.may_spare_counter(rows.intent) && self.tx.reservations.may_be_counter(&given);
         if is_complete && (is_nowait || !may_spare_counter) {
@@ -147,6 +160,8 @@ impl Waiting<'_> {
             }
             return Ok(keys.map(|keys| MissCheck::of_named_rows(&self.link.resource.undecided, xid, keys)));
         }
+
+        // With NOWAIT nothing is reserved, and no row can be hidden from an INSERT.
         if is_nowait && is_insert {
             return Ok(None);
         }
@@ -189,6 +204,7 @@ impl Waiter for Waiting<'_> {
         WaitError::Stopped(ClientError::before_statement(self.tx.xid(), error))
     }
 
+    /// Checks for global locks without waiting. It fails only if the coordinator refuses the keys.
     async fn check(&mut self, locks: Locks) -> Result<(), WaitError> {
         let wanted = LockRequest { locks, ..LockRequest::default() };
         match self.link.lock_check(self.tx.xid()).await_free(wanted, Duration::ZERO).await {

@@ -1,4 +1,10 @@
 //! The wait for reserved keys, how long it may last, and what its failure does to the transaction.
+//!
+//! A statement *reserves* its keys before it takes row locks: it queues for their global locks at the coordinator. The wait
+//! follows the session's own timeouts, which are queried only if it really has to wait.
+//!
+//! A statement also waits here for DDL. A table is *closed* while DDL is queued for it, and new users wait at the table's *fence
+//! key*. A transaction that already uses the table is *ahead* of the DDL: it goes on, and the DDL waits for it.
 
 use crate::{
     error::INTERRUPTED,
@@ -87,6 +93,7 @@ pub(crate) struct KeyWait<'a> {
     pub tables: &'a [Keyed],
     /// When the statement began. Its timeouts count from then.
     pub begun: Instant,
+    /// Whether the statement sees these rows, or an undecided change hides them from it.
     pub kind: Wait,
 }
 
@@ -120,6 +127,9 @@ impl KeyWait<'_> {
             Progress::Refused(refusal) => Err(refusal),
             Progress::Queued(queued) => Ok(queued),
         };
+
+        // Others have the keys. If the session must not wait for them, it gives up its place, and learns nothing of a refusal.
+        // The check after the statement still decides.
         let Some(timeouts) = Box::pin(timeouts(link, self.tables)).await? else {
             tx.reservations.keep(self.xid, Locks::default());
             return Ok(false);
@@ -132,13 +142,16 @@ impl KeyWait<'_> {
     }
 }
 
-/// The session's timeouts. `None` if it may not read one of these tables, means a temporary table, or is a deadlock's victim.
+/// The session's timeouts. `None` means that it must not wait: it may not read one of these tables, a temporary table shadows
+/// one, or the query has failed, as for a deadlock's victim.
 pub(crate) async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option<Timeouts>, WaitError> {
     for (_, table) in tables {
         if !Box::pin(may_read_table(link, table)).await? {
             return Ok(None);
         }
     }
+
+    // SHOW CREATE TABLE answers CREATE TEMPORARY TABLE for a name that a temporary table shadows.
     let unknown = tables.iter().filter(|(entry, _)| !link.settings.is_real_table(&entry.name));
     let shows = unknown.map(|(_, table)| show_create(&table.schema, &table.name));
     let statement_timeout = if link.mysql.is_mariadb() { MARIADB_TIMEOUT } else { MYSQL_TIMEOUT };
@@ -151,7 +164,9 @@ pub(crate) async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option
         return Err(WaitError::Stopped(ClientError::cancelled()));
     }
     let Some(settings @ QueryResult::Rows(_)) = results.pop() else { return Ok(None) };
-    // A value beyond the longest lock wait is no limit.
+
+    // The columns are `@atone_lock_wait_ms`, `innodb_lock_wait_timeout` and the statement timeout. A value beyond the longest
+    // lock wait is no limit.
     let setting = |column| lock_wait::read("", settings.text(column).as_deref()).ok().flatten();
     let are_real =
         results.iter().all(|shown| shown.text(1).is_some_and(|text| text.starts_with("CREATE TABLE")));
@@ -181,6 +196,8 @@ pub(crate) async fn fail_wait(link: &mut Link, tx: &mut Transaction, error: Wait
 }
 
 /// Reserves keys between two attempts of an autocommit write. Returns whether it has got them.
+///
+/// It gives up the failed attempt's reservations, and requests those keys again together with `locks`.
 pub(crate) async fn await_keys(
     link: &mut Link,
     tx: &mut Transaction,
@@ -222,10 +239,13 @@ pub(crate) async fn await_ddl(
         return Ok(());
     }
     let settings = link.settings().await?;
+
+    // `mentioned_in` has matched only the names. A name without its schema must be in the default one.
     tables.retain(|table| table.is_qualified || settings.schema.as_deref() == Some(table.parts().0));
 
-    // The transaction is ahead of the DDL if it may use the table already. Where that is uncertain, a query takes the table's
-    // metadata lock afterwards.
+    // The transaction is ahead of the DDL if it is older than the closure, and may use the table already. Where that is
+    // uncertain, a query takes the table's metadata lock afterwards. `FENCE` stands for the whole database, which has no such
+    // lock.
     let is_ahead =
         |one: &Mentioned| one.was_closed_during(tx.binding.activity()) && tx.used.may_include(&one.table);
     let is_uncertain = |one: &&Mentioned| {

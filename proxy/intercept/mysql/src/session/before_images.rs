@@ -6,6 +6,13 @@
 //!
 //! A *guess* is the set of undecided rows that the rewritten read replaces. It is *confirmed* if those rows have stayed the same
 //! while the snapshot was taken. To *pin* a snapshot is to have the server take it at a known moment.
+//!
+//! For example, a branch has changed `n` from 50 to 49 in row 7 of `stock`. In `SELECT SUM(n) FROM stock`, the table is then
+//! replaced by a derived table with all rows but 7, and the literals of row 7's before image.
+//!
+//! That is right only if the snapshot has exactly the changes that the guess expects. `CommittedRead` makes and confirms the
+//! guess. `KeptSnapshot` is what is known of a transaction's snapshot. `NoImages` is the reason why a read cannot be answered in
+//! this way.
 
 use super::streaming::{RetypedRows, format_of};
 use crate::service_reads::may_select;
@@ -103,6 +110,7 @@ pub(super) async fn pin_new_snapshot(
 
 /// Reads a row of one of a read's tables, so that the transaction certainly has its snapshot.
 async fn take_snapshot(link: &mut Link, tx: &mut Transaction, reading: &Reading) -> Result<(), End> {
+    // Only a read of a transactional table takes the snapshot, and a temporary table of that name would not.
     let mut tables = reading
         .rows
         .rows
@@ -120,7 +128,8 @@ async fn take_snapshot(link: &mut Link, tx: &mut Transaction, reading: &Reading)
     Ok(())
 }
 
-/// Those of these branches whose undo records the session's snapshot has.
+/// Returns those of the branches whose undo records are visible in the session's snapshot. A record commits together with its
+/// branch's rows, so the snapshot has the changes of exactly those branches.
 async fn records_in_snapshot(
     link: &mut Link,
     branches: &[BranchId],
@@ -275,7 +284,8 @@ impl ImageRead<'_> {
         Err(NoImages("global transactions kept changing its rows").into())
     }
 
-    /// Answers a read from its transaction's snapshot. If it is unclear which branches that has, their undo records in it tell.
+    /// Answers a read from its transaction's snapshot. If it is unclear which branches that snapshot has, the proxy looks for
+    /// their undo records in it.
     async fn in_kept_snapshot(
         &self,
         link: &mut Link,
@@ -298,6 +308,8 @@ impl ImageRead<'_> {
         }
         let rewritten = self.rewritten_text(link, tx, &guess).await?;
         let answer = self.run(link, &rewritten, Snapshot::Kept).await?;
+
+        // `hiding` also records the transactions that this read has hidden. They stay hidden from later reads of the snapshot.
         tx.snapshot = hiding;
         read.answered(guess);
         Ok(answer.send(link, tx).await?)
@@ -313,6 +325,8 @@ impl ImageRead<'_> {
         let settings = link.settings().await?;
         let sql = link.sql_under(&self.statement.sql, &settings);
         let rewritten = rewrite(guess, self.reading, &sql, &settings)?;
+
+        // A before image must not replace a row that this transaction has written itself.
         let own = OwnRows::of(tx, 0);
         if guess.keys.iter().any(|key| self.has_unknown_writes || own.may_have(key)) {
             return Err(NoImages::OWN_WRITE.into());
@@ -349,7 +363,9 @@ impl ImageRead<'_> {
         let (relayed, mut end) = ran?;
         let mut filter = filter.ok_or(End::Done)?;
 
-        // An error may quote an image. But the client may have cancelled its statement, or have given it a timeout.
+        // The server's error is not passed on, because it may quote an image. The exception is a statement that the client has
+        // cancelled or given a timeout. Otherwise, if the client has no rows yet (`next_sequence` is `None`), the caller can
+        // still answer in another way. If it has some, an error of the proxy ends them.
         let is_stopped = relayed.outcome.error.is_some_and(|code| STOPPED.contains(&code));
         let frames = held.ok().filter(|_| !relayed.failed()).and_then(|mut held| filter.convert(&mut held));
         if frames.is_none() {
@@ -396,7 +412,9 @@ fn rewrite<'r>(
 ) -> Result<Rewritten<'r>, NoImages> {
     let conditions = sql.plan.conditions().ok_or(NoImages::FORM)?;
     let outline = sql.plan.outline().map_err(|_| NoImages::FORM)?;
-    // A template keeps the literals that are not certainly operands.
+
+    // A derived table's BIGINT column compares with a string or a fraction less exactly than the table's own. So find out whether
+    // all values are safe: those of this run, and the literals that the template keeps because they are not certainly operands.
     let tokens = outline.cursor();
     let kept = tokens.indexes().filter(|at| matches!(tokens.kind(*at), Some(Kind::Number | Kind::String)));
     let has_exact_values = sql.has_template()

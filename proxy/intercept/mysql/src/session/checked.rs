@@ -2,6 +2,9 @@
 //!
 //! Those rows are its *sources*, such as the rows of `b` in `INSERT INTO a SELECT … FROM b`. The write waits for their writers
 //! before it runs, and they are checked again before it commits. It is repeated if one was undone meanwhile.
+//!
+//! `tx.sources` carries that check through the stages of the write. It starts as `Unchecked`, and becomes `Passed`, or `Undone`
+//! if a writer was rolled back.
 
 use super::Session;
 use crate::service_reads::is_denied;
@@ -37,8 +40,11 @@ impl CheckedWrite {
     }
 }
 
-/// Whether a read may write through its calls, and would commit that before its check. A BEGIN would release table locks, and in
-/// a global transaction or on a replica such calls are refused anyway.
+/// Whether a read needs a transaction of the proxy around it, because it may write through its calls and would commit that before
+/// its check.
+///
+/// Under LOCK TABLES it gets none, since a BEGIN would release the locks. In a global transaction or on a replica such calls are
+/// refused anyway.
 pub(crate) fn needs_own_transaction(link: &Link, reading: &Reading) -> bool {
     !reading.writes
         && reading.calls
@@ -92,13 +98,17 @@ impl Session {
             }
         };
 
-        // A write that autocommits has had its sources checked by its commit. A procedure may not have needed one.
+        // A write that autocommits has had its sources checked by its commit. A procedure may not have needed one, and then they
+        // are still unchecked. A reply that starts with an error needs no check.
         let has_failed = held.get(packet::HEADER) == Some(&0xff);
         let is_checked = has_failed
             || autocommit
                 && (statement.plan().is_write() || !matches!(tx.sources, Some(Sources::Unchecked(..))));
         let verdict = if is_checked { Check::Passed } else { check_sources(link, tx).await? };
         let restart = restart.as_ref().filter(|_| link.server.xa().is_none());
+
+        // After an undo the write runs again, if its transaction can begin anew, it may be repeated, and its budget allows.
+        // Otherwise the verdict stands.
         let was_undone = matches!(tx.sources.take(), Some(Sources::Undone));
         if !(was_undone && (autocommit || restart.is_some()) && reading.repeats && rerun.spend()) {
             return match verdict {

@@ -2,6 +2,15 @@
 //!
 //! The read runs as the client has sent it, and its reply is held back. If no undecided change concerns it, the reply passes. Otherwise
 //! the read waits briefly, and is then answered from before images. If those cannot serve, it waits for the decision.
+//!
+//! # Terms
+//!
+//! * A `Reading` describes the read: its rows, whether it `calls` functions that may write, and whether it `repeats` harmlessly.
+//! * The *window* is the period in which the server takes the read's snapshot. Only changes that were undecided in it matter.
+//! * A `ReadVerdict` ends the wait for their writers. The result `Stands` if none was undone.
+//! * A transaction *hides* a change once one of its reads has been given the before image. Its later reads must not see that
+//!   change either, even if it has committed since and has left the *lock view*, the proxy's copy of the global locks.
+//! * `NoImages` is the reason why before images cannot answer a read (`super::before_images`).
 
 use super::{
     Session,
@@ -50,7 +59,7 @@ enum Views {
     NotLookedAt,
     /// The read has no views, or they cannot be expanded.
     Kept,
-    /// This is the read without them. Its [`Reading`] has that one's rows.
+    /// The same read with each view replaced by its query. The [`Reading`] has the rows of this form.
     Expanded(Arc<Statement>),
 }
 
@@ -77,7 +86,9 @@ impl Reply {
     /// Whether the reply is an error that no undecided change can have caused.
     fn is_independent_error(&self) -> bool {
         let Some(code) = self.error() else { return false };
-        // The SQLSTATE follows the number and a `#`. The listed errors have the general one, like many that depend on rows.
+
+        // The SQLSTATE follows the number and a `#`. The errors of a kill, a timeout or a lack of memory have the general
+        // SQLSTATE, like many that do depend on rows. So they are recognized by their numbers.
         let sqlstate = self.start().get(packet::HEADER + 4..).unwrap_or_default();
         STOPPED.contains(&code) || SESSION_ERRORS.contains(&code) || !may_depend_on_rows(sqlstate)
     }
@@ -94,6 +105,8 @@ impl CheckedRead {
             NamedLevel::RepeatableRead | NamedLevel::Other => Snapshot::Unknown,
         };
         let has_written = tx.has_written() || may_have_written;
+
+        // The transaction may have row locks from its writes, from the read's functions, or from reads at SERIALIZABLE.
         let holds_rows = snapshot != Snapshot::Autocommit
             && (has_written || reading.calls || matches!(snapshot, Snapshot::Locking | Snapshot::Unknown));
         let restart = Restart::if_certain(link, has_written).filter(|_| snapshot == Snapshot::Kept);
@@ -132,6 +145,8 @@ impl Session {
         rerun: &mut Rerun,
     ) -> Result<Attempt, End> {
         let autocommit = read.snapshot == Snapshot::Autocommit;
+
+        // The server gets the client's own statement, `sent`. The checks work on `statement`, which has its views expanded.
         let expanded =
             if let Views::Expanded(expanded) = &read.views { Some(expanded.clone()) } else { None };
         let sent = statement;
@@ -150,7 +165,8 @@ impl Session {
             }
         }
 
-        // Run it. An earlier read of its transaction may have hidden a change that the view no longer has.
+        // Run it. The filter lets a long result stream while no undecided change concerns it. That is not allowed if the read may
+        // meet a change that an earlier read has hidden, because the lock view may no longer have that change.
         let mut window = read.window(&self.link, &self.tx);
         let meets_hidden = matches!(read.snapshot, Snapshot::Kept | Snapshot::Unknown)
             && self.tx.snapshot.hides_from(&reading.rows.rows, &reading.rows.literals);
@@ -169,6 +185,8 @@ impl Session {
         let filter = filter.ok_or(End::Done)?;
         filter.next_sequence.into_iter().for_each(|sequence| link.state.reply_continues_at(sequence));
         let reply = Reply { held, has_begun: filter.next_sequence.is_some(), start: filter.start };
+
+        // A row from one of its tables shows that the transaction has its snapshot by now, which ends the window.
         if read.snapshot == Snapshot::Kept
             && !tx.snapshot.is_taken()
             && !statement.plan().may_lock()
@@ -177,6 +195,8 @@ impl Session {
             tx.snapshot.was_taken(&link.resource.undecided, reading.xid);
             window = tx.snapshot.window();
         }
+
+        // An open filter has already checked the read.
         if filter.is_open || reply.is_independent_error() {
             return self.pass(read, reply).await;
         }
@@ -220,7 +240,7 @@ impl Session {
             return Ok(Attempt::Repeat);
         }
 
-        // Wait for the decision.
+        // Wait for the decision. A result that may show a hidden change is invalid, as if that change had been undone.
         let verdict = if meets_hidden {
             ReadVerdict::Undone(window.since)
         } else {
@@ -228,9 +248,11 @@ impl Session {
         };
         let failure = match (verdict, &reply.held) {
             (ReadVerdict::Stands, Ok(_)) => return self.pass(read, reply).await,
+            // The reply was too large to hold, and another run could not stream it either.
             (ReadVerdict::Stands, Err(overflow)) if !may_stream => {
                 ClientError::result_too_large(*overflow, Some(SETTING))
             }
+            // A row was undone, or the reply has overflowed and may stream next time. The read runs again if that is harmless.
             (ReadVerdict::Stands | ReadVerdict::Undone(_), _) => {
                 let may_repeat = reading.repeats
                     && !reading.calls
@@ -266,6 +288,7 @@ impl Session {
         link.diagnostics.statement_discarded();
         let answered = match head_of(reply.start(), link.server.capabilities()) {
             Some(head) => {
+                // Local writes are recorded only if the database has them checked.
                 let has_unknown_writes =
                     self.may_have_written && !link.resource.checks_writes && !tx.binding.is_bound();
                 let images = ImageRead {
@@ -288,7 +311,8 @@ impl Session {
             Err(Unanswered::NoImages(why)) => why,
         };
 
-        // A new snapshot has a narrower window.
+        // `UNSURE` says that it is unclear which changes the snapshot has. A new snapshot has a narrower window, so it is worth
+        // another try. After any other reason, the next run waits for the decision.
         if why != NoImages::UNSURE || read.restart.is_none() || !self.take_back(read, rerun).await? {
             read.no_images = Some(why);
         }
@@ -325,6 +349,8 @@ impl Session {
             // A part of a packet may have left.
             Err(_) => return Err(End::Done),
         };
+
+        // The client now has current values for these rows, so a later write of them rests on no before image.
         link.resource.undecided.stale_rows().forget_read(
             Reader { connection: link.server.id(), xid: *xid },
             &rows.rows,

@@ -1,6 +1,9 @@
 //! Executes control statements, such as `SELECT atone_commit('XID')`.
 //!
 //! They may end the local transaction, and change the *binding*, which is the link between the session and an xid.
+//!
+//! The operations themselves are in `atone_proxy_branch::control`, for both protocols. This file decodes their arguments, sends
+//! their results, and gives them what they need from a MySQL session (`ControlSession`).
 
 use super::Session;
 use crate::link::{Command, End, QueryResult, Stop, send_control_result};
@@ -23,6 +26,8 @@ impl Session {
             Ok(arguments) => arguments,
             Err(error) => return self.link.fail(&error).await,
         };
+
+        // `atone_own` makes this connection stand for the owner of transactions, so its loss must be noticed soon.
         if control.function == Function::Own {
             self.link.client.shorten_keepalive();
         }
@@ -103,6 +108,7 @@ impl ControlSession for Session {
                 self.link.state.server_replied(ok.status);
                 self.may_have_written |=
                     self.tx.binding.joined().is_none() && self.link.state.in_transaction();
+
                 Ok(ok.affected == 1)
             }
             QueryResult::Error(error) => {

@@ -1,4 +1,8 @@
 //! The way of one command, from its arrival to the driver: the steps that happen once, however often its statement runs.
+//!
+//! A *deferred BEGIN* is one that the proxy has answered itself, since XA START may have to replace it. The *write log* records
+//! what becomes of the session's writes. A statement's *turn* closes its tables to new global transactions, after rollbacks have
+//! made it fail several times in a row. A *mark* is a moment in the order in which this proxy learns of branches and undos.
 
 use super::{
     Session,
@@ -67,6 +71,7 @@ impl Session {
         }
         pin_row_counts(&mut self.link, &mut command, &mut sql).await?;
 
+        // For the SQL command EXECUTE, learn the values of its USING variables.
         read_arguments(&mut self.link, &sql.plan).await?;
 
         // Announce the statement, bind its transaction, and run it.
@@ -119,6 +124,9 @@ impl Session {
     ) -> Result<(), End> {
         // Only while its snapshot may hold an undecided change does a transaction need to know which rows it has changed.
         let plan = statement.plan();
+
+        // A transaction sees its own version of the rows that it has changed, so no before image may replace those. It needs to
+        // know them only while its snapshot may hold an undecided change. With RETURNING the reply has no count.
         let counts_changes = self.reads.are_checked()
             && plan.is_write()
             && plan.starts_with(&["UPDATE", "DELETE"])
@@ -153,7 +161,8 @@ impl Session {
             .filter(|payload| payload.first() == Some(&0))
             .and_then(OkPacket::read);
         let is_update = statement.plan().starts_with(&["UPDATE"]);
-        // The second number of an UPDATE is that of the changed rows.
+
+        // An UPDATE reports "Rows matched: 2  Changed: 1  Warnings: 0". The second number is that of the changed rows.
         let changed = ok.and_then(|ok| if is_update { ok.info_number(1) } else { Some(ok.affected) });
         snapshot::after_write(&mut self.tx, recorded, changed);
         Ok(self.link.client.write(&reply).await?)
@@ -203,6 +212,8 @@ impl Session {
                 Box::pin(own_writes::check_read(link, tx, statement)).await?;
             }
         }
+
+        // Keep a mark from before the transaction's snapshot.
         self.reads.note_mark(link, &mut tx.snapshot_mark).await;
         link.server.interrupts.snapshot_follows(&link.resource, tx.snapshot_mark);
         if !self.reads.are_checked() {
@@ -236,7 +247,8 @@ impl Session {
     }
 }
 
-/// What two runs of a statement have in common if their values are the same.
+/// The statement's text and parameters, which are equal for two runs with the same values. If the parameters cannot be decoded,
+/// the raw command stands in for them.
 fn values_of<'s>(link: &mut Link, statement: &'s Statement) -> impl Hash + use<'s> {
     let params = link.params_of(&statement.command).ok_or(&statement.command.payload);
     (&statement.sql.text()[statement.sql.body()], params)

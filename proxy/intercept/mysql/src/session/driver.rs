@@ -103,7 +103,8 @@ impl Session {
         }
     }
 
-    /// Gives a starved statement its [turn](atone_proxy_isolation::starvation).
+    /// Gives a starved statement its [turn](atone_proxy_isolation::starvation). A statement is *starved* if rollbacks have made
+    /// it fail or repeat several times in a row. Its tables are then closed to new global transactions for one run.
     pub(super) async fn take_turn(&mut self) -> Result<(), Stop> {
         match self.link.lock_check(self.tx.binding.reads_as()).take_turn().await {
             Ok(()) => Ok(()),
@@ -133,6 +134,8 @@ impl Session {
         let attempt = match monitored_xid {
             None => self.follow(route, statement, rerun).await?,
             Some(xid) => {
+                // The monitor may send KILL QUERY while the gate is open. `watch` does so too, if the statement waits for a row
+                // lock of a prepared XA branch. It never completes, so only `run` ends the `select!`.
                 let gate = Arc::new(InterruptGate::new(self.link.interrupter()));
                 let resource = self.link.resource.clone();
                 let id = self.link.server.id();
@@ -177,6 +180,8 @@ impl Session {
         } else if matches!(route, Route::Control(_)) {
             tx.used.uses_only(None);
         }
+
+        // In `mode = "xa"` the proxy answers a plain BEGIN itself, since XA START may have to replace it.
         let only_begins = matches!(route, Route::Relay(_) | Route::Commit(_) | Route::CheckAndCommit(_))
             && !tx.has_written();
         if only_begins && link.defer_begin(command) {
@@ -185,11 +190,15 @@ impl Session {
                 .await
                 .map(|()| Attempt::Answered);
         }
+
+        // The target of a KILL QUERY may be waiting in a proxy, where the server cannot reach it.
         if matches!(route, Route::Read(_) | Route::Relay(_))
             && let Some(session) = killed_connection(&statement.sql)
         {
             return Box::pin(relay_kill(link, tx, command, session)).await.map(|()| Attempt::Answered);
         }
+
+        // A write must not overwrite a commit that the session has not seen, because a read was given a before image.
         if route.runs_unplanned_write()
             && statement.plan().role() == Role::Write
             && let Err(error) = Box::pin(refuse_stale_save(link, tx, statement)).await

@@ -3,6 +3,7 @@
 use crate::{link::Stop, plan::Parts};
 
 pub(crate) enum Halt {
+    /// The client gets an error, or the session ends.
     Stop(Stop),
     /// The text is a multi-statement, and each of its statements must take the steps by itself.
     Split(Parts),

@@ -3,6 +3,12 @@
 //!
 //! The *binding* is the link between a session and an xid. A tag, such as `/*atone_xid='XID'*/`, binds one local transaction. The
 //! write rules are `require_xid` and `exclude_tables`.
+//!
+//! A statement's `Role` says what it means for that binding. The roles are ordered, and the last two may write: `Other`, which is
+//! DDL and whatever else a global transaction refuses, and `Write`.
+//!
+//! A tag takes effect in two steps. A statement that only reads just records it, so that the session has *joined* the xid. The
+//! first statement that writes or locks *enters* the global transaction, and the session is then *bound*.
 
 use super::{
     Session,
@@ -28,6 +34,10 @@ impl Session {
 
         // Most statements have no tag and meet no rule, and end here.
         let rules = &self.link.resource.rules;
+
+        // Most statements have no tag and meet no rule, and end here. A statement is concerned if it has a tag or a gateway's
+        // trace, if its transaction was tagged before, if its table may be excluded, or if an xid may be required. So is any
+        // statement in an unbound transaction, because a write keeps that from joining later.
         let concerned = self.tags.xid != Ok(None)
             || self.tags.gateway_trace.is_some()
             || self.tx.binding.is_local()
@@ -44,6 +54,9 @@ impl Session {
             Body::Oversized => Role::Write,
             Body::Missing => Role::Neutral,
         };
+
+        // The statement is excluded if it writes a table in `exclude_tables`. So is one that uses only a table from which an id
+        // generator takes its blocks, and a locking read of excluded tables alone.
         let is_excluded = role == Role::Write
             && writes_excluded_table(&mut self.link, &statement.sql).await?
             || (plan.may_use_sequence_table()
@@ -68,7 +81,7 @@ impl Session {
             role == Role::Write || checks_calls && read_may_write(&mut self.link, &statement.sql).await?;
         let writes = may_write && !stays_local_on_replica(&mut self.link, statement).await?;
 
-        // Without an xid, refuse a write that needs one.
+        // Without an xid, refuse a write that needs one. A write in a gateway's trace needs the xid of that trace's transaction.
         if !joins {
             if writes && let Some(prefix) = self.tags.gateway_trace {
                 Box::pin(check_untagged_write(&mut self.tx.binding, prefix)).await?;
@@ -82,6 +95,8 @@ impl Session {
 
         // Follow the tag. Only a statement that writes or locks enters the global transaction.
         let enters = writes || role == Role::Other || role == Role::Read && plan.may_lock();
+
+        // `requires_xid` says that the statement could not run as a local one instead.
         let requires_xid = unbound && enters && missing_xid(&mut self.link, statement).await?.is_some();
         let access = if enters { tag::Access::Enters } else { tag::Access::Reads };
         tag::follow(self, tag, access, requires_xid).await?;
@@ -118,11 +133,14 @@ impl Session {
         if !self.link.state.in_transaction() {
             // Without autocommit, a pool may take this connection back without a COMMIT or ROLLBACK.
             self.tx.binding.forget_tag();
+
+            // No transaction is open after DDL, so it has committed what was written.
             self.may_have_written &= role != Role::Other;
         } else if ends
             && self.tx.binding.joined().is_none()
             && let Ok(Some(xid)) = &self.tags.xid
         {
+            // The statement has begun a transaction, as BEGIN or COMMIT AND CHAIN does. Its tag belongs to that one.
             self.tx.binding.record_tag(*xid);
         }
     }

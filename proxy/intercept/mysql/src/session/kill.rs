@@ -1,4 +1,7 @@
 //! Passes KILL QUERY on to a statement that waits in a proxy. See [`atone_proxy_isolation::cancels`].
+//!
+//! A statement that waits for a global lock may not be running on the server at all, so the server's KILL QUERY would miss it.
+//! The proxy that relays the KILL tells its own sessions, and the other proxies through the coordinator.
 
 use crate::{
     link::{Command, End, Link},

@@ -56,6 +56,7 @@ pub struct Session {
     /// The open local transaction has run a statement that may have written, so it cannot join any more.
     may_have_written: bool,
     tags: Tags,
+    /// The session's state for `read_committed`.
     reads: Reads,
     control_results: ControlResults,
     authenticated: Authenticated,
@@ -103,6 +104,8 @@ impl Session {
                 }
             }
         };
+
+        // `None` means that an operator has killed the session.
         let Some(end) = activity.until_killed(Box::pin(serve)).await else {
             // The server would notice the closed connection only after the statement.
             if activity.phase() == Phase::Active
@@ -136,6 +139,8 @@ impl Session {
         self.tx.binding.show(Phase::idle(self.link.state.in_transaction() || self.tx.branch.is_some()));
         self.wait_for_command(stop).await?;
         self.tx.binding.show(Phase::Active);
+
+        // The database was idle, so the proxy's own work for it must resume.
         if self.link.resource.backend.note_activity() {
             Box::pin(self.link.resource.backend.wake()).await;
         }
@@ -215,6 +220,8 @@ impl Session {
                 }
                 // Like a server that shuts down, close an idle connection without a message.
                 () = self.tx.binding.may_close(stop), if idle => return Err(End::Done),
+                // The global transaction has rolled back while the client is idle. Roll its branch back now, which frees the row
+                // locks.
                 () = self.tx.binding.rolled_back(), if !idle && self.tx.binding.is_bound() => {
                     self.tx.roll_back(&mut self.link).await?;
                     if let Some(failure) = self.tx.binding.acknowledge_rollback() {

@@ -27,7 +27,9 @@ impl Session {
             // The server rejects it with its own error.
             return self.link.relay(command).await.map(drop);
         }
-        // Without multi-statements the comment is part of the one statement.
+
+        // The server answers a comment after the last semicolon with an OK of its own, as an empty statement. Without
+        // multi-statements the comment is part of the one statement.
         let empty = parts.empty && self.link.server.multi_statements();
         let mut sequence = self.link.state.reply_sequence();
         for (at, part) in parts.ranges.iter().enumerate() {
@@ -35,6 +37,9 @@ impl Session {
             self.link.settings.take_effect();
             let query = command.with_text(text, &text[part.clone()]);
             let sql = self.link.sql_of(&query);
+
+            // Each reply is held, so that its flags and sequence ids can be rewritten. Only that of a read may be refused for the
+            // memory budget.
             if sql.as_ref().is_some_and(|sql| sql.plan.is_read()) {
                 self.link.client.hold_up_to(usize::MAX);
             } else {
@@ -77,6 +82,8 @@ async fn send_part(
         // The server's message quotes the text after the error, up to the end of the query.
         reply = syntax_error(&mut link.server, rest).await?.unwrap_or(reply);
     }
+
+    // Renumber the frames, so that they continue the replies before them.
     let mut at = 0;
     while let Some((length, _)) = reply.get(at..).and_then(packet::header) {
         reply[at + HEADER - 1] = sequence;

@@ -1,5 +1,8 @@
 //! COM_STMT_PREPARE. The proxy keeps the text under the id that the server assigns, and routes each execution by it.
 //! Texts that differ only in their tags share one statement.
+//!
+//! Each such text gets a *handle*, a statement id of the proxy (`crate::link::handles`). `Carried` is what a text's comments
+//! carry, such as its tag. `Comments` is the part of that which a handle keeps.
 
 use super::{read_committed::Reads, tags::carried_by};
 use crate::{
@@ -46,7 +49,8 @@ pub(crate) async fn prepare(
     };
     let comments = Comments::of(sql.text(), &carried).filter(|_| link.statements.has_room_for_handle());
 
-    // The server may have to prepare another text than the client's.
+    // The server may have to prepare another text than the client's: a placeholder for a control statement, a text with the
+    // secret of its xid masked, or one in which variables replace ROW_COUNT() and FOUND_ROWS().
     let mut instead = control.as_ref().map(|control| placeholder(control, command));
     let masked = sql.masked_text(&carried.tags);
     let is_masked = masked.is_some();
@@ -105,7 +109,8 @@ fn preparing(text: &[u8]) -> Command {
     Command::new([&[command::STMT_PREPARE], text].concat())
 }
 
-/// Has the server prepare a statement, and returns its id.
+/// Has the server prepare a statement, relays the reply, and records the statement. Returns its id, or `None` if the server
+/// refuses it.
 async fn relay(
     link: &mut Link,
     tx: &mut Transaction,

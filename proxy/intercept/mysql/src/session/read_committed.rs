@@ -5,6 +5,11 @@
 //!
 //! The result is a `Reading`: the rows that the statement reads, and whether it can run again. *The variable* below is
 //! `@atone_isolation`, by which a session chooses its level.
+//!
+//! A statement's `ReadKind` says how it returns rows: a plain `Read`, one that `Locks`, one that `Keeps` its result in the
+//! session as by INTO, a statement that `Copies` rows as CALL and CREATE TABLE … AS may, an EXECUTE (`Executes`), or `Other`.
+//! `RowsRead` has the rows themselves, as conditions on tables or as whole tables. A write's *sources* are the other rows that it
+//! reads.
 
 use super::halt::Halt;
 use crate::{
@@ -29,6 +34,9 @@ use atone_sql::stored_code::Searches;
 use std::sync::Arc;
 
 /// A session's state for checked reads.
+///
+/// Until a session mentions the variable, it has the database's default level, and no query is needed. After that, `known` caches
+/// the variable's value, and `named` makes the session query it again.
 pub(crate) struct Reads {
     /// The session has mentioned the variable, or `read_committed` is the default.
     enabled: bool,
@@ -76,7 +84,8 @@ impl Reads {
         }
     }
 
-    /// Remembers the moment before a transaction's first statement. Any session may turn `read_committed` on within it.
+    /// Remembers the moment before a transaction's first statement, in `mark`. Its snapshot is later than that. Every session
+    /// needs the mark, because it may turn `read_committed` on within the transaction.
     pub(crate) async fn note_mark(&self, link: &Link, mark: &mut Moment) {
         if !link.state.in_transaction() || link.transaction_start.is_first(true) {
             let undecided = &link.resource.undecided;
@@ -86,6 +95,9 @@ impl Reads {
 }
 
 /// What must be checked before the client gets the statement's reply, if anything.
+///
+/// `xid` is the global transaction whose undecided changes the statement may see. `Halt::Split` says that the text is a
+/// multi-statement whose parts must be checked one by one.
 pub(crate) async fn plan_check(
     link: &mut Link,
     reads: &mut Reads,
@@ -105,6 +117,7 @@ pub(crate) async fn plan_check(
     let has_text = match statement.body {
         Body::Text if command.runs_sql() && !statement.plan().reads_nothing() => true,
         Body::Missing | Body::Oversized if command.is_query() => false,
+        // The id -1 means the last prepared statement, which the proxy does not know here.
         Body::Missing | Body::Oversized
             if command.runs_sql() && params::statement_id(&command.payload) == Some(u32::MAX) =>
         {
@@ -130,7 +143,8 @@ pub(crate) async fn plan_check(
                 return Err(Halt::Split(parts));
             }
         }
-        // The proxy itself executes the first kind and refuses the second.
+
+        // The proxy itself executes a control statement, and refuses one that names its schema. Neither reads any rows.
         if mentions.control.is_some() || mentions.names_schema {
             return Ok(None);
         }
@@ -148,6 +162,7 @@ pub(crate) async fn plan_check(
         Err(Stop::End(end)) => return Err(end.into()),
     };
 
+    // A plain CALL may get by without a query for the settings.
     if invalid_setting.is_none()
         && has_text
         && statement.plan().starts_with(&["CALL"])
@@ -159,7 +174,8 @@ pub(crate) async fn plan_check(
     // Find out what the statement returns, under the session's real settings.
     let settings = link.settings().await?;
     let level = link.named_level(&settings).await.map_err(End::from)?;
-    // Such a statement may read any table, and cannot be repeated.
+
+    // `unknown` is for a statement that the proxy cannot analyse. It may read any table, and cannot be repeated.
     let unknown = || {
         Ok::<_, Halt>(Some(Reading {
             waits_first: true,
@@ -192,6 +208,7 @@ pub(crate) async fn plan_check(
             // The server will reject the multi-statement.
             Some(parts) if parts.ranges.len() > 1 => return Ok(None),
             Some(_) => {}
+            // The text cannot be split. A routine's definition reads nothing, and one statement needs no split.
             None if plan.defines_routine() => return Ok(None),
             None if plan.ends_plainly() => {}
             None => return unknown(),
@@ -242,7 +259,9 @@ pub(crate) async fn plan_check(
     if rows.rows.is_empty() {
         return Ok(None);
     }
-    // A lookup of a procedure's name would be cached as "no such function", and would hide a new function of that name.
+
+    // A CALL counts as a possible writer without a lookup. A lookup of a procedure's name would be cached as "no such function",
+    // and would hide a new function of that name.
     let calls = plan.starts_with(&["CALL"]) || calls_writers(link, &statement.sql).await?;
 
     // Decide whether it can run again, and whether it must wait before it runs.
@@ -257,6 +276,9 @@ pub(crate) async fn plan_check(
         planner.accept_routines(&link.resource.rules);
         planner.check_calls(plan.names(), &[]).await.is_err()
     };
+
+    // A statement waits for the writers before it runs if it cannot be taken back, or if it would lock the rows that an undo
+    // needs, as a read in a SERIALIZABLE transaction does.
     let waits_first = kind == ReadKind::Keeps
         || calls && !is_refused
         || level == NamedLevel::Serializable && !link.state.autocommits();
@@ -315,6 +337,9 @@ async fn writes_without_reading(link: &mut Link, statement: &Statement) -> Resul
 }
 
 /// Whether a write may use a view, a routine or a trigger.
+///
+/// Unless the table's own entry shows that there is none, `words_reached` decides. It gives the words of all stored code that the
+/// write's names lead to, so an empty set means that there is no such code.
 async fn runs_stored_code(link: &Link, settings: &Settings, write: &Plan) -> bool {
     let Some(objects) = write.objects() else { return true };
     // The write needs its table's entry anyway, while the graph of all stored code takes several queries to load. Cascades fire no triggers.

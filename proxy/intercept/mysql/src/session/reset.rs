@@ -34,7 +34,8 @@ pub(crate) async fn reset_connection(
     Ok(was_reset)
 }
 
-/// Relays a COM_CHANGE_USER with its authentication. Returns whether the server has reset the session.
+/// Relays a COM_CHANGE_USER with its authentication. Returns whether the server has reset the session, which MariaDB does even if
+/// it refuses the new account.
 pub(crate) async fn change_user(
     link: &mut Link,
     binding: &Binding,
@@ -46,6 +47,9 @@ pub(crate) async fn change_user(
     if command.payload.windows(7).any(schema) {
         return link.fail(&error::reserved_schema()).await.map(|()| false);
     }
+
+    // The command already carries its plugin's response. Some plugins send the password in a form that is not safe or not usable
+    // unless both connections have TLS.
     let plugin = greeting::plugin_of_change_user(&command.payload).unwrap_or_default();
     let method = Method::new(plugin, last.method.nonce());
     if !method.first_may_pass(legs(&link.frontend, &link.client, &link.server.packets)) {

@@ -24,12 +24,14 @@ pub(crate) async fn decide(
     let is_excluded = role == Role::Excluded;
     let command = &statement.command;
 
-    // Read the statement under the session's settings, as far as its scope needs them.
+    // Read the statement under the session's settings, as far as its scope needs them. `stale` says that it was prepared under
+    // settings that may have changed since. `lacks_params` says that its parameters cannot be decoded.
     let mut settings = None;
     let mut stale = false;
     let mut lacks_params = false;
     match (scope, &statement.body) {
         _ if is_excluded || !command.runs_sql() => {}
+        // A global transaction always needs the real settings.
         (Scope::Global, Body::Text) if command.code() != command::STMT_BULK_EXECUTE => {
             let now = link.settings().await?;
             stale = !link.reads_as(command, &now);
@@ -41,6 +43,7 @@ pub(crate) async fn decide(
             settings = Some(now);
         }
         (Scope::Global, _) => lacks_params = true,
+        // Outside one they are queried only if necessary, and not at all for a statement that the proxy answers itself.
         (Scope::Local, _) if statement.is_for_proxy() => {}
         (Scope::Local, _) => {
             statement.sql = observe_local(link, tx, statement).await?;

@@ -2,6 +2,10 @@
 //!
 //! At REPEATABLE READ, a read must know when InnoDB took the snapshot, because that decides which undecided changes it holds. The
 //! server does not report that, so the proxy infers it.
+//!
+//! `tx.snapshot` is a `KeptSnapshot`, which collects these hints. `may_begin` notes the earliest moment at which the snapshot may
+//! have been taken. `may_have_ended` notes that the transaction may be another one by now. Its default is a transaction without a
+//! snapshot.
 
 use crate::{
     link::Link,
@@ -13,11 +17,15 @@ use atone_proxy_isolation::kept_snapshot::KeptSnapshot;
 /// Whether a statement may take InnoDB's snapshot. Writes and locking reads see the latest rows instead.
 fn may_take_snapshot(plan: &Plan) -> bool {
     match plan.role() {
+        // A locking read takes one only if it also reads tables that it does not lock.
         Role::Read if plan.may_read_table() => {
             !(plan.may_lock() && plan.facts().locks_rows) || plan.reads_more()
         }
+        // A stored function may read tables.
         Role::Read => plan.may_call() && !plan.names_atone() && !plan.calls_only_built_ins(),
+        // START TRANSACTION WITH CONSISTENT SNAPSHOT.
         Role::Begin => plan.says(b"SNAPSHOT"),
+        // This is a CALL, an EXECUTE or the like, which may run any read.
         Role::Write => !plan.is_write(),
         Role::Other => true,
         Role::Neutral | Role::Excluded | Role::Commit | Role::Rollback => false,
@@ -36,6 +44,7 @@ pub(super) fn before_statement(link: &Link, tx: &mut Transaction, plan: &Plan, r
     match plan.role() {
         // One that is killed may not end the transaction.
         Role::Begin | Role::Commit | Role::Rollback => tx.snapshot.may_have_ended(),
+        // A procedure may commit.
         Role::Write if !plan.is_write() => tx.snapshot.may_have_ended(),
         Role::Neutral | Role::Excluded | Role::Read | Role::Other | Role::Write => {}
     }
@@ -44,7 +53,8 @@ pub(super) fn before_statement(link: &Link, tx: &mut Transaction, plan: &Plan, r
     }
 }
 
-/// A statement has run. With AND CHAIN, no reply shows that its transaction has ended.
+/// Follows a statement that has run. After a BEGIN, COMMIT or ROLLBACK that has succeeded, the old snapshot is gone. That must be
+/// noted here, because with AND CHAIN no reply shows that the transaction has ended.
 pub(super) fn after_statement(link: &Link, tx: &mut Transaction, plan: &Plan) {
     if matches!(plan.role(), Role::Begin | Role::Commit | Role::Rollback)
         && link.state.unverified_error().is_none()

@@ -2,6 +2,10 @@
 //!
 //! The rows so far may leave whenever no undecided change concerns the read. Once a row has shown that the snapshot is taken, no later
 //! change can be in it, and the rest passes without a check.
+//!
+//! The client's socket holds the reply back, and asks a `Filter` what it may release whenever that filter `is_due`. `CheckedRows`
+//! is the filter for a read's first run. `RetypedRows` is the one for a read that is answered from before images. The *lock view*
+//! is the proxy's copy of the global locks.
 
 use crate::{
     link::Link,
@@ -78,6 +82,8 @@ impl CheckedRows {
             let Some(length) = length else { return Vec::new() };
             self.start = held[..length].to_vec();
         }
+
+        // If nothing may pass now, the next check comes when twice as much is held. That keeps the number of checks low.
         self.due_at = 2 * held.len();
         let undecided = &self.resource.undecided;
         let Some(window) = self.window else { return Vec::new() };
@@ -94,7 +100,8 @@ impl CheckedRows {
             return std::mem::take(held);
         }
 
-        // An error may still follow. So only whole packets leave, and not one that may end the reply.
+        // An error may still follow. So only whole packets leave, and not one that may end the reply (0xfe or 0xff). A frame of
+        // the maximum length continues in the next. `last` has the end and the sequence id of the last whole packet.
         let (mut length, mut last, mut is_new_packet) = (0, None, true);
         for frame in whole_frames(held) {
             if is_new_packet

@@ -2,6 +2,10 @@
 //!
 //! A *tag* is an xid that makes the statement's local transaction a branch, as in `/*atone_xid='XID'*/`. The secret part of an
 //! xid is masked before the server gets the command.
+//!
+//! *Query attributes* are named values that MySQL's protocol sends beside a statement. The proxy accepts them even if the server
+//! has none, and then removes them. A *traceparent* is a W3C trace context. The proxy's HTTP gateway puts a prefix of the xid
+//! into it, which shows a write that has lost its tag.
 
 use super::required_xid::{Required, required};
 use crate::{
@@ -69,6 +73,8 @@ pub(crate) async fn read_tags(
     // Find its query attributes, and remove them if the server has none. `sent` is `None` if they are malformed.
     let payload = command.payload.clone();
     let code = command.code();
+
+    // `plain` is the command without its attributes, if they must go.
     let mut sent = Some(Vec::new());
     let mut plain = None;
     match code {
@@ -117,6 +123,8 @@ pub(crate) async fn read_tags(
         binding.activity().note_trace(trace);
     }
     tags.gateway_trace = carried.traceparent.as_deref().and_then(gateway_trace);
+
+    // The tags in a prepared statement's text were noted when it was prepared. Only further ones count as new below.
     let prepared_tags = if command.is_query() { 0 } else { carried.tags.len() };
     tags.xid = match sent {
         Some(sent) => {
@@ -165,6 +173,8 @@ fn without_secrets_in_attributes(payload: &[u8], attributes: &[(&[u8], &[u8])]) 
 pub(crate) async fn carried_by(link: &mut Link, sql: &mut Sql) -> Result<Carried, End> {
     let text = sql.text();
     if sql.is_guessed() && mentions_atone(text) {
+        // The settings matter only if a backslash may or may not be an escape: under NO_BACKSLASH_ESCAPES, or as the second byte
+        // of a character.
         let other = SqlMode { no_backslash_escapes: true, ..SqlMode::default() };
         let may_be_double_byte = text.windows(2).any(|pair| !pair[0].is_ascii() && pair[1] == b'\\');
         let may_differ = text.contains(&b'\\')
@@ -202,6 +212,8 @@ pub(crate) async fn inspect_large(
     }
     let (size, _) = await_whole(&mut link.client).await?;
     let frames = &link.client.arrived()[..size];
+
+    // A tag may be split by a frame header. So the bytes around each header are searched again, without it.
     let seam =
         |at: usize| [&frames[at - SEAM..at], &frames[at + HEADER..size.min(at + HEADER + SEAM)]].concat();
     let mut boundaries = (0..size).step_by(HEADER + MAX_PAYLOAD).skip(1);
@@ -215,6 +227,8 @@ pub(crate) async fn inspect_large(
         let failure = ClientError::too_large("a statement that has or needs an xid is limited to 64 MiB");
         return link.refuse_large(&failure).await.map(|()| LargeCommand::Refused);
     }
+
+    // The attributes of an execution can be removed only from the whole command.
     if tags.removes_attributes && code == command::STMT_EXECUTE {
         return Ok(LargeCommand::Inspected);
     }
@@ -222,6 +236,8 @@ pub(crate) async fn inspect_large(
 }
 
 /// Overwrites the attributes of a large query that will be streamed, if the server would not understand them.
+///
+/// They become spaces before the SQL, so the frame keeps its length.
 pub(crate) fn blank_attributes(client: &mut Packets, tags: &Tags) {
     let arrived = client.arrived();
     let length = packet::header(arrived).map_or(0, |(length, _)| length);

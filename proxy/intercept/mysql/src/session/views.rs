@@ -2,6 +2,9 @@
 //!
 //! The session itself asks for each definition, so it learns nothing that its account may not see. The expanded read runs with that
 //! account's privileges. If those do not cover the tables, the server rejects it, and the read waits for the decision.
+//!
+//! For example, `SELECT n FROM v` becomes `SELECT n FROM (SELECT … FROM stock) v`. The word lists below are for `has` and `is`,
+//! which match any one of their words.
 
 use crate::{
     global::is_temporary,
@@ -86,6 +89,9 @@ async fn query_of_view(
         rest.strip_prefix(&format!("{} AS ", identifier(&view.name)))
     });
     let Some(query) = query else { return Ok(None) };
+
+    // The fourth column of SHOW CREATE VIEW is the collation under which the view was defined. If the session has another, the
+    // query must have no string literal, and no function that may make a string.
     let has_same_collation = shown.text(3).is_some() && shown.text(3) == collation.text(0);
     let sql = link.read_sql(query.as_bytes().to_vec().into());
     let is_same =
@@ -93,7 +99,8 @@ async fn query_of_view(
     Ok(is_same.then(|| query.to_owned()))
 }
 
-/// Whether a view's query works as a derived table. The view may have `another_collation` for the strings that it makes.
+/// Whether a view's query works as a derived table. `another_collation` says that the view gives the strings that it makes
+/// another collation than the session would.
 fn is_plain_query(query: &Plan, another_collation: bool) -> bool {
     let Ok(outline) = query.outline() else { return false };
     let all = outline.cursor();

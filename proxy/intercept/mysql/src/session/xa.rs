@@ -2,6 +2,10 @@
 //!
 //! It begins before the transaction's first read or write with an xid. It ends before any statement that commits or rolls back,
 //! because the server would refuse that.
+//!
+//! XA START cannot turn an open transaction into an XA transaction, so the proxy may have to begin the transaction again.
+//! `tx.beginning` records what that needs: its isolation level and savepoints, whether it `has_read`, and whether it is `pinned`
+//! by a write or a lock that a new beginning would lose.
 
 use super::halt::Halt;
 use crate::{
@@ -36,6 +40,9 @@ pub(crate) async fn follow_xa(
     if plain && link.state.autocommits() && tx.beginning.level.is_none() {
         return Ok(());
     }
+
+    // A multi-statement that concerns an XA transaction is split, and each part comes here by itself. Of any other, only the
+    // effect on `tx.beginning` is noted.
     if command.is_query() && link.server.multi_statements() && plan.may_be_multi_statement() {
         let concerned = link.server.xa().is_some() || tx.binding.joined().is_some();
         if concerned {
@@ -70,6 +77,8 @@ async fn start_or_end_xa(
     written: bool,
 ) -> Result<(), Stop> {
     let Facts { class, kind, .. } = plan.facts();
+
+    // `starts` says that the statement uses rows, and `commits` that it commits the open transaction.
     let (starts, commits) = match class {
         Class::Rollback(_) if link.server.xa().is_some() => return Ok(tx.roll_back(link).await?),
         Class::Begin | Class::Commit(_) => (false, true),
@@ -99,7 +108,7 @@ async fn start_or_end_xa(
     }
 }
 
-/// Commits an XA transaction that is no branch.
+/// Commits an XA transaction that has no writes of a global transaction, and so is no branch. Its local writes are checked first.
 async fn commit_xa(link: &mut Link, tx: &mut Transaction) -> Result<(), Stop> {
     if link.server.xa().is_none() {
         return Ok(());

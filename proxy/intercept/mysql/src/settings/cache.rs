@@ -2,6 +2,9 @@
 //!
 //! Pools send the same statements on every connection, so the last result is usually right. A local write is
 //! planned with the prediction and confirms it in its own round trip. Nothing else relies on it.
+//!
+//! The *fingerprint* of some settings is their values in one string. The cache maps a fingerprint, and the statements that have
+//! run since, to the settings that resulted.
 
 use super::Settings;
 use atone_proxy_io::wire::{mysql::command::INIT_DB, text::mentions};
@@ -33,7 +36,8 @@ pub(crate) struct ChangeLog {
 }
 
 impl ChangeLog {
-    /// The log of a new session, with the handshake fields that decide its defaults.
+    /// The log of a new session. `result` has the handshake fields that decide its defaults, which take the place of the
+    /// statements.
     pub(crate) fn for_account(result: Vec<u8>) -> Self {
         Self { before: None, history: Some(result), may_have_moved: false }
     }
@@ -59,7 +63,9 @@ impl ChangeLog {
     /// The likely settings: those that followed the same log before, or else the last known ones.
     pub(crate) fn predicted(&self, settings_cache: &SettingsCache) -> Option<Arc<Settings>> {
         let found = self.key().and_then(|key| settings_cache.0.get(&key));
-        // With the former schema, a write would look for hidden rows in another tenant's table.
+
+        // The last known settings are no guess if the schema may have changed. With the former schema, a write would look for
+        // hidden rows in another tenant's table.
         found.or_else(|| self.before.clone().filter(|_| !self.may_have_moved))
     }
 

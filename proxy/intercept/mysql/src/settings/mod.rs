@@ -42,7 +42,7 @@ pub(crate) struct Settings {
     pub lock_wait: Option<Duration>,
     /// Why these settings rule out capture, if they do.
     pub(crate) unreadable: Option<Unsupported>,
-    /// The result of `hidden_code!`.
+    /// The names of the settings that are changed so that stored code may run which the proxy would not find. See `hidden_code!`.
     hidden_code: String,
     /// `sql_select_limit`.
     select_limit: String,
@@ -89,7 +89,8 @@ impl Settings {
     /// The number of columns of [`SETTINGS_QUERY`].
     pub(crate) const COLUMNS: usize = 13;
 
-    /// All values in one string, as the server computes it for comparison.
+    /// The settings that decide a write's plan, in one string. The server can compute the same string, and so confirm predicted
+    /// settings.
     pub(crate) fn fingerprint(&self) -> Vec<u8> {
         let schema = self.schema.as_deref().unwrap_or_default();
         let modes = &self.sql_mode;
@@ -130,6 +131,7 @@ impl Settings {
 
     /// Whether the server converts the client's strings to another character set, which changes their bytes.
     pub(crate) fn converts(&self) -> bool {
+        // ASCII and three-byte UTF-8 keep their bytes in utf8mb4.
         let is_subset = self.is_utf8() && self.connection == "utf8mb4";
         self.connection != self.charset && !is_subset
     }
@@ -184,7 +186,8 @@ impl Settings {
     }
 }
 
-/// Settings under which the proxy's own queries would give wrong results.
+/// The reason why the proxy's own queries would give wrong results under these settings, if they would. `charsets` are those of
+/// the client and of the connection.
 fn unreadable(modes: &str, charsets: [&str; 2], results: &str) -> Option<Unsupported> {
     let wide = |c: &str| ["ucs2", "utf16", "utf32"].iter().any(|w| c.starts_with(w));
     let of_statements = charsets.into_iter().find(|c| wide(c));

@@ -9,6 +9,7 @@ use atone_sql::control::Control;
 /// What the proxy has of a command's SQL.
 #[derive(Clone)]
 pub(crate) enum Body {
+    /// The proxy has the SQL, from the query itself or from its prepared statement.
     Text,
     /// The command executes a prepared control statement.
     Control(Control),

@@ -2,6 +2,13 @@
 //!
 //! In a global transaction a statement is a read, is protected, or is refused. Outside one nothing is refused: what cannot
 //! be analysed is checked by table, or runs behind a fence.
+//!
+//! To check *by table* is to look afterwards which undecided rows of the statement's tables it has touched. A *fence* keeps
+//! global transactions out of whole tables while a statement runs.
+//!
+//! The plan classifies a statement in three ways. `Class` is its kind for a global transaction, and `Kind` the one for a local
+//! transaction. `Inspection` is a quick first pass for local statements: `None` if it only reads, `Calls` if it is a read that
+//! may call functions, and otherwise `Full`.
 
 use super::command::{Body, Statement};
 use crate::{
@@ -100,8 +107,8 @@ pub(crate) enum Route {
 }
 
 impl Route {
-    /// Whether a write on this route must have its sources and its transaction's reads checked before its stage begins. That holds
-    /// unless the stage does it after its wait for rows, another route follows, or the statement does not run.
+    /// Whether the driver must check a write on this route for a stale save before its stage begins. That holds unless the stage
+    /// does it after its wait for rows, another route follows, or the statement does not run.
     pub(crate) fn runs_unplanned_write(&self) -> bool {
         !matches!(
             self,
@@ -117,6 +124,7 @@ impl Route {
 
 const RELAY: Route = Route::Relay(Effect::None);
 
+/// Chooses the stage that runs a statement.
 pub(crate) fn route(statement: &Statement, state: RouteState<'_>) -> Route {
     let plan = statement.plan();
     let code = statement.command.code();
@@ -164,6 +172,7 @@ pub(crate) fn route(statement: &Statement, state: RouteState<'_>) -> Route {
                 Inspection::Full if executes || !plan.may_be_multi_statement() => {
                     in_local(statement, state, false)
                 }
+                // From here on, the text may be a multi-statement. One that the lexer may misread cannot be split.
                 Inspection::Full if state.unreadable.is_some() => Route::Unparsed,
                 Inspection::Full if plan.needs_no_split(state.has_writes, state.tables_locked) => {
                     Route::BySideEffect(Box::new([RELAY, in_local(statement, state, true)]))
@@ -208,6 +217,7 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
         Class::Unsupported(_) if plan.starts_with(&["CALL"]) && plan.ends_plainly() => Route::Call,
         _ if is_never_captured(state.mode, plan) => Route::Uncaptured,
         Class::Write if state.stale => refuse(PREPARED_BEFORE),
+        // A read that was prepared under other settings is accepted if its tokens are the same in every mode.
         Class::Read | Class::Set | Class::Autocommit(_)
             if state.stale && !same_in_any_mode(statement.sql.text()) =>
         {
@@ -221,6 +231,7 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
         Class::Empty => RELAY,
         Class::Use => Route::Relay(Effect::Reading),
         Class::Autocommit(on) => {
+            // After a comma, the SET assigns other variables too. Turning autocommit on commits the open transaction.
             let others = if plan.text().contains(&b',') { plan.effect() } else { Effect::None };
             if *on && !state.autocommit { Route::Commit(others) } else { Route::Relay(others) }
         }
@@ -230,6 +241,7 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
         Class::RollbackTo(name) => Route::Savepoint(Savepoint::RollbackTo(name.clone())),
         Class::Release(name) => Route::Savepoint(Savepoint::Release(name.clone())),
         Class::Control(control) => call(statement, control),
+        // A multi-statement of plain reads needs no split.
         Class::Unsupported(_) if plan.only_reads() => Route::Read(Effect::None),
         Class::Unsupported(_) if plan.facts().defines_temporary_table => Route::Read(Effect::TemporaryTables),
         Class::Unsupported(what) => Route::Unknown(what.clone()),
@@ -272,6 +284,9 @@ fn in_local(statement: &Statement, state: RouteState<'_>, may_split: bool) -> Ro
     if may_split && let Some(parts) = statement.sql.parts() {
         return Route::Split(parts);
     }
+
+    // The text cannot be split. Statements behind a routine's definition may write and commit, so they need a fence. Any other
+    // text with several statements is checked by table.
     let defines = may_split && plan.defines_routine();
     if defines && state.multi_statements && !state.tables_locked && plan.has_more_statements() {
         return Route::Fenced;
@@ -292,7 +307,9 @@ fn in_local(statement: &Statement, state: RouteState<'_>, may_split: bool) -> Ro
         Kind::Savepoint(savepoint) => return Route::Savepoint(savepoint),
         Kind::XaEnd => return Route::XaEnd,
     };
-    // It commits whatever a query in it locks or writes.
+
+    // The statement commits. If it `computes` a query, as CREATE TABLE … AS does, it also commits whatever that locks or writes,
+    // before any check. Then it needs a fence, or under LOCK TABLES a check before it runs.
     let guarded = if state.tables_locked { Route::Unparsed } else { Route::Fenced };
     match plan.computes() {
         false => committing,

@@ -46,8 +46,8 @@ impl WriteInput {
     }
 }
 
-/// Whether a write may call stored functions, but only for the values that it stores. The proxy's own queries repeat its condition,
-/// joins and subqueries.
+/// Whether a write calls stored functions, but only for the values that it stores. A call anywhere else would run twice, because
+/// the proxy's own queries repeat the write's condition, joins and subqueries.
 fn calls_only_in_values(plan: &Plan) -> bool {
     let (Ok(write), Ok(sql)) = (plan.write(), plan.sql()) else { return false };
     if plan.calls_only_built_ins() || write.has_query || write.rows.query.is_some() || write.join.is_some() {

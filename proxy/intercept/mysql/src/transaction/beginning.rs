@@ -1,4 +1,7 @@
 //! What a local transaction has done so far, as far as that decides whether it can begin again as an XA transaction.
+//!
+//! XA START needs a connection without an open transaction. So if the xid arrives after the BEGIN, the proxy ends that
+//! transaction, starts the XA one, and sets the level and the savepoints again.
 
 use crate::plan::Plan;
 use atone_sql::mysql::{
@@ -14,7 +17,9 @@ const MAX_SAVEPOINTS: usize = 1000;
 pub(crate) struct Beginning {
     /// The isolation level that SET TRANSACTION gave it.
     pub level: Option<&'static str>,
+    /// The names of its savepoints, oldest first.
     pub savepoints: Vec<String>,
+    /// The transaction may have taken its snapshot.
     pub has_read: bool,
     /// The transaction has written or locked, which a new beginning would lose.
     pub pinned: bool,
@@ -39,6 +44,7 @@ impl Beginning {
                 self.savepoints.extend((!self.pinned).then(|| name.clone()));
             }
             Class::RollbackTo(name) | Class::Release(name) => {
+                // Both drop the later savepoints. ROLLBACK TO keeps the named one, and RELEASE drops that too.
                 if let Some(at) = self.savepoints.iter().position(|earlier| earlier == name) {
                     self.savepoints.truncate(at + usize::from(matches!(class, Class::RollbackTo(_))));
                 }
@@ -47,6 +53,7 @@ impl Beginning {
                 self.has_read |= plan.may_read_table();
                 self.pinned |= plan.may_lock();
             }
+            // A function that carries data writes to one of the proxy's tables in this transaction.
             Class::Control(control) => self.pinned |= control.function.carries_data(),
             Class::Write | Class::Unsupported(_) => self.pinned = true,
             Class::Empty | Class::Autocommit(_) | Class::Use => {}

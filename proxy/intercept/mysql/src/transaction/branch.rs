@@ -26,7 +26,8 @@ pub(crate) struct MySqlBranch {
     /// The keys by which an INSERT's rows are read may be those of other rows, so the commit must confirm that the rows are new.
     pub has_unproven_keys: bool,
     pub last_statement: LastStatement,
-    /// The latest rows that locking reads have read whole, each with its table's index and the number of changes that preceded it.
+    /// The latest rows that locking reads have read whole. Each has its table's index in the branch, the number of the branch's
+    /// changes at the time of the read, and its image.
     pub(super) locked_images: VecDeque<(usize, usize, Captured)>,
 }
 

@@ -1,4 +1,7 @@
 //! Rows that a locking read has locked and read whole. A write of such a row needs no query for its before image.
+//!
+//! For example, an ORM sends `SELECT … WHERE id = 7 FOR UPDATE` and then `UPDATE … WHERE id = 7`. No other session can change the
+//! row in between. `table` below is the table's index in the branch.
 
 use super::branch::Branch;
 use atone_proxy_branch::Change;
@@ -22,6 +25,8 @@ pub(crate) fn take_image(branch: &mut Branch, table: usize, key: &[String]) -> O
         |(of, _, row): &(usize, usize, Captured)| *of == table && is_named_by(description, &row.row, key);
     let at = branch.specific.locked_images.iter().position(is_wanted)?;
     let (_, since, row) = branch.specific.locked_images.remove(at)?;
+
+    // Only the changes that the branch has recorded since the read can have made the image stale.
     let changes_it = |change: &Change| match change {
         Change::Updated(of, old) | Change::Deleted(of, old) | Change::Moved(of, old, _) => {
             old.key.bytes == row.key.bytes && branch.tables[*of].name == branch.tables[table].name

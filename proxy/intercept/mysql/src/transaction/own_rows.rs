@@ -12,8 +12,9 @@ use atone_sql::table::{ColumnKind, Row, Storage};
 pub(crate) struct OwnRows {
     /// Their row keys.
     keys: Vec<LockKey>,
-    /// Any row of these tables.
+    /// The tables in which any row may have changed.
     tables: Vec<String>,
+    /// Any row of any table may have changed.
     has_any_table: bool,
 }
 
@@ -65,7 +66,8 @@ impl OwnRows {
         self.keys.extend(rows.into_iter().cloned());
     }
 
-    /// Adds new rows by the literals of their keys. Only that of a plain integer is known without the server.
+    /// Adds new rows by the literals of their keys. Without the server, a lock key can be computed only from plain integers. With
+    /// any other key, the whole table counts.
     fn add_inserted(&mut self, entry: &Entry, keys: &[Vec<String>]) {
         let key_of = |literals: &Vec<String>| {
             let table = entry.table.as_ref().ok()?;

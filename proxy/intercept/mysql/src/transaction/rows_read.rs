@@ -3,6 +3,10 @@
 //! A result counts only once every global transaction that has written those rows is decided. A *mark* is a moment in the lock
 //! view's history. One from before the read shows whether such a transaction was rolled back in the meantime. The *window* is the
 //! period in which the read's snapshot was taken.
+//!
+//! The *lock view* is the proxy's copy of the global locks. `TableUses` lists the tables that a statement reads, each with its
+//! condition. The check seeks a *proof* that an undecided change cannot affect the result: that neither of its images meets the
+//! condition. A `Finding` has the branches that remain without one. A *search* is a condition in a view, routine or trigger.
 
 use crate::{
     link::{End, Link, NamedLevel},
@@ -36,8 +40,11 @@ use std::{sync::Arc, time::Duration};
 
 /// The tables of a read, with its conditions and values.
 pub(crate) struct RowsRead {
+    /// The tables with their conditions, which have markers in place of the values.
     pub rows: Arc<TableUses>,
+    /// The names of all tables that the statement may use.
     reach: Arc<Reach>,
+    /// The values for those markers.
     pub literals: Literals,
 }
 
@@ -113,6 +120,7 @@ impl RowsRead {
                         Ok(Some(entry)) => entry,
                         Ok(None) => continue,
                         Err(_) => {
+                            // Without the table's definition, any of its rows counts.
                             rows.unresolved.push(table.clone());
                             continue;
                         }
@@ -224,7 +232,7 @@ pub(crate) enum ReadVerdict {
     Failed(CheckError),
 }
 
-/// Whether the conflict is with a transaction that is rolling back.
+/// Whether a wait has failed only because the holder is rolling back, and not because of a deadlock.
 pub(crate) fn is_being_undone(error: &CheckError) -> bool {
     let CheckError::Call(error) = error else { return false };
     matches!(&**error, CallError::Refused(Refusal::Conflict { holder_status: TxStatus::RollingBack, deadlock, .. }) if deadlock.is_empty())
@@ -240,10 +248,12 @@ pub(crate) fn read_failure(xid: Option<Xid>, error: &CheckError) -> ClientError 
 
 /// A read to check.
 pub(crate) struct Reading {
+    /// The reader's global transaction, whose own undecided changes it may see.
     pub xid: Option<Xid>,
     pub rows: Arc<RowsRead>,
     /// The read locks rows.
     pub locks: bool,
+    /// The read has NOWAIT, so its check does not wait either.
     pub nowait: bool,
     /// The read calls functions, which may write.
     pub calls: bool,

@@ -22,7 +22,8 @@ pub(crate) async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Resu
     };
     let mut since = link.resource.undecided.mark();
     let mut waited = ReadVerdict::Stands;
-    // A check that reports an earlier undo has not waited for anybody.
+
+    // A check that reports an earlier undo has not waited for anybody. So it is made once more, from a new mark.
     for _ in 0..2 {
         match rows.await_writers(link, xid, Window::since(since), false, link.lock_wait()).await? {
             ReadVerdict::Undone(mark) => since = mark,
@@ -53,6 +54,7 @@ pub(crate) async fn check_sources(link: &mut Link, tx: &mut Transaction) -> Resu
             Ok(Check::Failed(ClientError::undone(SETTING, link.state.autocommits())))
         }
         ReadVerdict::Failed(error) => {
+            // The write holds row locks, so it could not wait for that undo. `Undone` lets the caller run it again.
             tx.sources = is_being_undone(&error).then_some(Sources::Undone);
             Ok(Check::Failed(read_failure(xid, &error)))
         }

@@ -1,5 +1,17 @@
 //! [`Transaction`]: what a session's open local transaction has written, read and reserved, and the steps that keep this record
 //! in line with the server when the transaction ends or fails.
+//!
+//! The session is *bound* while it is in a global transaction. Its writes are then row images in `branch`, and otherwise keys in
+//! `writes`. A *mark* is a `Moment` in the order in which this proxy learns of branches and undos.
+//!
+//! Several methods roll back. They differ in what follows:
+//!
+//! | method | scope | then |
+//! |---|---|---|
+//! | `abandon_writes` | local | The caller answers the client. |
+//! | `fail_local` | local | The client gets the error. |
+//! | `roll_back` | global | The caller answers the client. |
+//! | `abort` | global | The client gets the error, and so do later statements of its transaction. |
 
 use super::branch::Branch;
 use super::{beginning::Beginning, rows_read::Sources, used_tables::UsedTables, write_set::WriteSet};
@@ -27,13 +39,15 @@ pub(crate) struct Transaction {
     pub writes: WriteSet,
     /// What the transaction has done before it became an XA transaction.
     pub beginning: Beginning,
+    /// Its places in the queues for global locks.
     pub reservations: Reservations,
+    /// The tables on which it may hold metadata locks.
     pub used: UsedTables,
     /// The session's `@atone_isolation` at its last statement.
     pub isolation: Isolation,
     /// What the running write reads at `read_committed`.
     pub sources: Option<Sources>,
-    /// The check for rows that the running statement misses, with the means to evaluate its conditions.
+    /// The check for rows that undecided changes have hidden from the running statement, with the values for its conditions.
     pub miss_check: Option<(MissCheck, Literals)>,
     /// The moment before its snapshot.
     pub snapshot_mark: Moment,
@@ -147,6 +161,7 @@ impl Transaction {
             self.reservations.release();
         }
         match (savepoint, self.scope(), &mut self.branch) {
+            // A savepoint of unknown name may have replaced any other.
             (Savepoint::SetUnknown, ..) => self.writes.forget_savepoints(),
             _ if !succeeded => {}
             (Savepoint::Set(name), Scope::Local, _) => self.writes.savepoint(name),
@@ -260,7 +275,7 @@ impl Transaction {
         }
     }
 
-    /// Records a write or locking read of a global transaction.
+    /// Records a write or locking read of a global transaction, so that operators see it among the branch's statements.
     pub(crate) fn show_statement(&self, plan: &Plan) {
         if let Some(xid) = self.binding.xid() {
             let is_new = self.binding.write_log.note_write(true);

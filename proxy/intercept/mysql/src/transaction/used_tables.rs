@@ -20,6 +20,8 @@ pub(crate) struct UsedTables {
 }
 
 impl UsedTables {
+    /// Follows the start of a statement. If the one before it has not reported its tables, it may have used any. Outside a
+    /// transaction the record starts anew. A lone BEGIN or SAVEPOINT is known to use none.
     pub(crate) fn statement_begins(&mut self, plan: &Plan, in_transaction: bool) {
         self.any = in_transaction && (self.any || !self.is_current_known);
         self.written.retain(|_| in_transaction);
@@ -27,7 +29,8 @@ impl UsedTables {
         self.is_current_known = starts_with(text, &["BEGIN", "START", "SAVEPOINT"]) && !text.contains(&b';');
     }
 
-    /// The running statement uses only this table, or none.
+    /// The running statement uses only this table, or none. A table with cascades may lead to others, so it does not count as
+    /// known.
     pub(crate) fn uses_only(&mut self, table: Option<&Arc<Entry>>) {
         self.is_current_known = table.is_none_or(|entry| entry.cascades.is_empty());
         let new = table.filter(|entry| self.written.iter().all(|known| known.name != entry.name));
@@ -45,6 +48,8 @@ impl UsedTables {
     }
 
     /// Whether the transaction may have a metadata lock on this table. A write also locks its table's neighbours by foreign keys.
+    ///
+    /// `FENCE` stands for the whole database, and so matches any table.
     pub(crate) fn may_include(&self, table: &str) -> bool {
         let reaches = |entry: &Arc<Entry>| {
             table == FENCE

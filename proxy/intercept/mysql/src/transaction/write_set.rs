@@ -1,4 +1,7 @@
 //! The write set of a local transaction outside any global transaction: just enough for its lock check.
+//!
+//! Before the commit, `crate::local::check` turns the entries into lock keys, and waits until none has a global lock. An `Entry`
+//! is something else: a table's definition in the catalog. A `Reach` is a set of tables, or all of them.
 
 use crate::plan::Literals;
 use atone_proxy_database::{Entry, Reach, Tables};
@@ -10,6 +13,7 @@ use std::sync::Arc;
 #[derive(Default)]
 pub(crate) struct WriteSet {
     entries: Vec<WriteEntry>,
+    /// Each savepoint's name, and the number of entries before it.
     savepoints: Vec<(String, usize)>,
 }
 
@@ -21,7 +25,7 @@ pub(crate) enum WriteEntry {
     Rows { entry: Arc<Entry>, rows: Vec<Captured>, linked: bool, again: bool },
     /// Inserted rows, as key literals.
     Inserted { entry: Arc<Entry>, keys: Vec<Vec<String>> },
-    /// The rows of these tables on which it has left this trace.
+    /// The keys are unknown. The statement has written those rows of these tables on which it has left this trace.
     Unknown(Reach, Trace),
     /// Exactly these keys.
     Keys(Locks),
@@ -30,7 +34,8 @@ pub(crate) enum WriteEntry {
 }
 
 impl WriteEntry {
-    /// Makes it the entry of a counter update, if its rows are known.
+    /// Makes it the entry of a counter update, if its rows are known. Such an update only adds to declared counters, so it need
+    /// not wait for global transactions that do the same.
     pub(crate) fn share_counters(&mut self) {
         if let Self::Rows { entry, rows, .. } = self {
             let mut locks = Locks::default();

@@ -2,6 +2,9 @@
 //!
 //! The result is one `text` column, which is the same in text and binary format. In the extended protocol the server prepares a
 //! placeholder instead, so that it answers Describe and keeps the name.
+//!
+//! A `Control` is the parsed call, with its function and arguments. Usually the server gets the client's Bind and Sync as for any
+//! statement. If nothing is pending there, the proxy answers those too, and saves the round trip.
 
 use super::control_call::ControlCall;
 use crate::{
@@ -78,6 +81,8 @@ fn read_argument(
     let value = bind.text(at, oid).map_err(|_| {
         ClientError::misuse(format!("cannot read the binary parameter ${}; pass it as text", at + 1))
     })?;
+
+    // Only an argument that `takes_bytes`, such as a message's payload, may be binary. A `bytea` in text format must be decoded.
     match value {
         None if takes_bytes && at >= bind.values.len() => Err(ClientError::misuse(UNBOUND)),
         Some(bytes) if takes_bytes && oid == BYTEA && bind.is_binary(at) => Ok(Value::Bytes(bytes)),
@@ -90,6 +95,9 @@ fn read_argument(
 
 /// Whether the proxy can answer this control statement without a round trip, because no transaction is open on the server, or it
 /// is a join that leaves the open one as it is.
+///
+/// `SET atone.xid` and the functions that store data always run on the server. Nothing else may be pending either: no earlier
+/// message of the batch, no queued message, and no check of the row counters.
 fn needs_no_server(link: &Link, txn: &Transaction, control: &Control) -> bool {
     let keeps_status = if link.block.is_explicit() {
         control.function == Function::JoinLocal && link.block.status() == OPEN
@@ -104,7 +112,7 @@ fn needs_no_server(link: &Link, txn: &Transaction, control: &Control) -> bool {
         && link.pipeline.is_empty()
 }
 
-/// Answers the Bind of a control statement in the proxy, if only its Execute and a Sync follow.
+/// Answers the Bind of a control statement in the proxy, if only its Execute and a Sync follow. `None`: the server must get it.
 pub(crate) fn answer_bind(
     link: &mut Link,
     txn: &Transaction,
@@ -135,7 +143,9 @@ pub(crate) async fn run_control(
         true => needs_no_server(link, txn, control),
         false => link.portals.take_delivery(&execution.bind.portal) == Delivery::Answered,
     };
-    // A function called by a read may have written. That must be known before leaving or deciding.
+
+    // A function called by a read may have written. The row counters, the server's counts of changed rows, show that. It must be
+    // known before leaving or deciding. `atone_xid()` does neither, so it only lets the queued messages run.
     if function == Function::Xid {
         send(link, txn).await?
     } else {
@@ -175,6 +185,8 @@ pub(crate) async fn run_control(
     }
     build::data_row(&mut link.reply.bytes, &[answer.as_deref().map(str::as_bytes)]);
     build::complete(&mut link.reply.bytes, "SELECT 1");
+
+    // The server has heard nothing of this statement, so the proxy answers the Sync too.
     if is_local && link.pipeline.is_empty() {
         link.batch.sync_answered(Some(link.block.status()));
     }

@@ -1,4 +1,8 @@
 //! What the shared rules for control operations and tags need from a PostgreSQL session.
+//!
+//! A *block* is a transaction that began with BEGIN. Without one, the messages up to a Sync form an *implicit transaction*. An
+//! *unchecked* write is one that the proxy has relayed without capturing it. `settings.fit` has the reason why this session
+//! cannot enter a global transaction, if there is one.
 
 use crate::{
     link::{End, FirstError, Link, Stop},
@@ -47,6 +51,7 @@ impl ControlSession for ControlCall<'_> {
     }
 
     async fn check_unwritten(&mut self) -> Result<(), ControlError<End>> {
+        // Only the server's row counters show whether a function has written.
         if self.txn.writes.may_have_written() {
             check_counters(self.link, self.txn).await.map_err(ControlError::End)?;
         }
@@ -103,6 +108,8 @@ impl ControlSession for ControlCall<'_> {
             return Ok(ran.kept.first().is_some_and(|rows| !rows.is_empty()));
         };
         let Fault { state, message, .. } = Fault::read(error.body());
+
+        // These are serialization_failure, deadlock_detected and lock_not_available.
         let kind = match state.as_bytes() {
             b"40001" => ErrorKind::Retry,
             b"40P01" => ErrorKind::Deadlock,

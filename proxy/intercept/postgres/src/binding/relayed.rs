@@ -2,6 +2,10 @@
 //!
 //! The *relay* passes messages on as bytes, without waiting for their replies. A message that needs the proxy is *intercepted*
 //! instead, and is handled step by step. With an xid, only plain reads stay in the relay.
+//!
+//! A `Subject` has the statements that a message is about. `Carried` is what their text carries: tags in comments, and
+//! assignments to `atone.xid`. A table is *closed* while DDL is queued for it. A statement with an xid may have to wait for that,
+//! which the relay cannot do.
 
 use super::tags::trace_of_untagged_write;
 use crate::{
@@ -37,6 +41,9 @@ pub(crate) fn relaying(
             if carried.names_atone || !carried.tags.is_empty() && !is_utf8() {
                 return Relaying::Intercept;
             }
+
+            // A Parse joins nothing, since the tag takes effect at the Bind. It is intercepted only if it may have to wait for
+            // DDL.
             if let Subject::Parse(_) = about {
                 let may_wait = (!carried.tags.is_empty() || txn.binding.is_local())
                     && !link.resource.ddl.closed.is_empty();
@@ -45,6 +52,7 @@ pub(crate) fn relaying(
             tag::read(carried, &[])
         }
         None => {
+            // The message is a Bind, whose tag is in the text of its statement.
             let bound = about.statements().first();
             let concerns_proxy = |bound: &Arc<Statement>| {
                 let assigns_xid = bound.carried().names_atone && !bound.carried().settings.is_empty();
@@ -64,7 +72,9 @@ pub(crate) fn relaying(
         let may_have_lost_tag = trace_of_untagged_write(link, about).is_some();
         return if may_have_lost_tag { Relaying::Intercept } else { Relaying::Pass(None) };
     }
-    // `SELECT … INTO` starts like a read and changes no existing row, but a global transaction must refuse it.
+
+    // With an xid, only a read whose functions and views neither write nor lock stays in the relay. `SELECT … INTO` starts like a
+    // read and changes no existing row, but a global transaction must refuse it.
     let hides_nothing = |statement: &Arc<Statement>| {
         !matches!(statement.class(), Class::Unsupported(_))
             && link.effects_of(statement).reached.local == Hidden::default()
@@ -73,9 +83,13 @@ pub(crate) fn relaying(
         && !about.moves_block()
         && link.statements.all_of(about, body).iter().all(hides_nothing);
     let may_join = joined.is_none() && !txn.unchecked.any() && !txn.targets.has_ddl();
-    // An outstanding ReadyForQuery may end the transaction that the recorded tag belongs to.
+
+    // A tag fits if the transaction has the same one already, or has none and has not written. No ReadyForQuery may be
+    // outstanding, because that may end the transaction that the recorded tag belongs to.
     let fits =
         xid.is_none() || (xid.map(|tag| tag.xid) == joined || may_join) && relay.pending.readies() == 0;
+
+    // A prepared XA branch of the same global transaction has writes that this read would not see.
     let own = xid.map(|tag| tag.xid).or(joined);
     let may_miss_own_writes = own.is_some_and(|own| txn.binding.may_miss_writes_of(own));
     if reads && fits && !may_miss_own_writes && link.resource.ddl.closed.is_empty() {
@@ -86,6 +100,9 @@ pub(crate) fn relaying(
 }
 
 /// Whether a message may write unseen, in a transaction that could try to join later.
+///
+/// A write is *unseen* if the proxy does not capture it. A transaction with such a write must not join, since an undo would miss
+/// it.
 pub(crate) fn writes_unchecked(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject) -> bool {
     match about {
         _ if txn.captures(link) => false,
@@ -93,6 +110,7 @@ pub(crate) fn writes_unchecked(link: &Link, txn: &Transaction, relay: &Relay, ab
             matches!(bound.class(), Class::Write(_) | Class::Counted(_) | Class::Unsupported(_))
         }),
         Subject::Query(query) => {
+            // A Query that is a transaction of its own leaves nothing open that could join.
             let open = !link.block.is_idle() || !relay.pending.is_empty() || about.moves_block();
             let only_locks = matches!(&query.statements[..], [one] if matches!(&one.plan.class, Class::Locking(Some(locking)) if !locking.calls));
             open && query.may_write() && !only_locks

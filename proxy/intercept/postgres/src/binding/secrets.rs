@@ -28,6 +28,8 @@ fn secrets_of_bind(message: &Message, statement: &Statement) -> Option<Secrets> 
     let text_of = |index: usize| Some(String::from_utf8_lossy(values.get(index)?.as_deref()?).into_owned());
     let (index, xid) =
         settings.iter().find_map(|setting| setting.parameter().zip(setting.xid(text_of).ok()?))?;
+
+    // Masking is safe only if the xid occurs once in the message, and the statement uses its parameter once.
     let secrets = Secrets::from_iter(secret::within(&message.frame, 0..message.frame.len(), &xid));
     let uses = statement.text.matches(&format!("${}", index + 1)).count();
     (secrets.len() == 1 && uses == 1).then_some(secrets)

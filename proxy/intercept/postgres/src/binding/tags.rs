@@ -3,6 +3,15 @@
 //! The *binding* is the link between a session and an xid. A tag is a comment such as `/*atone_xid='XID'*/`, or an assignment to
 //! the setting `atone.xid`. A statement that writes or locks *enters* the global transaction, and a plain read only records the
 //! xid.
+//!
+//! The rules are in `atone_proxy_branch::tag`. This file finds a message's tag and its `Access`: it only `Reads`, it `Enters`, or
+//! it is a `RepeatableWrite`. A tag is *explicit* if it is given as `atone_xid`. Otherwise it came with a trace, which background
+//! work may inherit after the global transaction has committed. Such a late write is refused as a branch, so if possible it runs
+//! again as a local write.
+//!
+//! A `Subject` has the statements that a message is about, and `Carried` the tags and assignments in their text. A *block* is a
+//! transaction that began with BEGIN. A variable `tag` of the type `u8` is a message's type: E for Execute, F for FunctionCall, Q
+//! for Query and S for Sync.
 
 use super::{control_call::ControlCall, trailing_tag};
 use crate::{
@@ -92,6 +101,7 @@ async fn check_trace(link: &Link, txn: &mut Transaction, about: &Subject) -> Res
 
 /// Ends the binding of a local transaction that this message has ended. `ends`: it is a COMMIT or ROLLBACK.
 pub(crate) fn release_binding(link: &Link, txn: &mut Transaction, tag: u8, ends: bool) {
+    // A failed block stays open until its ROLLBACK. `idle` says that the message ends an implicit transaction.
     let failed = link.block.is_explicit() && link.skips() || link.block.has_failed();
     let idle = matches!(tag, b'S' | b'Q' | b'F') && !link.block.is_explicit() && !link.batch.awaits_sync();
     if idle || ends && !failed {
@@ -115,7 +125,8 @@ pub(crate) fn note_refused(link: &Link, txn: &Transaction, message: &Message, ab
     txn.statement_begun(statement, tagged);
 }
 
-/// Whether the server would answer a Parse or Bind with 25P02, which does not say why the transaction has ended.
+/// Whether the server would answer this Parse or Bind in a failed block with 25P02. That error does not say why the transaction
+/// has ended, so the proxy gives its own reason instead.
 fn fails_in_failed_block(about: &Subject) -> bool {
     let is_accepted = |class: &Class| {
         matches!(class, Class::Empty | Class::Control(_) | Class::Commit { .. } | Class::Rollback { .. })
@@ -142,7 +153,7 @@ async fn join_bind(
     statement: &Statement,
     body: &[u8],
 ) -> Result<(), Stop> {
-    // The statement of a handle has no tag of its own.
+    // A *handle* is a name of the client for a statement that several tagged texts share. The tag is then kept with the handle.
     let of_handle = link.statements.comments_of_handle(subject(b'B', body)).map(Comments::carried);
     let own = of_handle.as_ref().unwrap_or(statement.carried());
     own.traceparent.iter().for_each(|trace| txn.binding.activity().note_trace(trace));
@@ -152,7 +163,9 @@ async fn join_bind(
     };
     let carried = later.as_ref().unwrap_or(own);
     let untagged = carried.tags.is_empty() && carried.settings.is_empty();
-    // Nothing may keep a client from rolling back.
+
+    // There is nothing to follow without a tag on the statement or on its transaction, or in a failed block. And nothing may keep
+    // a client from rolling back.
     if untagged && !txn.binding.is_local()
         || link.block.has_failed()
         || matches!(statement.class(), Class::Rollback { .. })
@@ -163,6 +176,8 @@ async fn join_bind(
     let assigned = assigned(carried, |at| {
         Some(String::from_utf8_lossy(bind.as_ref()?.values.get(at)?.as_deref()?).into_owned())
     })?;
+
+    // Outside a block, the assignment would end with its own statement.
     if !assigned.is_empty() && !link.block.is_explicit() {
         return Err(ClientError::misuse(NOT_OPEN).into());
     }
@@ -187,6 +202,8 @@ async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Re
         return Ok(false);
     }
     let end = statements.iter().position(|statement| statement.ends_transaction());
+
+    // A lone statement in a failed block, and a lone ROLLBACK, pass whatever their tag.
     if statements.len() == 1
         && (link.block.has_failed() || matches!(statements[0].class(), Class::Rollback { .. }))
     {
@@ -196,7 +213,8 @@ async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Re
     let xid = tag::read(carried, &assigned)?;
     let entering: Vec<usize> = (0..statements.len()).filter(|at| enters(link, &statements[*at])).collect();
     if carried.tags.is_empty() && (xid.is_some() || txn.binding.is_local()) {
-        // The session cannot change its mode in the middle of a Query.
+        // The session cannot change its mode in the middle of a Query. So each statement that enters must lie between `first`,
+        // the assignment of the xid, and `end`, the first COMMIT or ROLLBACK.
         let first_setting = statements.iter().position(|statement| !statement.carried().settings.is_empty());
         let first = first_setting.filter(|_| txn.binding.joined().is_none()).unwrap_or(0);
         let is_outside = |at: &usize| *at < first || end.is_some_and(|end| *at > end);
@@ -242,6 +260,8 @@ fn enters(link: &Link, statement: &Statement) -> bool {
         return must_enter || link.effects_of(statement).reached.local.locks;
     }
     match statement.class() {
+        // A read enters if its functions or views may write or lock. `Counted` below is a statement whose writes only the
+        // server's row counters reveal, such as MERGE or CALL.
         Class::Read => must_enter || link.effects_of(statement).reached.local != Hidden::default(),
         class => {
             matches!(class, Class::Write(_) | Class::Locking(_) | Class::Counted(_) | Class::Unsupported(_))
@@ -249,7 +269,7 @@ fn enters(link: &Link, statement: &Statement) -> bool {
     }
 }
 
-/// The xids that a statement assigns to `atone.xid`.
+/// The xids that a statement assigns to `atone.xid`. `parameter` gives the text of the Bind's parameter with an index.
 fn assigned(
     carried: &Carried,
     parameter: impl Fn(usize) -> Option<String>,

@@ -1,5 +1,9 @@
 //! Finds a tag that comes later in its statement's batch. pgJDBC splits a text at its semicolons, and sends the parts before
 //! one Sync. A comment at the end of that text then stands alone, or with only the last statement.
+//!
+//! For example, `UPDATE a …; UPDATE b … /*atone_xid='XID'*/` arrives as two statements, and only the second has the tag. The
+//! first would then write outside the global transaction. So before such a write, the proxy looks ahead in the *batch*, which is
+//! the messages up to the next Sync.
 
 use crate::{
     link::{End, Link},
@@ -72,20 +76,23 @@ fn next(link: &Link, arrived: &[u8], mut at: usize) -> Next {
         };
         let Some(body) = arrived.get(at + HEADER..end) else { return Next::Incomplete(at) };
         at = end;
+
+        // The subject of a Parse is its text, and that of a Bind is its statement's name.
         let subject = subject(tag, body);
         let (text, carried) = match tag {
             b'P' => (
                 subject,
                 may_carry_xid(subject).then(|| Cow::Owned(link.settings.reported_syntax().tags_in(subject))),
             ),
-            // The unnamed statement may just have been replaced.
+            // Only a named statement is looked up, because the unnamed one may just have been replaced.
             b'B' if !subject.is_empty() => {
                 let text = link.statements.find(subject).map(|statement| statement.text.as_bytes());
                 (text.unwrap_or_default(), link.statements.carried(subject))
             }
             _ => continue,
         };
-        // COPY waits for the server before its Sync.
+
+        // A tag beyond a BEGIN, COMMIT or ROLLBACK belongs to another transaction. COPY waits for the server before its Sync.
         if moves_block(text) || starts_with(text, "COPY") {
             return Next::Other;
         } else if let Some(carried) = carried.filter(|carried| !carried.tags.is_empty()) {

@@ -2,6 +2,13 @@
 //!
 //! A lookup costs a round trip. A local write therefore takes the table from the cache that sessions share, and has it confirmed in
 //! its own round trip. If the confirmation fails, the write has not run. It is retried after a real lookup.
+//!
+//! A table is *plain* if it is an ordinary or partitioned table that is not temporary, the client may select from it, all its
+//! types have a binary format, and neither rules nor row security policies apply. `txn.targets` caches what each name means in
+//! this session.
+//!
+//! A wrong prediction is *taken back* by a `Rewind`. In a *block*, which is a transaction that began with BEGIN, that is a
+//! savepoint. Otherwise the whole implicit transaction is rolled back.
 
 use crate::{
     link::{End, Link, ReplyAction, Rewind, Stop},
@@ -30,6 +37,8 @@ const IS_PLAIN: &str = concat!(
 
 /// Fails unless the name resolves to the predicted plain table, and `atone.lock_wait` is unset or already
 /// known (`$3`).
+///
+/// It fails by a cast of a text to an integer. The error makes the server skip the write that is queued behind it.
 const CONFIRMED: &str = concat!(
     "SELECT CASE WHEN ",
     plain!(),
@@ -52,6 +61,8 @@ pub(crate) async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str)
     link.proceed()?;
     link.pipeline.query(IS_PLAIN, &[Param::of_type_text(name)], 0, ReplyAction::Keep);
     let mut ran = txn.run_pipeline(link).await?;
+
+    // The error is the lookup's own unless it was forwarded, which shows that it belongs to a message of the client.
     match ran.error.clone() {
         None => link.observe(&mut ran),
         Some(error) if !error.is_forwarded => {
@@ -99,14 +110,16 @@ pub(crate) async fn locks_plain_tables(
     Ok(true)
 }
 
-/// Predicts [`is_plain`] for a local write, and queues the confirmation. `None` if nothing is cached or the write could not be retried.
+/// Predicts [`is_plain`] for a local write from the shared cache, and queues the confirmation if the answer is yes. `None` if
+/// there is no prediction, because nothing is cached or the write could not be retried.
 pub(crate) fn predict_plain(
     link: &mut Link,
     txn: &mut Transaction,
     name: &str,
     execution: &Execution,
 ) -> Option<bool> {
-    // A second run could not give the client its reply to a withheld Bind.
+    // A *withheld* Bind is one that the server has not got (`super::planning`). A second run could not give the client its reply
+    // to that.
     if link.portals.is_withheld(&execution.bind.portal) {
         return None;
     }
@@ -117,9 +130,13 @@ pub(crate) fn predict_plain(
     } else {
         (link.pipeline.only_prepares() && txn.may_restart(link)).then_some(Rewind::Transaction)
     };
+
+    // In a simple Query, only the last statement is predicted.
     let is_last = link.batch.sync_follows() || !link.batch.is_query();
     let rewind = rewind.filter(|_| is_last && may_be_plain(link, name))?;
     let Some(number) = txn.targets.predict(name, execution, rewind)? else { return Some(false) };
+
+    // A real lookup would also read `atone.lock_wait`. Unless the session is known to set that, it is assumed to be unset.
     let waits = txn.targets.sets_lock_wait();
     if !waits {
         // The confirmation checks this too.

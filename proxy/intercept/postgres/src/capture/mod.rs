@@ -3,6 +3,10 @@
 //! The statement gets four extra result columns: the named table, each row's table or partition, the row, and its old version if the
 //! server provides it. The client sees none of them. They give the after images; the service account reads missing before images at
 //! the commit, since it still sees the old row versions. The server's row counters prove that no change was missed.
+//!
+//! The *row counters* are the server's counts of changed rows for each table. A *plain* table is one whose rows RETURNING can
+//! give to this client (`lookup`). The *policies* are those of row security. `link.proceed()` stops a stage if an earlier message
+//! of the batch has failed.
 
 mod lookup;
 mod planning;
@@ -33,6 +37,7 @@ use std::collections::VecDeque;
 
 /// How a write's changes can be learned.
 pub(crate) enum Method {
+    /// From the columns that the proxy adds to RETURNING.
     Returning,
     /// Only from the row counters.
     Counters,
@@ -48,6 +53,9 @@ pub(crate) async fn choose_method(
 ) -> Result<Method, Stop> {
     let name = &execution.statement.tables()[0];
     let is_global = txn.binding.is_bound();
+
+    // `known` says whether RETURNING is used, if that needs no lookup. In the mode AT there is no other way, and in XA no image
+    // is needed.
     let known = match link.resource.backend.mode() {
         _ if !is_global => predict_plain(link, txn, name, execution),
         Mode::At => {
@@ -90,7 +98,9 @@ async fn returns_under_policies(
 
 /// Rewrites and queues a write or locking read. Its rows are recorded when the queue runs.
 ///
-/// A read that must not wait for the holders of its rows is returned, because it may have to run again.
+/// It returns a `RepeatableRead` for a read that may have to run again, because it must not wait for the holders of its rows
+/// while it locks them. That is a read with SKIP LOCKED, or one that *polls*: it has a LIMIT, and no row matched when it
+/// reserved.
 pub(crate) async fn capture<'a>(
     link: &mut Link,
     txn: &mut Transaction,
@@ -112,6 +122,7 @@ pub(crate) async fn capture<'a>(
             Ok(Box::pin(RepeatableRead::polling(link, txn, rewritten)).await?.map(Box::new))
         }
         _ => {
+            // Any other statement runs once. It gets no savepoint, and the `Err` says that it will not run again.
             rewritten.queue(link, txn, None, Err(AFTER_ERROR));
             missed_rows::note(link, txn, execution, reserved.selected.clone(), reserved.into_checks()).await;
             txn.targets.statement_sent(&link.resource, statement, &execution.bind.values);
@@ -120,8 +131,10 @@ pub(crate) async fn capture<'a>(
     }
 }
 
-/// For an UPDATE or DELETE that reads no column. The capture does read the rows, so the table's policies for SELECT would apply too,
-/// and the statement would silently skip the rows that only those hide.
+/// Refuses an UPDATE or DELETE that reads no column, if the table's policies let the role change rows that it may not read.
+///
+/// The capture does read the rows, so the table's policies for SELECT would apply too. The statement would then silently skip the
+/// rows that only those policies hide.
 async fn refuse_unreadable_rows(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<(), Stop> {
     const APPLIES: &str = "SELECT c.oid FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1) \
         AND pg_catalog.row_security_active(c.oid)";

@@ -1,7 +1,11 @@
 //! Keeps the server from planning a captured statement more often than it would without the proxy.
 //!
-//! A Bind plans its statement. If the Execute has arrived already, the client's Bind is withheld, and the client gets the
-//! replies to that of the rewritten statement. That stays prepared, by its text without the tag.
+//! A captured statement runs in a rewritten form, with added columns. The server plans a statement at its Bind, so binding both
+//! the client's form and the rewritten one would plan twice. If the Execute has arrived already, the client's Bind is therefore
+//! *withheld*: the server never gets it, and the client gets the reply to the Bind of the rewritten statement.
+//!
+//! The rewritten statement stays prepared, under its text without the tag. `is_reusable` says whether a later statement may use
+//! it.
 
 use crate::{
     link::{Delivery, Link, NextExecute},
@@ -12,7 +16,7 @@ use atone_proxy_database::Entry;
 use atone_proxy_io::wire::postgres::Bind;
 use atone_sql::postgres::Class;
 
-/// Whether the Bind that has just arrived is withheld.
+/// Decides whether the Bind that has just arrived is withheld. `None`: it is sent to the server.
 pub(crate) fn withhold_bind(
     link: &Link,
     txn: &Transaction,
@@ -24,6 +28,7 @@ pub(crate) fn withhold_bind(
         Class::Write(_) | Class::Locking(Some(_)) if txn.binding.is_bound() => true,
         // Until the session has looked its table up, a local write may have to be taken back and run again.
         Class::Write(_) => {
+            // `Some(true)` says that the name is known to be a plain table, whose rows RETURNING can capture.
             txn.checks_local_writes(link) && txn.targets.get(&statement.tables()[0]) == Some(true)
         }
         _ => false,
@@ -50,7 +55,9 @@ pub(crate) fn withhold_bind(
 pub(crate) fn is_reusable(execution: &Execution, table: &Entry) -> bool {
     let statement = &execution.statement;
     let parameters = execution.bind.values.len();
-    // The server reads a value in text format as any type, or rejects it. It might misread one in binary format.
+
+    // A type of 0 is undeclared, and the format 0 is text. The server reads a value in text format as any type, or rejects it. It
+    // might misread one in binary format.
     let is_readable = |at: usize| execution.declared_type(at) != 0 || execution.format(at) == 0;
     let keeps_columns = match statement.class() {
         Class::Write(write) => !write.returning || returns_only_key(statement, table),

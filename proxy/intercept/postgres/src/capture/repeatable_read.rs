@@ -11,6 +11,8 @@
 //!
 //! A read that polls an empty queue without SKIP LOCKED is repeated in the same way. It has reserved nothing, so it may lock a
 //! job that has just arrived. It then waits for that job without the row lock.
+//!
+//! A *block* is a transaction that began with BEGIN. A `Rewind` is one of those two ways to take a run back.
 
 use super::rewritten::Rewritten;
 use crate::{
@@ -55,6 +57,8 @@ impl<'a> RepeatableRead<'a> {
     /// Queues a SKIP LOCKED read.
     pub(super) fn skipping(link: &mut Link, txn: &mut Transaction, read: Rewritten<'a>) -> Self {
         let rewind = txn.rewind(link, &read.execution.statement, SAVEPOINT);
+
+        // `rewind` is the way back, or the reason why there is none. The client gets that reason if the read meets a global lock.
         read.queue(link, txn, rewind.ok(), rewind.map(drop));
         Self { read, purpose: Purpose::Skipping, rewind: rewind.ok(), hold: None }
     }
@@ -98,6 +102,7 @@ impl<'a> RepeatableRead<'a> {
         txn: &mut Transaction,
         budget: &mut Budget,
     ) -> Result<RunVerdict, Stop> {
+        // `locked` has the rows of the result that other global transactions hold, if there are any.
         let locked = Hold::during(&mut self.hold, Box::pin(exchange(link, txn))).await?.locked;
         let Some(rewind) = self.rewind else { return Ok(RunVerdict::Passed) };
         let Some(LockedRows { rows, failure }) = locked else {
@@ -105,6 +110,8 @@ impl<'a> RepeatableRead<'a> {
             rewind.release(&mut link.pipeline);
             return Ok(RunVerdict::Passed);
         };
+
+        // The budget ends the runs after too many, or if one row keeps coming back.
         let allowed =
             budget.spend_on_held_rows(rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)));
 
@@ -144,7 +151,8 @@ impl<'a> RepeatableRead<'a> {
     }
 }
 
-/// Has the service account lock those of the rows that are unlocked.
+/// Adds the rows to the hold, which is begun if there is none. The service account locks those that have no row lock. `Err` is
+/// the reason why the read cannot skip them.
 async fn hold_rows(
     resource: &Resource,
     statement: &Statement,
@@ -152,6 +160,8 @@ async fn hold_rows(
     hold: &mut Option<Hold>,
 ) -> Result<(), String> {
     let failed = |error| format!("SKIP LOCKED could not skip it: {error}");
+
+    // `weak` says that the read is FOR KEY SHARE. Only the strongest row lock makes that skip a row.
     let weak = matches!(statement.class(), Class::Locking(Some(locking)) if locking.weak);
     let held = match hold {
         Some(held) => held,

@@ -21,6 +21,9 @@ pub(crate) async fn resume(
     link.proceed()?;
     let name = &execution.bind.portal;
     let limit = execution.limit;
+
+    // A locking read fetches more rows from the proxy's portal, and they are captured like its first ones. A write's rows are
+    // buffered.
     if let Some(OwnPortal { name, entries }) = link.portals.own(name) {
         let capture = ReplyAction::Capture {
             write: txn.writes.running.len(),
@@ -41,7 +44,8 @@ pub(crate) async fn resume(
     Ok(())
 }
 
-/// Moves up to `limit` buffered rows to the reply. The last buffered message is the CommandComplete.
+/// Moves up to `limit` buffered rows to the reply, or all for 0. The last buffered message is the CommandComplete. If that is not
+/// reached, the reply ends with PortalSuspended.
 fn hand_out(unfetched: &mut VecDeque<Vec<u8>>, limit: usize, reply: &mut Vec<u8>) {
     let now = if limit == 0 { unfetched.len() } else { limit.min(unfetched.len()) };
     for (given, frame) in unfetched.drain(..now).enumerate() {

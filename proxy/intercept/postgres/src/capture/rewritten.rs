@@ -8,6 +8,10 @@
 //! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). They reveal changes that
 //! the statement does not return, such as those of triggers. The table is *predicted* if the session has used its name before. A
 //! *probe* query or a *stamp* in the rows then confirms that (`results::prediction`).
+//!
+//! `Rewritten::prepare` chooses the form of the statement, and `queue` adds its messages to the pipeline. A `ReplyAction` says
+//! what becomes of each reply, so that the client sees only those that its own messages would have had. The client's Bind may
+//! have been *withheld* from the server (`super::planning`). The Bind of the rewritten statement then answers in its place.
 
 use super::planning::is_reusable;
 use crate::{
@@ -37,7 +41,8 @@ pub(crate) struct Rewritten<'a> {
     pub execution: &'a Execution,
     rewrite: Arc<Rewrite>,
     lifetime: Lifetime,
-    /// The tables for which only keys are returned.
+    /// Outside a global transaction: the definition of each of its tables, for which only keys are returned. `None` for a table
+    /// that returns whole rows.
     entries: Vec<Option<Arc<Entry>>>,
     /// The row limit that applies, or 0 for all rows.
     limit: usize,
@@ -125,6 +130,8 @@ impl<'a> Rewritten<'a> {
         for name in statement.tables() {
             // Without an entry, the statement returns whole rows in place of their keys.
             let entry = entry_of(&link.resource, txn.targets.number(name)).await.ok().flatten();
+
+            // The keys may include index expressions, which are returned only if any role may evaluate them.
             entries.push(entry.filter(|entry| entry.as_postgres().index_values.for_all()));
         }
         if kind == Kind::Write {
@@ -171,7 +178,8 @@ impl<'a> Rewritten<'a> {
         Ok(Self { execution, rewrite, lifetime, entries: Vec::new(), limit, kind, predicted, counted })
     }
 
-    /// Queues its messages, after the savepoint of `rewind` if there is one. `rerun` is stored in [`Running`].
+    /// Queues its messages, after the savepoint of `rewind` if there is one. `rerun` says that a locking read will run again if
+    /// it meets a global lock, or gives the reason why it cannot. It is stored in [`Running`].
     pub(crate) fn queue(
         &self,
         link: &mut Link,
@@ -200,8 +208,10 @@ impl<'a> Rewritten<'a> {
         if execution.is_simple() {
             link.pipeline.describe(&portal, capture);
         }
-        // A write runs to completion, and a read locks only the rows requested. SKIP LOCKED can be repeated only for the whole result
-        // or its first row.
+
+        // A read that `suspends` is executed with the client's row limit, so that it locks only the rows requested. A write runs
+        // to completion. So does SKIP LOCKED with a limit above 1, since it can be repeated only for the whole result or its
+        // first row.
         let suspends = matches!(statement.class(), Class::Locking(Some(locking)) if limit == 1 || limit > 1 && !locking.skips);
         link.pipeline.execute(&portal, if suspends { limit } else { 0 }, capture);
 
@@ -233,6 +243,8 @@ impl<'a> Rewritten<'a> {
     }
 
     /// Whether the statement can do without a probe behind it, although it may return no row, and so no stamp.
+    ///
+    /// An INSERT with VALUES that skips no row always returns one.
     fn may_lack_probe(&self, link: &Link, is_reused: bool) -> bool {
         let execution = self.execution;
         match execution.statement.class() {
@@ -258,6 +270,9 @@ impl<'a> Rewritten<'a> {
             Lifetime::Reused(version) => own.reused(statement, Form::Rewritten(version)),
         };
         link.close_stale_statements();
+
+        // The client's Parse may have been withheld too. A Describe of the reused statement can answer it. Otherwise it is sent
+        // now.
         match self.lifetime {
             Lifetime::Reused(_) if !prepared.is_new => {
                 link.describe_in_place_of_parse(&prepared.name, &self.rewrite)
@@ -333,7 +348,10 @@ fn lifetime_of(execution: &Execution, predicted: Option<&Entry>) -> Lifetime {
     if execution.is_simple() {
         return Lifetime::Query;
     }
-    // A shared statement, which has one of the proxy's names, is closed with its last handle.
+
+    // A *one-off* statement is not likely to be executed again: it is unnamed, has a tag in its text, or is shared. A shared
+    // statement has one of the proxy's names, and is closed with its last handle. The rewritten form of a one-off is kept by its
+    // text instead.
     let is_one_off = name.is_empty() || is_own_name(name) || !execution.statement.carried().tags.is_empty();
     match predicted {
         Some(table) if is_one_off && is_reusable(execution, table) => {

@@ -20,17 +20,23 @@ use atone_sql::{
 /// What a text that mentions `atone` wants of the proxy.
 #[derive(Debug, Default)]
 pub(crate) struct Mentions {
-    /// Why the value that it gives to one of Atone's variables is invalid.
+    /// Why the value that the text gives to one of Atone's variables is invalid.
     pub(crate) invalid_value: Option<String>,
+    /// The operation that the proxy executes, such as `SELECT atone_commit(…)`. `Err` if the text has one in a form that is
+    /// refused.
     pub(crate) control: Option<Result<Control, Unsupported>>,
+    /// The text may name the schema `atone`.
     pub(crate) names_schema: bool,
 }
 
 impl Mentions {
-    /// `outline` is that of the text, if the server certainly finds the same tokens.
+    /// Analyses a text. `outline` has its tokens, and is given only if the server certainly finds the same ones.
     pub(crate) fn of(text: &[u8], mode: SqlMode, outline: Option<&Outline<'_>>) -> Self {
         let control =
             if is_write(text) && !may_be_multi_statement(text) { None } else { read_control(text, mode) };
+
+        // If all strings are only data, just a name counts. Otherwise the whole text is searched, since a string may be run
+        // later.
         let names_schema = match outline.filter(|outline| has_only_data(outline)) {
             Some(outline) => outline
                 .cursor()

@@ -57,6 +57,8 @@ impl Facts {
             && Locks::of(outline, KnownFunctions::default()) != Locks::None;
         let kind = kind_of(text, tokens.tokens(), &class, mode);
         let returns = read_kind_of(text, tokens.tokens(), &class, locks_rows);
+
+        // `is(0, "CREATE DROP")` holds if the token is either of these words.
         let defines_temporary_table = tokens.is(0, "CREATE DROP")
             && tokens.is(1, "TEMPORARY")
             && tokens.is(2, "TABLE")

@@ -80,6 +80,9 @@ pub(crate) fn kind_of(text: &[u8], all: &[Token], class: &Class, mode: SqlMode) 
 }
 
 /// The kind of a statement that a global transaction refuses, judged by its first words.
+///
+/// Two answers are safe for what is not understood. With `Unparsed`, the statement is checked for writes afterwards. With
+/// `Commits::Perhaps`, the earlier writes are checked before it.
 fn unsupported(text: &[u8], all: &[Token], mode: SqlMode) -> Kind {
     let word = |at: usize| all.get(at).map(|t| String::from_utf8_lossy(t.text(text)).to_ascii_uppercase());
     let trimmed = text.trim_ascii_end().len();
@@ -88,12 +91,15 @@ fn unsupported(text: &[u8], all: &[Token], mode: SqlMode) -> Kind {
     match first.as_str() {
         "XA" => xa(text, all, &second),
         "LOCK" if second.starts_with("TABLE") => Kind::Commits(Commits::AndLock),
+        // FLUSH TABLES … WITH READ LOCK and … FOR EXPORT take table locks too.
         "FLUSH" if all.iter().any(|t| t.is_word(text, "LOCK") || t.is_word(text, "EXPORT")) => {
             Kind::Commits(Commits::AndLock)
         }
         "UNLOCK" => Kind::Commits(Commits::AndUnlock),
+        // On MariaDB, SET STATEMENT … FOR and `ANALYZE UPDATE …` run the statement behind them.
         "SET" if second == "STATEMENT" => Kind::Unparsed,
         "ANALYZE" if !["TABLE", "LOCAL", "NO_WRITE_TO_BINLOG"].contains(&second.as_str()) => Kind::Unparsed,
+        // One DDL statement. `taken` names the tables whose undo records it would invalidate, if there are any.
         "CREATE" | "ALTER" | "DROP" | "RENAME" | "TRUNCATE"
             if !all.iter().any(|t| t.is_punct(text, b';') && t.end < trimmed) =>
         {
@@ -105,19 +111,22 @@ fn unsupported(text: &[u8], all: &[Token], mode: SqlMode) -> Kind {
         {
             taken(text, mode).map_or(Kind::Commits(Commits::Perhaps), Kind::Ddl)
         }
+        // The semicolons are taken for those of a routine's body.
         "CREATE" | "ALTER" | "DROP" => Kind::Commits(Commits::Perhaps),
         // Several statements, or one that does not start with a word.
         _ if all.iter().any(|t| t.is_punct(text, b';')) => Kind::Unparsed,
         "SELECT" | "SHOW" | "TABLE" | "VALUES" => Kind::Read,
+        // The savepoint statements get here only in a form that was not understood, such as with an unusual name.
         "SAVEPOINT" => Kind::Savepoint(Savepoint::SetUnknown),
         "ROLLBACK" | "RELEASE" => Kind::Inert,
         _ if all.first().is_some_and(|t| t.kind != TokenKind::Word) => Kind::Unparsed,
-        // It may contain whitespace of another character set.
+        // A word outside ASCII may hide one of those behind whitespace of another character set.
         other if UNPARSED.contains(&other) || !other.is_ascii() => Kind::Unparsed,
         _ => Kind::Commits(Commits::Perhaps),
     }
 }
 
+/// Whether the last word before any final semicolons is END.
 fn ends_with_end(text: &[u8], all: &[Token]) -> bool {
     all.iter().rev().find(|t| !t.is_punct(text, b';')).is_some_and(|t| t.is_word(text, "END"))
 }
@@ -128,6 +137,8 @@ fn xa(text: &[u8], all: &[Token], second: &str) -> Kind {
     while end > 0 && all[end - 1].is_punct(text, b';') {
         end -= 1;
     }
+
+    // The XA transaction id runs from the third token to the end, or to ONE PHASE.
     let one_phase = end > 4 && all[end - 2].is_word(text, "ONE") && all[end - 1].is_word(text, "PHASE");
     let until = if one_phase { end - 2 } else { end };
     let name = || {

@@ -1,4 +1,7 @@
 //! Splits a query into its statements.
+//!
+//! The proxy then runs the parts one by one. A *version comment*, such as `/*!80000 … */`, is SQL for some servers and a comment
+//! for others.
 
 use atone_sql::{
     mysql::{
@@ -40,7 +43,8 @@ pub(crate) fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
     let behind = ends.first().map_or(&[][..], |sign| end[sign.end..].trim_ascii());
     let empty = !behind.is_empty();
 
-    // No part may be a piece of a compound statement or of a routine's definition.
+    // No part may be a piece of a compound statement or of a routine's definition. A BEGIN of fewer than three tokens, as in
+    // BEGIN WORK, only opens a transaction.
     let whole = |part: &Range<usize>| {
         let part = &text[part.clone()];
         let all = tokens(part, mode).unwrap_or_default();

@@ -6,7 +6,8 @@ use atone_sql::{
     token::{Kind as TokenKind, Token},
 };
 
-/// A prepared statement's name, if the proxy compares it as the server does.
+/// A prepared statement's name, in lower case and without quotes. `None` for a name outside ASCII, which the proxy might not
+/// compare as the server does.
 pub(crate) fn prepared_name(text: &[u8], token: &Token) -> Option<String> {
     let name = std::str::from_utf8(token.text(text)).ok().filter(|name| name.is_ascii())?.to_lowercase();
     match token.kind {
@@ -26,6 +27,9 @@ pub(crate) fn prepares_nothing(text: &[u8], mode: SqlMode) -> bool {
         return true;
     }
     let Ok(all) = tokens(text, mode) else { return false };
+
+    // DEALLOCATE PREPARE, DROP PREPARE and XA PREPARE have the word, but define nothing. That counts only if no other statement
+    // follows.
     let ends =
         ["DEALLOCATE", "DROP", "XA"].iter().any(|word| all.first().is_some_and(|t| t.is_word(text, word)));
     let one = !all.iter().rev().skip_while(|t| t.is_punct(text, b';')).any(|t| t.is_punct(text, b';'));

@@ -1,4 +1,7 @@
 //! Whether and how a statement returns table rows, which decides how `read_committed` checks it.
+//!
+//! At that level the proxy checks a read after it has run, and may run it again if it has seen an undecided change. So what
+//! matters is whether a second run is harmless. `Class` is the statement's kind for a global transaction.
 
 use atone_proxy_io::wire::{mysql::scan::starts_with, text::mentions};
 use atone_sql::{
@@ -31,12 +34,15 @@ pub(crate) fn read_kind_of(text: &[u8], all: &[Token], class: &Class, locks_rows
     let says = |words: &[&str]| all.iter().any(|t| words.iter().any(|word| t.is_word(text, word)));
     let Some(first) = all.iter().find(|t| !t.is_punct(text, b'(')) else { return ReadKind::Other };
     let gives = ["SELECT", "TABLE", "VALUES"];
+
+    // The statement's form is unknown, so one that may return rows must not run twice.
     if first.kind != TokenKind::Word {
         return if says(&gives) { ReadKind::Keeps } else { ReadKind::Other };
     }
     let writes = || says(&["INSERT", "UPDATE", "DELETE", "REPLACE"]);
     match first.text(text).to_ascii_uppercase().as_slice() {
         b"SELECT" | b"TABLE" | b"VALUES" | b"WITH" => {
+            // A WITH clause may precede an UPDATE or a DELETE.
             let with = first.is_word(text, "WITH") && says(&["UPDATE", "DELETE"]);
             match class {
                 Class::Write | Class::Control(_) => ReadKind::Other,
@@ -46,15 +52,19 @@ pub(crate) fn read_kind_of(text: &[u8], all: &[Token], class: &Class, locks_rows
                 _ => ReadKind::Read,
             }
         }
+        // EXPLAIN ANALYZE and MariaDB's ANALYZE SELECT really run their query.
         b"EXPLAIN" | b"DESC" | b"DESCRIBE" if says(&["ANALYZE"]) && !writes() => ReadKind::Read,
         b"ANALYZE" if says(&gives[..1]) && !writes() => ReadKind::Read,
         b"EXECUTE" => ReadKind::Executes,
+        // HANDLER … READ moves a cursor, so a second run would return other rows.
         b"HANDLER" if says(&["READ"]) => ReadKind::Keeps,
         b"CHECKSUM" => ReadKind::Keeps,
+        // A subquery or a function in a SET or DO may read tables.
         b"SET" | b"DO" if !writes() && (says(&gives) || all.iter().any(|t| t.is_punct(text, b'('))) => {
             ReadKind::Keeps
         }
         b"CALL" => ReadKind::Copies,
+        // TABLE is at most the fifth word, as in CREATE OR REPLACE TEMPORARY TABLE.
         b"CREATE" if all.iter().take(5).any(|t| t.is_word(text, "TABLE")) && says(&gives[..1]) => {
             ReadKind::Copies
         }
@@ -62,7 +72,7 @@ pub(crate) fn read_kind_of(text: &[u8], all: &[Token], class: &Class, locks_rows
     }
 }
 
-/// Whether a read stores its result in variables or files, which discarding the reply would not undo.
+/// Whether a read stores its result in variables or files, by INTO or `:=`. Discarding the reply would not undo that.
 fn keeps(text: &[u8], all: &[Token]) -> bool {
     let assigns = |two: &[Token]| {
         two[0].is_punct(text, b':') && two[1].is_punct(text, b'=') && two[0].end == two[1].start
@@ -72,7 +82,9 @@ fn keeps(text: &[u8], all: &[Token]) -> bool {
         || all.iter().any(|t| t.text(text) == b":=")
 }
 
-/// A quick test that it definitely reads no table.
+/// Whether the text definitely reads no table: it is a SELECT without FROM, TABLE or a call of a stored function. A text with a
+/// double quote, a backslash or a semicolon fails this quick test, since its tokens may depend on the mode or form several
+/// statements.
 pub(crate) fn reads_nothing(text: &[u8]) -> bool {
     let says = |word: &[u8]| mentions(text, word);
     let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\' | b';'));

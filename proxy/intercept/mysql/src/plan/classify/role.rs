@@ -42,11 +42,16 @@ pub(crate) fn role_of(text: &[u8], mode: SqlMode) -> Role {
             if !is_unconditional(text, mode) {
                 return Role::Write;
             }
+
+            // Several statements count as a write if one is a write, and as a read if none does more than read. Any mix with
+            // BEGIN, COMMIT, ROLLBACK or DDL is `Other`.
             let strongest = parts.into_iter().map(|part| role_of(&text[part], mode)).max();
             return strongest
                 .filter(|strongest| *strongest <= Role::Read || *strongest == Role::Write)
                 .unwrap_or(Role::Other);
         }
+
+        // The semicolons belong to a routine's body, unless further statements follow its definition.
         if parts.len() > 1 {
             return if has_more_statements(text, mode) { Role::Write } else { Role::Other };
         }
@@ -64,6 +69,7 @@ pub(crate) fn role_of(text: &[u8], mode: SqlMode) -> Role {
         Class::Commit(_) => Role::Commit,
         Class::Rollback(_) => Role::Rollback,
         Class::Write => Role::Write,
+        // A temporary table has no protected rows. An unparsed statement, such as CALL, may write any.
         Class::Unsupported(_) if facts.defines_temporary_table => Role::Read,
         Class::Unsupported(_) if facts.kind == Kind::Unparsed => Role::Write,
         Class::Unsupported(_) => Role::Other,

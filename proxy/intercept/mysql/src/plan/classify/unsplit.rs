@@ -1,4 +1,7 @@
 //! Recognizes the multi-statements that need not be split.
+//!
+//! The proxy usually splits a multi-statement and runs its parts one by one, so that it can check the writes before each commit.
+//! A text that neither writes, locks nor commits writes can go to the server whole.
 
 use super::{
     facts::Facts,
@@ -17,6 +20,9 @@ use std::ops::Range;
 pub(crate) fn needs_no_split(text: &[u8], mode: SqlMode, has_writes: bool, tables_locked: bool) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let Some((_, before)) = parts.split_last() else { return false };
+
+    // A part is harmless if it only reads or touches no row. So is one such as COMMIT while there are no writes and no table
+    // locks, for which `inspection` gives `None`.
     let is_harmless = |part: &Range<usize>| {
         let part = &text[part.clone()];
         !may_lock(part)

@@ -48,7 +48,7 @@ pub(crate) const DEFINER: usize = 9;
 /// How closely a statement must be inspected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Inspection {
-    /// Not at all: it only reads.
+    /// Not at all: the statement only reads, or it matters only to a transaction that has written, and this one has not.
     None,
     /// The statement is inspected for the functions that it calls.
     Calls,
@@ -69,19 +69,26 @@ pub(crate) struct Words {
     pub(in crate::plan) is_write: bool,
     /// The statement has a semicolon before its end.
     pub(in crate::plan) may_be_multi_statement: bool,
+    /// The statement may have a locking clause.
     pub(in crate::plan) may_lock: bool,
+    /// The statement has a parenthesis, and so may call a function.
     pub(in crate::plan) may_call: bool,
     /// The statement is no single query, write, COMMIT or ROLLBACK, and so may change the state of the session.
     pub(in crate::plan) may_concern_session: bool,
+    /// The statement may use ROW_COUNT() or FOUND_ROWS().
     pub(in crate::plan) may_read_counts: bool,
+    /// The statement may ask only for the warnings or counts of the one before it.
     pub(in crate::plan) may_ask_diagnostics: bool,
+    /// The statement may call one of the `STATEFUL` functions.
     pub(in crate::plan) may_be_stateful: bool,
+    /// The statement may have LIMIT or SKIP LOCKED, by which a worker claims a job.
     pub(in crate::plan) may_claim: bool,
     pub(in crate::plan) may_read_table: bool,
+    /// What the statement may do to the session's settings.
     pub(in crate::plan) effect: Effect,
     /// [`inspection`] for a session without and with writes.
     pub(in crate::plan) inspection: [Inspection; 2],
-    /// [`keeps_found`] on MySQL and on MariaDB.
+    /// Whether the statement preserves FOUND_ROWS(), on MySQL and on MariaDB.
     pub(in crate::plan) keeps_found: [bool; 2],
 }
 
@@ -140,7 +147,8 @@ pub(crate) fn computes(text: &[u8], mode: SqlMode) -> bool {
     }
 }
 
-/// A quick first pass. `open`: the session has writes, savepoints or table locks.
+/// How closely a statement outside a global transaction must be inspected, judged without the lexer. `open`: the session has
+/// writes, savepoints or table locks.
 pub(crate) fn inspection(text: &[u8], open: bool) -> Inspection {
     let creates = starts_with(text, &["CREATE"]);
     if may_be_multi_statement(text) || creates && has_read(text) {
@@ -149,8 +157,12 @@ pub(crate) fn inspection(text: &[u8], open: bool) -> Inspection {
     if is_read(text) {
         return if text.contains(&b'(') { Inspection::Calls } else { Inspection::None };
     }
+
+    // BEGIN and BEGIN WORK are this short. A longer text may be a compound statement.
     let begins = starts_with(text, &["BEGIN"]) && text.len() < 12;
-    // Most CREATE statements touch no existing table.
+
+    // Most CREATE statements touch no existing table. The exceptions are CREATE OR REPLACE, an index, a trigger and a foreign
+    // key.
     let alters = |w: &[u8]| {
         [&b"OR"[..], b"UNIQUE", b"INDEX", b"TRIGGER"].iter().any(|word| w.eq_ignore_ascii_case(word))
     };
@@ -175,7 +187,8 @@ pub(crate) fn defines_routine(text: &[u8], mode: SqlMode) -> bool {
     begins && ROUTINES.iter().any(|word| all.iter().any(|t| t.is_word(text, word)))
 }
 
-/// Whether more statements follow a routine definition.
+/// Whether more statements follow a routine definition. Split at its semicolons, a lone definition ends with a part that starts
+/// with END, and has no second definition among its parts.
 pub(crate) fn has_more_statements(text: &[u8], mode: SqlMode) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let [_, later @ ..] = parts.as_slice() else { return false };
@@ -193,6 +206,8 @@ pub(crate) fn ends_plainly(text: &[u8], mode: SqlMode) -> bool {
 }
 
 /// A quick test for a locking clause, with false positives.
+///
+/// It looks for FOR UPDATE, FOR SHARE and LOCK IN. A comment behind the first word may hide the second, so that counts too.
 pub(crate) fn may_lock(text: &[u8]) -> bool {
     if starts_with(text, &NO_LOCKS) {
         return false;
