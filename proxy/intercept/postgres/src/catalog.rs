@@ -1,4 +1,7 @@
 //! What the service account's cached catalog says about tables and statements.
+//!
+//! An `Entry` is the catalog's description of one table: its columns, keys, triggers and foreign keys. The service account reads
+//! it over its own connection, and so sees neither a client's temporary tables nor its uncommitted DDL.
 
 use atone_proxy_branch::{ClientError, resource::Resource};
 use atone_proxy_database::{Entry, Postgres};
@@ -34,12 +37,16 @@ pub(crate) async fn entry_unless_locked(
     }
 }
 
-/// Whether the database has deferrable triggers.
+/// Whether the database has deferrable triggers, which can write or fail as late as at `COMMIT`. True if the catalog cannot be
+/// read.
 pub(crate) async fn may_defer(resource: &Resource) -> bool {
     backend_of(resource).defers().await.unwrap_or(true)
 }
 
-/// Whether undo records from before this extension of a table still apply after it.
+/// Whether DDL is *additive*: undo records from before it still apply after it, so it need not wait for global locks.
+///
+/// `altered` is the table that the DDL names. `extension` is what it adds or widens, such as a column, an index or a partition.
+/// DDL for which the analysis has found no such pair is not additive.
 pub(crate) async fn is_additive(
     resource: &Resource,
     altered: Option<&str>,

@@ -47,7 +47,8 @@ pub(crate) fn fatal_response(error: &ClientError) -> Vec<u8> {
 
 fn with_severity(error: &ClientError, severity: &str) -> Vec<u8> {
     let mut out = Vec::new();
-    // Laravel decides by the server's words whether to retry.
+
+    // Laravel retries a deadlock only if the message has the server's own words.
     let server_words = if error.kind() == ErrorKind::Deadlock { " (deadlock detected)" } else { "" };
     build::error(&mut out, severity, sqlstate(error.kind()), &format!("{error}{server_words}"));
     out
@@ -90,6 +91,7 @@ pub(crate) fn written_by_read(table: &str) -> ClientError {
     ClientError::new(ErrorKind::Unsupported, message)
 }
 
+/// A client's statement on the undo log.
 pub(crate) fn undo_table() -> ClientError {
     ClientError::new(
         ErrorKind::AccessDenied,

@@ -1,4 +1,8 @@
 //! The PostgreSQL side of a listener: accepts clients, and holds what their sessions share.
+//!
+//! A connection passes two steps. `request` reads its startup packet or cancel request. `accept` then connects it to the database
+//! that it names, which may be that of another listener. An `Applicant` is a client between those steps, and a `Ticket` is its
+//! place in the listener's connection limits.
 
 use super::{
     error::too_many_connections,
@@ -21,9 +25,13 @@ use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 /// State shared by all sessions of one PostgreSQL database.
 pub struct Frontend {
     pub resource: Arc<Resource>,
+    /// The keys by which cancel requests find their sessions.
     pub cancels: Arc<Cancels>,
+    /// Which table a name means, for sessions with the same role and search path.
     pub(crate) name_cache: Arc<NameCache>,
+    /// The analysis of each statement template.
     pub(crate) plans: Arc<Plans>,
+    /// The server's address, and the listener's rules for TLS, access and connection limits.
     pub route: Route,
 }
 
@@ -118,6 +126,8 @@ impl Frontend {
             let identity = backend.primary_info().primary.strip_suffix(backend.database()).map(str::to_owned);
             ((backend.account().host.clone(), backend.account().port), identity)
         });
+
+        // Either the host and port are the same, or the identity without the database is.
         ours.0 == theirs.0 || ours.1.is_some() && ours.1 == theirs.1
     }
 }

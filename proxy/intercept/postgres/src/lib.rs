@@ -9,6 +9,8 @@
 //!
 //! # Floors
 //!
+//! A module imports only from the floors below its own.
+//!
 //! 1. `frontend`: accepts clients, and holds what their sessions share.
 //! 2. `session`: the loop. It routes each statement and calls the stages in order.
 //! 3. `handshake`, `binding`, `capture`, `execute`, `isolation`, `ddl`: the stages that start a session, or admit and queue a statement.

@@ -1,8 +1,9 @@
-//! Keeps tagged statements by key prepared, if they get no extra columns: plain reads, and the statements of XA branches.
+//! Keeps tagged statements prepared if they get no extra columns: plain reads, and the statements of XA branches. They must be
+//! *by key*: they name one row by a unique key, so that one plan suits all their values.
 //!
-//! A tag makes each text new, so the driver prepares it again, and the server would plan it at each Bind. The client's Parse still
-//! reaches the server, and produces all its errors. But its Bind goes to a *stand-in*: a statement with the same body and parameter
-//! types that stays prepared.
+//! A tag, the comment with the xid, makes each text new. So the driver prepares it again, and the server would plan it at each
+//! Bind. The client's Parse still reaches the server, and produces all its errors. But the proxy *withholds* its Bind, and sends
+//! that to a *stand-in*: a statement with the same body and parameter types that stays prepared.
 //!
 //! DDL must not make a read's stand-in differ from the client's statement:
 //!
@@ -11,9 +12,6 @@
 //! | The type of a result column | The server would fail the transaction with "cached plan must not change result type". So the stand-in returns each value in a record, whose type never changes. The proxy unwraps it. |
 //! | The type of a compared column | Only statements whose parameters have declared types get a stand-in. |
 //! | A new table hides the old one | The server describes the client's statement in the same round trip. If that description has changed, the rows are dropped, and the client's statement runs. |
-//!
-//! A statement is *by key* if it names one row by a unique key, so that one plan suits all its values. A Bind is *withheld* if
-//! the proxy does not forward it on arrival.
 
 use crate::{
     catalog::backend_of,
@@ -28,7 +26,8 @@ use atone_proxy_io::wire::postgres::records::{describe_portal, unwrap_row, wrapp
 use atone_proxy_io::wire::postgres::{Bind, HEADER, messages, result_rows::result_columns};
 use atone_sql::postgres::{Class, Verb};
 
-/// Whether the client prepares this statement anew for each tag. `name` is its name on the server.
+/// Whether the client prepares this statement anew for each tag, and a stand-in can serve it. `name` is its name on the server:
+/// that of a shared statement (`link::shared`), or empty.
 fn is_prepared_anew(link: &Link, statement: &Statement, name: &[u8]) -> bool {
     (is_own_name(name) || name.is_empty() && statement.has_removable_tag())
         && statement.has_fixed_types()
@@ -78,6 +77,8 @@ pub(crate) fn withhold_read(
 pub(crate) fn open_write(link: &mut Link, execution: &Execution, tables: Vec<Version>) {
     let Execution { statement, bind, .. } = execution;
     let Class::Write(write) = statement.class() else { return };
+
+    // The best plan must not depend on the values: an `INSERT … VALUES` without a subquery, or a write by key.
     let has_one_plan = || match write.verb {
         Verb::Insert => write.values && !statement.plan.traits.may_run_query,
         Verb::Update | Verb::Delete => statement.plan.is_by_key(backend_of(&link.resource)),
@@ -112,6 +113,7 @@ pub(crate) struct StandIn {
 
 /// Runs the client's own statement after its stand-in.
 pub(crate) struct Fallback {
+    /// The client has asked for the description of its portal.
     described: bool,
 }
 
@@ -177,7 +179,8 @@ impl StandIn {
         Ok(())
     }
 
-    /// Runs the queue, and returns what the client's statement would have. `None` if that statement must run after all.
+    /// Runs the queue, and returns the messages that the client's statement would have returned. `None` if that statement must
+    /// run after all, which the `Fallback` does.
     pub(crate) async fn fetch(
         mut self,
         link: &mut Link,

@@ -1,8 +1,11 @@
 //! Reads before images while DDL waits for the table.
 //!
-//! The DDL waits for the writer, the writer for the service account's read, and that read queues behind the DDL. The server
-//! cannot see the second wait. So the writer waits for an advisory lock of the reader, and the server's deadlock check
-//! resolves the cycle by moving the read ahead in the queue. Nobody gets an error.
+//! At a branch's commit the client's session (the *writer*) holds its table locks, and the service account (the *reader*) reads
+//! the committed versions of the written rows over another connection. An `ALTER TABLE` that arrives in between closes a cycle.
+//! The DDL waits for the writer, the writer for the reader, and the reader queues behind the DDL.
+//!
+//! The server cannot see the second wait, which takes place in the proxy. So the writer waits for an advisory lock of the reader,
+//! and the server's deadlock check resolves the cycle by moving the read ahead in the queue. Nobody gets an error.
 
 use super::queries::query_one;
 use crate::link::Link;

@@ -1,4 +1,8 @@
 //! The PostgreSQL steps of phase one. `atone_proxy_branch::PhaseOne` calls them in the order that the protocol requires.
+//!
+//! An ordinary branch inserts its undo record and commits. An *XA branch* has writes that were not captured, so it runs `PREPARE
+//! TRANSACTION` instead, and its undo record is empty. The service account later *finishes* it with `COMMIT PREPARED` or
+//! `ROLLBACK PREPARED`. Its *marks* are advisory locks, which show other sessions the tables that it has written.
 
 use super::{
     finish::{
@@ -43,8 +47,10 @@ const INSERT_UNDO: &str = concat!(
     durable!()
 );
 
-/// Precedes PREPARE TRANSACTION. It takes the branch's marks, inserts its empty undo record, and makes the prepare durable. It fails
-/// if the service account `$8` could not finish a transaction of the current role.
+/// Precedes PREPARE TRANSACTION. It takes the branch's marks, inserts its empty undo record, and makes the prepare durable. It
+/// fails if the service account `$8` could not finish a transaction of the current role.
+///
+/// `$1` to `$5` describe the marks. The failure is a cast of the error text to an integer, since plain SQL cannot raise an error.
 static RECORD_XA_BRANCH: LazyLock<String> = LazyLock::new(|| {
     format!(
         "INSERT INTO atone.undo_log (xid, branch_id, part, parts, status, record) VALUES ($6::pg_catalog.text, $7::pg_catalog.int8, 0, 1, \
@@ -77,6 +83,7 @@ pub(crate) async fn commit_branch(
     branch: Branch,
     commit: Option<&[u8]>,
 ) -> Result<Committed, End> {
+    // Phase one is past its waits for row locks, so the deadlock monitor need not ask the database about this session.
     txn.binding.set_paused(true);
     let resource = link.resource.clone();
     let primary = link.server.identity.clone();
@@ -131,16 +138,21 @@ pub(crate) async fn commit_branch(
 impl Local for LocalCommit<'_> {
     type Specific = PostgresBranch;
 
-    /// Without other unique keys and without triggers that may assign keys, a row's before image has the same
-    /// lock keys.
+    /// Whether the returned rows already give all lock keys, so that the branch can register before its images are complete.
+    ///
+    /// Without other unique keys and without triggers that may assign keys, a row's before image has the same lock keys.
     fn keys_are_known(&self, branch: &Branch) -> bool {
         let plain = |entry: &Arc<Entry>| {
             !entry.as_postgres().has_triggers && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique())
         };
+
+        // Rows that no statement has returned, changed keys and changed foreign keys all add lock keys that only the images show.
         let all_captured = branch.specific.uncaptured.is_empty()
             && branch.specific.moved.is_empty()
             && !branch.may_change_references;
-        // A refusal after Register would doom the global transaction.
+
+        // The commit may refuse these tables once it has their images (`super::restorable`). A refusal after the registration
+        // would doom the global transaction.
         let may_be_refused = |entry: &Arc<Entry>| {
             entry.has_unvalidated_constraint() || entry.as_postgres().unlisted.needs_proof()
         };
@@ -174,9 +186,11 @@ impl Local for LocalCommit<'_> {
         self.link.resource.backend.mode().may_prepare()
     }
 
-    /// The prepared transaction will belong to the current role.
+    /// Fails if the service account could not finish the transaction once it is prepared. The prepared transaction will belong to
+    /// the current role.
     async fn check_finishable(&mut self) -> Result<(), CommitError> {
-        // The statement that marks the branch repeats this check, in case the session has set another role since.
+        // The statement that marks the branch repeats this check, in case the session has set another role since. `AND CHAIN`
+        // always needs the query, for the isolation level.
         if self.link.has_finishable_role && !self.chains {
             return Ok(());
         }
@@ -201,7 +215,8 @@ impl Local for LocalCommit<'_> {
         let queued = self.link.pipeline.split();
         let link = &mut *self.link;
 
-        // Queue the undo record, or for an XA branch its marks and an empty record.
+        // Queue the undo record, or for an XA branch its marks and an empty record. A record without parts has no `INSERT` that
+        // would make the commit durable.
         if undo.parts.is_empty() {
             link.queue_prepared(concat!("SELECT ", durable!()), Vec::new(), ReplyAction::Drop);
         }
@@ -242,7 +257,8 @@ impl Local for LocalCommit<'_> {
         }
         link.statements.own.answered(false);
         if matches!(attempt, CommitAttempt::Refused(_)) {
-            // The error may mean that one of them is missing.
+            // The error may mean that one of the proxy's own prepared statements no longer exists on the server, or that the role
+            // has changed.
             link.statements.own.forget_all();
             link.has_finishable_role = false;
         }

@@ -3,10 +3,15 @@
 //! The service account still sees the children of each changed parent, and finds them by the foreign key. The client's
 //! transaction then reads what became of them. It has changed these rows itself, so that is exact at any isolation level.
 //!
-//! Each row that differs from its last known state explains one counted change. If that explains all of them, nothing
-//! else has written. Otherwise the tables are scanned.
+//! The server's *row counters* (`transaction::counters`) count the changed rows of each table. `unexplained` has, for each table,
+//! how many of those changes no statement has returned. Each row that differs from its last known state explains one counted
+//! change. If that explains all of them, nothing else has written. Otherwise the tables are scanned.
 //!
-//! The changes are counted by the server's *row counters* (`transaction::counters`).
+//! For example, `DELETE FROM orders WHERE id = 1` returns one order, and the counters show 3 changes in `order_lines`. The
+//! service account finds 3 lines of that order, and the client's transaction sees none of them. They become 3 deletions of the
+//! branch.
+//!
+//! A `Reference` is a cascading foreign key, seen from the parent. A `Captured` is a row image with its lock keys.
 
 use super::queries::{check_readable, decode_rows, query_all};
 use crate::{link::Link, statement::Param, transaction::Branch};
@@ -19,7 +24,7 @@ use std::{
     sync::Arc,
 };
 
-/// A row that changed, and its state afterwards.
+/// A row that changed: its state before, and its state afterwards, which is `None` if it is gone.
 type Changed = (Captured, Option<Captured>);
 
 /// The changed rows at one depth of a cascade, by table name.
@@ -30,7 +35,7 @@ struct Child {
     entry: Arc<Entry>,
     /// The rows that the branch's own statements left. `None`: deleted.
     own: BTreeMap<Datum, Option<Captured>>,
-    /// The keys that were read.
+    /// The keys of the rows that have been compared already. A row that several parents lead to must count only once.
     read: BTreeSet<Datum>,
     /// The keys of rows whose parent was deleted under ON DELETE CASCADE.
     doomed: BTreeSet<Datum>,
@@ -39,7 +44,8 @@ struct Child {
 }
 
 impl Child {
-    /// `None` if its rows cannot be followed by key.
+    /// `None` if the table's rows cannot be followed by key: it cannot be captured, has no key, or has two different descriptions
+    /// in the branch.
     fn new(entry: &Arc<Entry>, branch: &Branch, after: &AfterImages) -> Option<Self> {
         entry.table.as_ref().ok().filter(|table| !table.is_keyless())?;
         let mut own = BTreeMap::new();
@@ -124,6 +130,8 @@ pub(crate) async fn follow_cascades(
     after: &mut AfterImages,
 ) -> Result<bool, CommitError> {
     let mut children = BTreeMap::<String, Child>::new();
+
+    // The names of `children` in the order in which the cascade has reached them, so parents come first.
     let mut order = Vec::new();
 
     // Follow the foreign keys one level at a time. The changed children of one level are the parents of the next.
@@ -137,6 +145,8 @@ pub(crate) async fn follow_cascades(
                     continue;
                 }
                 let entry = backend.entry(reference.oid).await.map_err(CommitError::Backend)?;
+
+                // A table without unexplained changes has no cascaded rows.
                 let Some(entry) = entry.filter(|entry| branch.specific.unexplained.contains_key(&entry.name))
                 else {
                     continue;
@@ -145,6 +155,7 @@ pub(crate) async fn follow_cascades(
                     btree_map::Entry::Occupied(known) if known.get().entry.table == entry.table => {
                         known.into_mut()
                     }
+                    // The rows of one table name would have two different descriptions, and could not be compared.
                     btree_map::Entry::Occupied(_) => return Ok(false),
                     btree_map::Entry::Vacant(place) => {
                         let Some(child) = Child::new(&entry, branch, after) else { return Ok(false) };
@@ -178,7 +189,7 @@ pub(crate) async fn follow_cascades(
     branch.make_room(0, 0).map(|()| true).map_err(|_| CommitError::OutOfMemory)
 }
 
-/// Finds the children of these parents, and returns those that have changed.
+/// Finds the children of these parents, and returns those that have changed. It also adds them to `child.changed`.
 async fn follow(
     link: &mut Link,
     backend: &Postgres,
@@ -187,6 +198,7 @@ async fn follow(
     reference: &Reference,
     child: &mut Child,
 ) -> Result<Vec<Changed>, CommitError> {
+    // True for `ON DELETE CASCADE`. Every other cascade only updates the child's foreign key.
     let deletes = reference.on_delete && !reference.sets_null;
 
     // Collect the last known state of each possible child: the branch's own version, or else the committed one.
@@ -246,7 +258,7 @@ async fn current(
 }
 
 /// Adds the changed children to the branch, before its other changes. The undo runs backwards, and so restores the parents first.
-/// A row that the branch has already changed must follow that change.
+/// A child that a statement of the branch has already changed goes to the end instead, since the cascade must follow that change.
 fn add(branch: &mut Branch, after: &mut AfterImages, children: impl Iterator<Item = Child>) {
     let mut first = Vec::new();
     for Child { entry, own, changed, .. } in children {

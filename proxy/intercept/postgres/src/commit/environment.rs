@@ -16,7 +16,8 @@ use atone_proxy_io::wire::postgres::text_at;
 /// Gives the branch its environment, if a table needs one. Fails if its writes had different ones.
 pub(crate) async fn read_environment(link: &mut Link, branch: &mut Branch) -> Result<(), CommitError> {
     let Some(entry) = branch.session_dependent_table() else { return Ok(()) };
-    // The server reports a change only at the end of a batch, so it is asked.
+
+    // The server reports a changed setting only at the next ReadyForQuery, so the proxy's copy may be stale. Query the values.
     let list = COPIED_SETTINGS.map(|name| format!("pg_catalog.current_setting('{name}')")).join(", ");
     let row = Box::pin(query_one(link, &format!("SELECT {list}"), &[], &branch.tables))
         .await?
@@ -40,6 +41,9 @@ pub(crate) async fn read_environment(link: &mut Link, branch: &mut Branch) -> Re
 
 /// Fails if an index would hold another value for a restored row than the writer's session computes for it. The row would then be
 /// missing from that session's queries.
+///
+/// The service account evaluates the index expressions on the before images as the undo would, and gets a hash of the results.
+/// The client's session then runs the same queries, and must get the same hashes.
 pub(crate) async fn compare_index_values(
     link: &mut Link,
     backend: &Postgres,

@@ -2,6 +2,14 @@
 //!
 //! Every INSERT and UPDATE of a row creates one row version, and every UPDATE and DELETE removes one. The server counts both. Once
 //! as many versions of each kind have been seen, no other change of that table exists.
+//!
+//! This guides the search for changes that no statement has returned (`super::search`). The search first reads only the rows
+//! whose keys the transaction has mentioned, and can stop as soon as the versions add up.
+//!
+//! For example, a transaction updates row 1 twice, and a trigger inserts row 2. The server counts 3 created and 2 removed
+//! versions. The search finds the current versions of both rows (2 created), and the committed version of row 1 (1 removed). The
+//! first update has returned a version that is no longer current, which adds one of each. The sums are 3 and 2, so nothing is
+//! missing.
 
 use crate::transaction::{Branch, RowVersions};
 use atone_proxy_branch::Change;
@@ -12,8 +20,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The evidence of one local transaction. Table names are those of lock keys.
 #[derive(Default)]
 pub(crate) struct Evidence {
+    /// The values in the transaction's statements and returned rows that could be keys of the changed rows.
     pub mentioned: MentionedValues,
-    /// For each table, the keys of the rows that were deleted or updated.
+    /// For each table, the values by which foreign keys may reference its deleted or updated rows. They lead to the rows of a
+    /// cascade.
     pub removed: BTreeMap<String, MentionedValues>,
     /// For each table and key, the versions that the transaction's statements have returned.
     returned: BTreeMap<String, BTreeMap<Datum, Returned>>,
@@ -21,15 +31,17 @@ pub(crate) struct Evidence {
     counted: BTreeMap<String, RowVersions>,
 }
 
+/// The versions of one row that statements have returned.
 #[derive(Default)]
 struct Returned {
+    /// How many of them an `INSERT` or `UPDATE` has created. A `DELETE` creates none.
     versions: u64,
     /// The last of them, unless a statement has deleted it. It has no values outside a global transaction.
     last: Option<Row>,
 }
 
 impl Evidence {
-    /// Call it while the branch still has the rows that its statements have returned.
+    /// Collects the evidence from `branch`. Call it while the branch still has the rows that its statements have returned.
     pub(crate) fn of(branch: &mut Branch) -> Self {
         let mut evidence =
             Self { mentioned: std::mem::take(&mut branch.specific.mentioned), ..Self::default() };
@@ -45,6 +57,8 @@ impl Evidence {
             for image in old.row().into_iter().chain([row]) {
                 evidence.mentioned.add_row(description, image);
             }
+
+            // `new`: the statement may have inserted the row. `gone`: it has deleted the row.
             if !new {
                 evidence.note_removed(&entry.name, old.row().into_iter().chain([row]));
             }
@@ -64,6 +78,7 @@ impl Evidence {
         }
     }
 
+    /// The most versions that the transaction can have created and removed in this table.
     pub(crate) fn counted(&self, table: &str) -> RowVersions {
         self.counted.get(table).copied().unwrap_or(RowVersions::UNKNOWN)
     }
@@ -78,6 +93,8 @@ impl Evidence {
         has_key: bool,
     ) -> Option<RowVersions> {
         let mut seen = RowVersions { created: made.len() as u64, removed: replaced.len() as u64 };
+
+        // Without a key, a returned row cannot be matched with a row that the search has found.
         if !has_key {
             return Some(seen);
         }
@@ -88,6 +105,9 @@ impl Evidence {
             let is_current = match last {
                 Some(last) => {
                     let now = current.get(key)?;
+
+                    // A local write returns only keys, so its last version counts as the current one. Other values mean that a
+                    // trigger or cascade has written the row again.
                     last.0.is_empty() || last == *now
                 }
                 None => false,

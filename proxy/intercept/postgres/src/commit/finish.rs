@@ -1,4 +1,7 @@
 //! The last round trip of a transaction: its COMMIT, the Sync that commits it, or PREPARE TRANSACTION.
+//!
+//! A *block* is a transaction that began with `BEGIN`. It is *internal* if the proxy sent that `BEGIN`, and the proxy must then
+//! send the `COMMIT` too. Outside a block, the statements up to a Sync form an *implicit* transaction, which the Sync commits.
 
 use crate::link::{Ending, Expected, FirstError, IDLE, Link, Pipeline, ReplyAction, RunResult, own_name};
 use atone_protocol::Xid;
@@ -7,7 +10,7 @@ use atone_proxy_database::XaName;
 use atone_proxy_io::wire::postgres::{Fault, build};
 use std::io;
 
-/// internal_error
+/// The SQLSTATE `internal_error`.
 const INTERNAL_ERROR: &str = "XX000";
 
 /// How a commit has ended.
@@ -30,7 +33,7 @@ pub(crate) struct FailedCommit {
     pub by_database: bool,
 }
 
-/// The client does not see the result of the COMMIT of an internal block.
+/// What to do with the reply to a `COMMIT`. The client does not see the result of the `COMMIT` of an internal block.
 pub(crate) fn commit_action(link: &Link) -> ReplyAction {
     if link.block.is_internal() { ReplyAction::DropUnlessError } else { ReplyAction::Pass }
 }
@@ -44,16 +47,22 @@ pub(crate) fn commit_error_response(link: &Link, xid: Option<Xid>, error: Commit
 }
 
 /// Runs `pipeline`, followed by the client's COMMIT or the Sync that commits.
+///
+/// `commit` is the Execute message of the client's `COMMIT`, or `None` if a Sync commits.
 pub(crate) async fn finish(
     link: &mut Link,
     mut pipeline: Pipeline,
     commit: Option<&[u8]>,
 ) -> io::Result<CommitAttempt> {
     let in_block = link.block.is_internal();
+
+    // If the client's Sync comes next, it goes out with the `COMMIT`, which saves a round trip.
     let syncs_early = commit.is_some() && link.may_sync_early();
     match commit {
         Some(frame) => pipeline.pass_with(frame, Expected::Execute, commit_action(link)),
         None => {
+            // The client's last message was a simple Query, and PostgreSQL 18 treats a Sync after a Query differently from one
+            // after an Execute. An empty Query keeps that order behind the proxy's own statements.
             if link.batch.ends_in_query() {
                 pipeline.query_nothing();
             }
@@ -70,6 +79,8 @@ pub(crate) async fn finish(
     link.batch.sync_answered(ran.ready.filter(|_| syncs_early));
     // In a failed transaction COMMIT returns the tag ROLLBACK, without an error.
     let committed = ran.ending.is_some();
+
+    // A `COMMIT` shows the commit by its tag. A Sync shows it by the status idle, and an internal block needs the tag as well.
     let done = if commit.is_some() { committed } else { ran.ready == Some(IDLE) && (committed || !in_block) };
     Ok(attempt(link, ran, done, reply))
 }
@@ -123,6 +134,8 @@ pub(crate) async fn probe_commit(link: &mut Link) -> io::Result<Option<CommitAtt
     else {
         return Ok(None);
     };
+
+    // Only an internal error shows that rollback. Any other error leaves the outcome unknown.
     if Fault::read(error.body()).state != INTERNAL_ERROR {
         return Ok(Some(CommitAttempt::InDoubt));
     }
@@ -130,8 +143,10 @@ pub(crate) async fn probe_commit(link: &mut Link) -> io::Result<Option<CommitAtt
     Ok(Some(CommitAttempt::Refused(ServerError { code: 0, payload: error.frame })))
 }
 
-/// Rolls back instead, and leaves the session's queue as it is. If the connection is lost, the server rolls back by itself.
+/// Rolls the transaction back instead of committing it, and leaves the session's queued messages as they are. If the connection
+/// is lost, the server rolls back by itself.
 pub(crate) async fn roll_back(link: &mut Link) {
+    // An error followed by a Sync rolls back an implicit transaction. A block only becomes failed, and then needs a `ROLLBACK`.
     let mut pipeline = Pipeline::default();
     pipeline.poison();
     pipeline.sync();

@@ -5,6 +5,10 @@
 //! Changes that no statement has returned, such as those of triggers and cascades, show only in the server's row counters. A
 //! table is *unexplained* if those count more changes than were returned. It is *uncaptured* if its changes must be found by a
 //! search (`super::search`).
+//!
+//! Until the commit, a branch has a `Change::Returned` for each row that a statement returned. This module turns those into
+//! `Updated`, `Deleted` and `Resolved` (inserted) changes. A table is *self-contained* if it has no triggers, cascades or user
+//! functions, so that a write to it has no side effects.
 
 use super::environment::compare_index_values;
 use super::{
@@ -44,7 +48,9 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
             branch.specific.uncaptured.insert(name);
         }
     }
-    // A table whose keys have changed unnoticed is scanned, which may need other before images of the remaining tables.
+
+    // Find the before images. If they show that a trigger or cascade has changed a key, that table must be searched. The returned
+    // old values of the other tables are then no longer trusted, so repeat the step.
     let sources = loop {
         drop_uncaptured(branch, &mut after);
         let sources = find_before_images(link, backend, branch).await?;
@@ -53,12 +59,15 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
             None => break sources,
         };
     };
+
+    // Build the changes. `after` so far has only the rows whose keys were updated, and those are kept.
     let moved = std::mem::replace(&mut after, replay(branch, sources)?);
     for (id, row) in moved {
         after.entry(id).or_insert(row);
     }
 
-    // Find the changes that were not returned: by following cascades, or else by a search.
+    // Find the changes that were not returned: by following cascades, or else by a search. Cascades are not tried if a table must
+    // be searched anyway.
     let explained = branch.specific.unexplained.is_empty()
         || branch.specific.uncaptured.is_empty()
             && Box::pin(follow_cascades(link, backend, branch, &mut after)).await?;
@@ -148,6 +157,8 @@ async fn find_before_images(
         HashSet::with_capacity_and_hasher(branch.changes.len(), foldhash::fast::RandomState::default());
     // If nothing else has written, the first statement on a row saw its before image.
     let all_returned = branch.specific.uncaptured.is_empty() && branch.specific.unexplained.is_empty();
+
+    // `left` is a row as a statement has left it. Only the first appearance of each row counts.
     for left in returned_changes(branch).filter(|left| seen.insert((left.table, &left.row.key.bytes))) {
         if left.has_old && all_returned && branch.tables[left.table].as_postgres().self_contained {
             images.returned.push(left.place);
@@ -188,9 +199,14 @@ fn table_with_changed_key(branch: &Branch, fetched: &Before) -> Option<String> {
             continue;
         }
         let key = &left.row.key.bytes;
+
+        // Whether the row existed before this statement: an earlier statement shows that, or else the committed version does.
         let existed = exists
             .insert((left.table, key), !left.gone)
             .unwrap_or_else(|| fetched.contains_key(&(left.table, key.clone())));
+
+        // A row that was updated and not inserted must have existed. For a deleted row, a missing image counts as a changed key
+        // only if the table has unexplained changes.
         let must_have_existed = if left.gone { is_unexplained } else { !left.new };
         if must_have_existed && !existed {
             return Some(entry.name.clone());
@@ -211,7 +227,8 @@ fn replay(branch: &mut Branch, images: BeforeImages) -> Result<AfterImages, Comm
         before.extend(old.map(|old| ((*table, old.key.bytes.clone()), old)));
     }
 
-    // Each returned row follows the newest image of its key.
+    // Each returned row follows the newest image of its key: the result of an earlier statement, or else the before image. A row
+    // without either was inserted.
     let mut after = AfterImages::default();
     after.reserve(branch.changes.len());
     let mut changes = Vec::with_capacity(branch.changes.len());

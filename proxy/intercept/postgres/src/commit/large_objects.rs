@@ -1,4 +1,8 @@
 //! Finds the large objects that a branch has created, and proves that it has changed no other.
+//!
+//! The undo deletes the new objects, and cannot restore one that existed before. `LargeObjectWrites` is what the session has
+//! noted about them. The FunctionCall messages of a driver show which objects it has opened for writing. For SQL there are only
+//! the server's row counters of `pg_largeobject`, which has one row for each *page* of an object.
 
 use super::queries::query_one;
 use crate::{catalog::backend_of, link::Link, transaction::LargeObjectWrites};
@@ -8,6 +12,7 @@ use atone_undo_log::images::postgres::search::{has_own_transaction, is_own_row};
 
 /// New objects usually have the greatest OIDs. Other sessions may have created this many since.
 const NEWEST: u64 = 100;
+/// What an error names in place of a table.
 const WHAT: &str = "large objects";
 
 /// The OIDs of the new objects. Fails if the undo could not restore all large objects by deleting those.
@@ -26,10 +31,13 @@ pub(crate) async fn created_large_objects(
         return changes_existing();
     }
     let resource = link.resource.clone();
+
+    // `newest` is the id of a transaction that began after this one's last write. `is_own_row` needs it as an upper bound.
     let newest = backend_of(&resource).newest_transaction().await.map_err(CommitError::Backend)?;
     let service = &resource.backend.account().user;
 
-    // Find the new objects, each with its number of pages if the counters must be compared with that.
+    // Find the new objects, each with its number of pages if the counters must be compared with that. 262144 is `INV_READ`, a
+    // seek to the end (2) gives the size, and a page holds a quarter of a block.
     let pages = match writes.counted_pages {
         0 => "0",
         _ => {
@@ -38,6 +46,9 @@ pub(crate) async fn created_large_objects(
         }
     };
     let mut rows = Vec::new();
+
+    // Look among the newest objects first, and among all if some are missing. The columns are the OID, the owner, whether the
+    // service account has the owner's rights, and the number of pages.
     for limit in [(writes.created + NEWEST).to_string(), "ALL".to_owned()] {
         let sql = format!(
             "SELECT t.oid, pg_catalog.pg_get_userbyid(t.lomowner), pg_catalog.pg_has_role($1::pg_catalog.name, t.lomowner, 'USAGE'), \
@@ -60,7 +71,8 @@ pub(crate) async fn created_large_objects(
         |column: usize| rows.iter().filter_map(move |row| text_at(row, column)?.parse::<u32>().ok());
     let created = Vec::from_iter(numbers(0));
 
-    // All writes must have gone to those.
+    // All writes must have gone to the new objects. The counters must show no more added pages than those objects have. If the
+    // driver has written to an open object, it must be known to have opened only new ones for writing.
     let has_further_pages = writes.counted_pages > numbers(3).map(u64::from).sum::<u64>();
     let has_opened_other = writes.opened_for_writing.iter().any(|oid| !created.contains(oid));
     let may_have_written_other = writes.opened_for_writing.is_empty() || has_opened_other;
@@ -68,7 +80,8 @@ pub(crate) async fn created_large_objects(
         return changes_existing();
     }
 
-    // A piece that starts within a page overwrites it. The service account sees only the pages of the objects that existed before.
+    // A write that starts within a page overwrites that page, also in a new object. The service account sees only the pages of
+    // the objects that existed before. So this transaction must not be among those that have replaced one of its pages.
     if writes.has_overwritten_page {
         let pages = ["pg_catalog.pg_largeobject t WHERE true".to_owned()];
         let removers = backend_of(&resource).removers(&pages).await.map_err(CommitError::Backend)?;

@@ -1,10 +1,16 @@
-//! The commit of a local transaction outside any global one: it waits until none of its rows has a global lock.
+//! The commit of a local transaction outside any global one: it waits until none of its rows has a global lock. Otherwise it
+//! would overwrite an undecided change, and block that change's rollback.
 //!
-//! Where only a table is known to be written, the table is checked. If some of its rows are locked, it is searched for the rows that
-//! were really written. DDL is checked by the table locks that it holds.
+//! Its writes are collected in a `Branch`, as those of a global transaction are. There are three kinds:
 //!
-//! The tables that DDL has locked ACCESS EXCLUSIVE include those of its cascades and partitions, and the locks keep the
-//! check's answer true.
+//! * A row that a statement has returned, or has named by its key, is checked by that key.
+//! * An *uncaptured* table is known to be written, but its rows are not known, as after a trigger. The whole table is checked. If
+//!   some of its rows are locked, it is searched for the rows that were really written.
+//! * DDL is checked by the table locks that it holds. The tables that it has locked ACCESS EXCLUSIVE include those of its
+//!   cascades and partitions, and the locks keep the check's answer true.
+//!
+//! A *referred* table is one whose rows the transaction may have given new foreign key references. An undo may have to delete
+//! such a row, so these tables are checked too.
 
 use super::{
     evidence::Evidence,
@@ -32,6 +38,9 @@ use std::{collections::BTreeSet, time::Duration};
 ///
 /// Names are matched without their schema, which the session may no longer be allowed to see. Objects created
 /// by a routine are recognized by the age of their catalog rows.
+///
+/// `$1` has the names of the tables that the DDL has altered, one on each line. `age(xmin) <= 0` means that a catalog row is not
+/// older than this transaction. OIDs below 16384 are built in.
 const TAKEN: &str = "SELECT l.relation::pg_catalog.text, CASE WHEN l.mode = 'AccessExclusiveLock' THEN 'exclusive' \
     WHEN n.named THEN 'named' ELSE 'referred' END \
     FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_class c ON c.oid = l.relation \
@@ -43,6 +52,8 @@ const TAKEN: &str = "SELECT l.relation::pg_catalog.text, CASE WHEN l.mode = 'Acc
     AND (l.mode IN ('AccessExclusiveLock', 'ShareRowExclusiveLock') OR l.mode = 'ShareLock' AND n.named) AND l.granted AND l.relation >= 16384";
 
 /// Checks the transaction, and commits it together with the queued messages.
+///
+/// `commit` is the Execute message of the client's `COMMIT`, or `None` if a Sync commits.
 pub(crate) async fn commit_checked(
     link: &mut Link,
     txn: &mut Transaction,
@@ -73,12 +84,14 @@ pub(crate) async fn commit_checked(
 
 /// Waits until no global transaction holds a key of the written rows.
 async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Result<(), CommitError> {
+    // Rows that got only counter updates do not need an exclusive lock. They must be found before the changes are rearranged.
     branch.find_counter_rows();
     if branch.specific.takes_tables {
         check_tables(link, txn, &branch.specific.altered_tables).await?;
     }
 
-    // Check the tables whose written rows are not known. Usually they have no global lock at all.
+    // Check the tables whose written rows are not known. Usually they have no global lock at all. If the statements that named
+    // their rows by key account for all changes of a table, `named` has those keys, and the table is not checked as a whole.
     let named = txn.writes.named.explain(branch);
     let tables =
         Tables { written: branch.specific.uncaptured.clone(), referred: branch.specific.referred.clone() };
@@ -109,6 +122,7 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
                 | CommitError::TooLarge
                 | CommitError::Backend(BackendError::Uncomputed(..) | BackendError::OwnerCode(..)),
             ) => {
+                // The rows cannot be found, so wait for the whole tables.
                 let mut tables = tables;
                 // The server itself keeps new rows apart. Only a value that a branch has freed could be needed by an undo.
                 if only_inserts && link.resource.undecided.are_all_inserts(&tables.tables.written).await {

@@ -5,8 +5,12 @@
 //! undo record and commit in one round trip. Outside one it is only a check that no written row has a global lock (`local`). The
 //! session holds its row locks throughout, so no global transaction can take the rows in between.
 //!
-//! Deferred constraints fire before Register, through `SET CONSTRAINTS ALL IMMEDIATE`. Their writes are then captured,
-//! and their failure is definite.
+//! Deferred constraints fire before the branch is registered, through `SET CONSTRAINTS ALL IMMEDIATE`. Their writes are then
+//! captured, and their failure is definite.
+//!
+//! A transaction is *counted* if the proxy has read the server's row counters, its statistics of changed rows for each table, as
+//! a baseline. A later reading then shows writes that no statement has returned, such as those of triggers
+//! (`transaction::counters`).
 
 mod behind_ddl;
 mod branch;
@@ -42,6 +46,7 @@ pub(crate) async fn commit_writes(
     mut branch: Branch,
     commit: Option<&[u8]>,
 ) -> Result<Committed, End> {
+    // End the period in which a cancel request may reach the server for the client's last statement.
     link.pipeline.close_gate().await;
     // From here on a cancel request would hit the proxy's own statements.
     let _suspended = link.server.cancellable.suspend().await;
@@ -57,8 +62,11 @@ pub(crate) async fn commit_writes(
     Ok(committed)
 }
 
-/// Queues the query that fails if the transaction has written, if that is all which its commit needs. It then commits in the same
-/// round trip.
+/// Queues the *proof*, a query that fails if the row counters show any write, if the commit needs nothing else. Returns whether
+/// it did. The transaction then commits in the same round trip.
+///
+/// The proof suffices for a counted transaction that is believed to have only read. It does not suffice where local writes are
+/// checked, since a write must then be checked against the global locks rather than fail.
 pub(crate) fn queue_proof(link: &mut Link, txn: &Transaction) -> bool {
     let suffices =
         expects_counts(link, txn) && !txn.writes.may_have_written() && !txn.checks_local_writes(link);
@@ -68,8 +76,9 @@ pub(crate) fn queue_proof(link: &mut Link, txn: &Transaction) -> bool {
     suffices
 }
 
-/// Fires deferred triggers and constraints before the last count. Their writes belong to the branch, and their errors come before
-/// Register. `always`: do so even if the catalog shows none, provided that the transaction is counted.
+/// Fires deferred triggers and constraints before the last reading of the row counters. Their writes belong to the branch, and
+/// their errors come before it is registered. `always`: do so even if the catalog shows none, provided that the transaction is
+/// counted.
 pub(crate) async fn fire_deferred(link: &mut Link, txn: &Transaction, always: bool) {
     let is_counted = expects_counts(link, txn);
     let is_branch = txn.binding.is_bound() && txn.writes.may_have_written() && !link.block.has_failed();

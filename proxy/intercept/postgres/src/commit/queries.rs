@@ -11,8 +11,8 @@ use atone_sql::decode_hex;
 use atone_sql::table::{Captured, Table};
 use std::sync::Arc;
 
-/// Returns the isolation level, the tables that the client may not read, and whether policies apply to it. It also switches the transaction
-/// to UTF-8, which the undo record uses.
+/// The first query before a search. Its columns are the isolation level, a switch of the transaction to UTF-8, which the undo
+/// record uses, the tables among `$1` that the client may not read, and whether row security applies to it on any of them.
 const FIRST: &str = "SELECT pg_catalog.current_setting('transaction_isolation'), \
     CASE pg_catalog.current_setting('client_encoding') WHEN 'UTF8' THEN '' \
     ELSE pg_catalog.set_config('client_encoding', 'UTF8', true) END, \
@@ -30,6 +30,9 @@ pub(crate) struct Visibility {
 
 impl Visibility {
     /// Whether a committed row that the transaction does not see is one that it has removed itself.
+    ///
+    /// That does not hold under an older snapshot, which misses rows that others have committed since, nor under a policy that
+    /// hides rows.
     pub(crate) fn shows_removed_rows(&self) -> bool {
         self.isolation == "read committed" && !self.has_row_security
     }
@@ -66,7 +69,8 @@ pub(crate) async fn query_all(
     let ran = link.run_into(&mut pipeline, &mut Vec::new()).await?;
     let Some(FirstError { message: error, .. }) = ran.error else { return Ok(ran.kept) };
     let fault = Fault::read(error.body());
-    // Pass on retryable errors, timeouts and cancels.
+
+    // Pass on retryable errors (SQLSTATE class 40), lock timeouts (55), and statement timeouts and cancels (57).
     if ["40", "55", "57"].iter().any(|class| fault.state.starts_with(class)) {
         return Err(CommitError::Database(ServerError { code: 0, payload: error.frame }));
     }
@@ -92,7 +96,8 @@ pub(crate) async fn check_readable(
     Err(CommitError::Unsearchable(entries.first().map_or_else(String::new, |e| e.name.clone()), why))
 }
 
-/// Decodes rows that a query returned in hexadecimal.
+/// Decodes rows that a query returned as `record_send` in hexadecimal. A row that does not fit the catalog's layout means that
+/// the table has changed.
 pub(crate) async fn decode_rows(
     backend: &Postgres,
     entry: &Entry,

@@ -5,6 +5,12 @@
 //!
 //! An *orphan* is an old row whose foreign key references no row. The undo can restore it only without the server's foreign key
 //! checks.
+//!
+//! A PostgreSQL table is *plain* if its column types, indexes and properties are all on a list of those that the undo is known to
+//! restore. `unlisted` has whatever goes beyond that list. The undo of such a table is *rehearsed*: the service account tries it
+//! with the real before images.
+//!
+//! `suppressible_foreign_keys` is set if the undo may turn the server's foreign key checks off for the table.
 
 use crate::transaction::Branch;
 use atone_proxy_branch::{AfterImages, Change, CommitError};
@@ -54,6 +60,8 @@ pub(crate) async fn check_restorable(
                 return refused(why);
             }
         }
+
+        // A table that is not plain must pass a rehearsal.
         if entry.as_postgres().unlisted.needs_proof()
             && let Some(why) = Box::pin(rehearse(backend, branch, at, &rows)).await?
         {
@@ -99,6 +107,7 @@ async fn rehearse(
     table: usize,
     rows: &[Images<'_>],
 ) -> Result<Option<String>, CommitError> {
+    // Collect all before images, and the kinds of statement that the undo will run.
     let mut statements = std::collections::BTreeSet::new();
     let mut images = Vec::new();
     for change in branch.changes.iter().filter(|change| change.table() == table) {
@@ -147,11 +156,12 @@ fn changed_identity<'b>(branch: &'b Branch, table: usize, after: &AfterImages) -
     entry.identities.iter().find(is_changed).map(String::as_str)
 }
 
-/// A row's state before and after the branch.
+/// A row's state before and after the branch. The second is `None` if the branch has deleted the row.
 type Images<'b> = (&'b Captured, Option<&'b Captured>);
 
 /// The rows of one table that existed before the branch, and that its undo will write.
 fn restored<'b>(branch: &'b Branch, after: &'b AfterImages, table: usize) -> Vec<Images<'b>> {
+    // Only the first change of a row has its state from before the branch. A row that the branch has inserted has none.
     let mut seen = BTreeSet::new();
     let mut rows = Vec::new();
     for change in branch.changes.iter().filter(|change| change.table() == table) {
@@ -198,6 +208,8 @@ async fn find_orphans<'b>(
     };
     for key in &entry.as_postgres().foreign_keys {
         let columns: Vec<usize> = key.columns.iter().filter_map(|(own, _)| table.column(own)).collect();
+
+        // The undo writes the foreign key if it inserts the row again, or if the branch has changed the key's columns.
         let written = |(before, after): &&Images<'b>| {
             !is_known(before)
                 && after.is_none_or(|after| columns.iter().any(|at| before.row.0[*at] != after.row.0[*at]))
@@ -221,11 +233,17 @@ async fn find_orphans<'b>(
 
 /// Whether no order of UPDATEs restores these rows, and one of them would have to be deleted for a moment although
 /// foreign keys reference the table.
+///
+/// For example, row 1 had the unique value 'a' and row 2 had 'b', and the branch has exchanged them. Each row needs the value
+/// that the other one holds.
 fn swaps_unique_values(entry: &Entry, rows: &[Images<'_>]) -> bool {
     let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return false };
     if table.referenced.is_empty() {
         return false;
     }
+
+    // A deferrable key tolerates a duplicate until the commit, and a nullable one can hold NULL meanwhile. Only the other keys
+    // force an order.
     let can_wait = |index: &str| {
         let key = table.uniques.iter().find(|key| key.name == *index);
         layout.deferrable.iter().any(|name| name == index)
@@ -235,11 +253,15 @@ fn swaps_unique_values(entry: &Entry, rows: &[Images<'_>]) -> bool {
         let fixed = row.uniques.iter().filter(|value| !can_wait(&value.index));
         fixed.map(|value| (value.index.clone(), value.bytes.clone())).collect()
     };
+
+    // `holders` maps each such value to the row that has it after the branch.
     let held = |(at, (_, after)): (usize, &Images<'_>)| {
         after.map(values).into_iter().flatten().map(move |v| (v, at))
     };
     let holders: BTreeMap<_, usize> = rows.iter().enumerate().flat_map(held).collect();
-    // A row can be restored once the holders of its old values are.
+
+    // A row can be restored once the holders of its old values are. `waits` counts the rows that each row waits for, and `blocks`
+    // lists the rows that wait for it.
     let mut waits = vec![0; rows.len()];
     let mut blocks = vec![Vec::new(); rows.len()];
     for (at, (before, _)) in rows.iter().enumerate() {

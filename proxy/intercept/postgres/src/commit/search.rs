@@ -1,15 +1,15 @@
-//! Finds uncaptured changes at commit, in the tables that the counters named. It compares the transaction's view with the service
-//! account's.
+//! Finds at commit the *uncaptured* changes: those that no statement has returned, such as the writes of a trigger or function.
 //!
-//! A row was written by this transaction if the transaction sees it and its creator is still in progress. A row was deleted by it if
-//! it is visible outside both before and after the query, but not inside. That second test needs READ COMMITTED, and a client from
-//! which no policy hides rows.
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). They show which tables
+//! have such changes, but not which rows. The search compares what the client's transaction sees of those tables with what the
+//! service account sees, which is their committed state:
 //!
-//! The search first looks only where the rows probably are. If that finds as many row versions as the server has counted, it has
-//! found all. Otherwise it scans the table.
+//! * This transaction has written a row if it sees the row, and the row's creator (`xmin`) is still in progress.
+//! * It has deleted a row if the service account sees the row both before and after the query, and the transaction does not. That
+//!   test needs READ COMMITTED, and a client from which no policy hides rows.
 //!
-//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). They show that a trigger
-//! or function has changed a table, but not which rows.
+//! The search first *guesses*: it reads only the newest rows, and those with values that the transaction has mentioned. If that
+//! finds as many row versions as the server has counted, it has found all (`super::evidence`). Otherwise it scans the table.
 
 use super::{
     evidence::Evidence,
@@ -83,7 +83,8 @@ pub(crate) async fn search_tables(
     let mut search =
         Search { link, backend, newest: newest.map_err(CommitError::Backend)?, visibility: visibility? };
 
-    // The rows of one table may lead to those of another, so the near guess is repeated while it succeeds somewhere.
+    // `open` has the tables that are not solved yet. The rows of one table may lead to those of another, so the near guess is
+    // repeated while it succeeds somewhere. The same is then done with the far guess.
     let mut found = Vec::new();
     let mut range = NEAR;
     while !open.is_empty() {
@@ -143,6 +144,9 @@ impl Search<'_> {
                 return Ok(None);
             };
             let table = table_of(entry)?;
+
+            // With an ascending key, the greatest keys lead to the new rows, so the near guess does not read the last pages. The
+            // newest rows are read only if the transaction has created versions.
             let pages = if has_ascending_key(table) && range.rows == NEAR.rows { 0 } else { range.pages };
             let newest =
                 (counted.created > 0).then_some(Newest { rows: counted.created + range.rows, pages });
@@ -162,6 +166,8 @@ impl Search<'_> {
         if seen(&found).created < counted.created {
             return Ok(None);
         }
+
+        // Only a delete, or an update of a key, needs the costlier search for rows that have vanished.
         if seen(&found).removed < counted.removed && self.visibility.shows_removed_rows() {
             self.add_removed_rows(&mut found, &conditions).await?;
         }
@@ -183,6 +189,8 @@ impl Search<'_> {
     async fn scan(&mut self, entries: &[Arc<Entry>], needs_images: bool) -> Result<Vec<Found>, CommitError> {
         let Some(first) = entries.first() else { return Ok(Vec::new()) };
         let refused = |why: String| Err(CommitError::Unsearchable(first.name.clone(), why));
+
+        // Where the mode allows XA, a large table is not scanned. This error makes the branch an XA branch instead.
         if needs_images
             && self.link.resource.backend.mode().may_prepare()
             && let Some(name) = texts(query_one(self.link, LARGE, &[&oids(entries)], entries).await?)
@@ -242,6 +250,9 @@ impl Search<'_> {
         conditions: &[String],
     ) -> Result<(), CommitError> {
         let entries = Vec::from_iter(found.iter().map(|part| part.entry.clone()));
+
+        // A committed row that this transaction has removed has an `xmax`. The service account lists the rows with one, by their
+        // positions (`at`) and the transactions that inserted them (`by`).
         let mut queries = Vec::new();
         for (entry, condition) in entries.iter().zip(conditions) {
             let table = table_of(entry)?;
@@ -278,6 +289,7 @@ fn table_is_locked(entry: &Entry) -> CommitError {
     )
 }
 
+/// The table's description. Fails if an undo could not restore the table.
 fn table_of(entry: &Entry) -> Result<&Table, CommitError> {
     entry.restorable().map_err(|why| CommitError::Unsearchable(entry.name.clone(), why))
 }

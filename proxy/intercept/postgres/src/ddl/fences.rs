@@ -1,8 +1,20 @@
-//! Local statements that cannot be checked at commit, and so run behind a fence (`atone_proxy_isolation::fence`)
-//! until their transaction ends: procedures that commit, FunctionCall messages, cursors WITH HOLD, and DDL.
+//! Protects the local statements that cannot be checked at their commit: procedures that commit, FunctionCall messages, cursors
+//! WITH HOLD, and DDL. They run behind a fence (`atone_proxy_isolation::fence`) until their transaction ends.
 //!
-//! A *fence* keeps global transactions out of whole tables. A statement's *reach* is the tables that it may write. DDL first
-//! waits for its *turn* in the lock queue (`super::turns`).
+//! A *fence* keeps global transactions out of whole tables. A statement's *reach* is the tables that it may write, which the
+//! service account finds from the names in its text and the session's search path. DDL first waits for its *turn* in the lock
+//! queue (`super::turns`).
+//!
+//! A statement's plan says what it needs, as a `Need`:
+//!
+//! * `Fence(Follow::Writes)`: a procedure, which needs a fence only if it can commit.
+//! * `Fence(Follow::Parts)`, `Fence(Follow::Schemas)`: DDL on an index or type, or on a schema. The fence covers the tables that
+//!   have that index or type, or are in that schema.
+//! * `Call`: a function, which gets a fence whether or not it commits.
+//! * `Cursor`: a cursor WITH HOLD, whose query runs inside the `COMMIT`. It needs a fence if it is known to write.
+//! * `Turn`: DDL with `CONCURRENTLY`. It gets a turn and no fence, so that others can keep writing.
+//!
+//! The message tags here are `Q` (Query), `P` (Parse), `B` (Bind), `E` (Execute), `S` (Sync) and `F` (FunctionCall).
 
 use super::{
     queue::{may_have_ddl, queue_ddl},
@@ -33,13 +45,15 @@ pub(crate) struct Fences {
     /// How many of those fences belong to statements that have succeeded.
     succeeded: usize,
     turns: Turns,
-    /// How many transactions the client had ended when the latest fence or turn was requested.
+    /// How many transactions the client had ended before the statement of the latest fence or turn. Once it has ended more, that
+    /// statement's transaction is over.
     raised_after: u64,
     /// The search path, if nothing has run since it was queried.
     path: Option<String>,
 }
 
 impl Fences {
+    /// Whether the session has a fence or a turn, which `lift` must end.
     pub(crate) fn any(&self) -> bool {
         !self.standing.is_empty() || self.turns.any()
     }
@@ -49,7 +63,8 @@ impl Fences {
         !self.standing.is_empty()
     }
 
-    /// Raises the fences for a Query, Bind or FunctionCall. `begins_batch`: it is the first message after a ReadyForQuery.
+    /// Raises the fences that a client message needs. `about` has its statements. `begins_batch`: it is the first message after a
+    /// ReadyForQuery.
     pub(crate) async fn raise(
         &mut self,
         link: &mut Link,
@@ -60,6 +75,8 @@ impl Fences {
     ) -> Result<(), Stop> {
         let tag = message.tag;
         let body = message.body();
+
+        // These messages run something, which may change the search path.
         if matches!(tag, b'E' | b'S' | b'Q') {
             self.path = None;
         }
@@ -139,11 +156,15 @@ impl Fences {
             return Ok(());
         }
         let procedure = need == Need::Fence(Follow::Writes);
-        // A procedure that cannot be looked up counts as one that commits, and gets the fence.
+
+        // Inside `BEGIN` a procedure cannot commit, so the check at the commit suffices. A procedure that cannot be looked up
+        // counts as one that commits, and gets the fence.
         if procedure && (link.block.is_explicit() || !backend.commits(text).await.unwrap_or(true)) {
             return Ok(());
         }
-        // These statements must be first in their pipeline, so the query gets its own Sync. It runs only where that ends nothing.
+
+        // Query the search path. These statements must be first in their pipeline, so the query gets its own Sync. It runs only
+        // where that Sync ends nothing of the client's: no message is queued or awaits a Sync, and no portal may be open.
         if begins_batch
             && !link.batch.awaits_sync()
             && !link.batch.has_unknown_portals()
@@ -155,7 +176,8 @@ impl Fences {
             return Ok(());
         }
 
-        // Find the tables that it can reach.
+        // Find the tables that it can reach. If the search path is still unknown, get it within the pipeline, except for DDL with
+        // `CONCURRENTLY`, before which nothing may run.
         let path = match self.path.take() {
             None if need != Need::Turn => path_within(link, txn).await?,
             path => path,
@@ -207,8 +229,9 @@ impl Fences {
         let is_over = match link.block.status() {
             _ if link.skips() => return,
             IDLE => true,
-            // After COMMIT AND CHAIN, another block is open.
+            // The transaction has ended, but another block is open, as after `COMMIT AND CHAIN`.
             _ if link.block.ends() > self.raised_after => true,
+            // A `ROLLBACK TO` may still save the earlier statements, so their fences stay.
             FAILED => false,
             _ => {
                 self.succeeded = self.standing.len();

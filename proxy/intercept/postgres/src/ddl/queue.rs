@@ -5,6 +5,9 @@
 //!
 //! DDL in a function is predicted from its body. Running the function again after a conflict could repeat effects that a rollback
 //! leaves.
+//!
+//! A table's *neighbours* are the tables that foreign keys connect it with. DDL is *additive* if undo records from before it
+//! still apply after it, as after adding a nullable column.
 
 use super::turns::{Kind, Turns, Wanted};
 use crate::{
@@ -36,6 +39,8 @@ struct Found {
 }
 
 impl Found {
+    /// Collects the DDL of these statements: their own, that of a `DO` block, and that of the routines which they call. DDL with
+    /// `CONCURRENTLY` is left out, since `super::fences` takes its turn.
     async fn within(link: &Link, statements: &[Arc<Statement>]) -> Self {
         let mut found = Self { is_additive: true, ..Self::default() };
         for statement in statements {
@@ -49,6 +54,8 @@ impl Found {
                 definition.nested.iter().for_each(|nested| found.add(nested));
             } else if !definition.may_define {
                 for (routine, nested) in &link.effects_of(statement).reached.nested_ddl {
+                    // A routine that has queued lately is skipped. If it is called often and seldom runs its DDL, it would stall
+                    // its tables.
                     if link.resource.ddl.routine_queues(*routine) {
                         found.add(nested);
                     }
@@ -58,6 +65,8 @@ impl Found {
         found
     }
 
+    /// Adds the DDL of a routine or `DO` block. It never counts as additive. If it may lock tables that it does not name, those
+    /// may be any tables.
     fn add(&mut self, nested: &NestedDdl) {
         self.relations.extend(nested.relations.iter().cloned());
         (self.is_additive, self.reaches_further) = (false, true);
@@ -82,6 +91,8 @@ pub(crate) async fn queue_ddl(
 ) -> Result<(), Stop> {
     let resource = link.resource.clone();
     let Some(first) = statements.first() else { return Ok(()) };
+
+    // Without readable names or a coordinator there is no turn to take, and a read-only server refuses the DDL.
     let is_legible = statements.iter().all(|statement| statement.is_utf8());
     if !is_legible || !resource.coordinator.connected() || resource.backend.is_read_only() {
         return Ok(());
@@ -119,10 +130,11 @@ pub(crate) async fn queue_ddl(
         Err(CheckError::Call(error) | CheckError::Unskippable(error)) => *error,
     };
     match error {
-        // An index or a trigger does not concern the rows that reference its table.
+        // The conflict is only with a transaction that references a row of the table. An index or a trigger does not concern
+        // that.
         CallError::Refused(Refusal::Conflict { key, .. })
             if key.index().starts_with(EXISTENCE) && first.starts_with(&["CREATE"]) => {}
-        // The DDL of a routine may not run at all.
+        // Only a DDL statement itself fails here. The DDL of a routine may not run at all.
         error if is_alone && first.plan.definition.on_tables.is_some() => {
             return Err(ClientError::ddl(&error).into());
         }

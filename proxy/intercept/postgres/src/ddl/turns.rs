@@ -1,14 +1,17 @@
 //! The turns that a local transaction's DDL has got in the lock queue (`atone_proxy_isolation::ddl_queue`).
 //!
-//! DDL keeps its table locks until the commit, and no undo can run there meanwhile. A later statement of the same migration could
-//! therefore not wait for a global transaction that needs one of those tables. So a migration first closes the whole database: the
-//! present global transactions finish, and new ones wait briefly.
+//! A *turn* is the DDL's place in that queue for some tables. It has up to three steps:
 //!
-//! A smaller closure would not do, because the migration's later statements are not known when it takes its first table
-//! lock. The closure is brief, so that a long migration does not stop unrelated tables.
+//! 1. A *closure* makes those global transactions wait that do not use the tables yet.
+//! 2. The DDL *drains* the tables: it waits for their present users to finish.
+//! 3. A *fence* keeps global transactions out of the tables while the DDL runs.
 //!
-//! A *turn* is the DDL's place in that queue for some tables. A *closure* makes global transactions wait that do not use a table
-//! yet, so that the present ones can finish. A *fence* keeps global transactions out of whole tables.
+//! DDL keeps its table locks until the commit, and no undo can run there meanwhile. A later statement of the same transaction, a
+//! *migration*, could therefore not wait for a global transaction that needs one of those tables. So a migration first closes the
+//! whole database: the present global transactions finish, and new ones wait briefly.
+//!
+//! A smaller closure would not do, because the migration's later statements are not known when it takes its first table lock. The
+//! closure is brief, so that a long migration does not stop unrelated tables.
 
 use crate::{catalog::backend_of, link::Link};
 use atone_protocol::FENCE;
@@ -48,7 +51,7 @@ pub(crate) struct Wanted {
     pub kind: Kind,
     /// No other statement shares its transaction.
     pub is_alone: bool,
-    /// The DDL may lock the neighbours of its tables.
+    /// The DDL may also lock the tables that foreign keys connect with its own.
     pub reaches_further: bool,
     /// The DDL may lock any table.
     pub is_computed: bool,
@@ -116,12 +119,15 @@ impl Turns {
             await_open_transactions(session, &names, wait.min(BRIEF_CLOSURE)).await;
         }
         let taken = match kind {
+            // Undo records stay usable, so only open local transactions are awaited, and not the holders of global locks.
             Kind::Additive if is_alone => {
                 queued.await_open_transactions(wait).await;
                 Ok(())
             }
+            // Others may keep writing, so there is no fence.
             Kind::Online => queued.drain(wait).await,
-            // The database is drained as far as it will be.
+            // The table locks will last until the migration commits. The database is drained as far as it will be, so take a
+            // fence only if that needs no wait.
             Kind::Additive => queued.fence(Duration::ZERO, interrupt, Victim::Transaction).await.or(Ok(())),
             Kind::LocksTables | Kind::ChangesParts => {
                 queued.fence(wait, interrupt, Victim::Transaction).await
@@ -136,14 +142,19 @@ impl Turns {
 
     /// Closes the database for a statement that may be followed by others, or whose tables are not all known.
     async fn close_database(&mut self, session: DdlSession<'_>, wanted: &Wanted, wait: Duration) {
+        // An earlier closure is renewed once it has reopened, unless this DDL is additive.
         let is_due = match &self.database {
             Some(closure) => !closure.is_closed() && wanted.kind != Kind::Additive,
             None => !wanted.is_alone || wanted.reaches_further,
         };
         let resource = session.resource;
+
+        // Known tables that no global transaction uses need no closure.
         if !is_due || !wanted.is_computed && !is_enlisted(resource, &wanted.family).await {
             return;
         }
+
+        // The table name `FENCE` stands for the whole database.
         let closure = Closure::new(&resource.coordinator, resource.backend.name(), session.id, [FENCE]);
         let closure = self.database.insert(closure);
         let limit = wait.min(if wanted.is_computed { BRIEF_CLOSURE } else { OPTIONAL_WAIT });
@@ -192,6 +203,8 @@ async fn await_open_transactions(session: DdlSession<'_>, tables: &[&str], limit
         let mut open = users().await;
         while !open.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
+
+            // Transactions that have begun since are not awaited, so the set only shrinks.
             open = &open & &users().await;
         }
     };
@@ -200,7 +213,7 @@ async fn await_open_transactions(session: DdlSession<'_>, tables: &[&str], limit
     }
 }
 
-/// Whether global transactions use one of these tables.
+/// Whether one of these tables is *enlisted*: a global transaction has written or locked it lately. True if that is not known.
 async fn is_enlisted(resource: &Resource, Family { tables, children, parents }: &Family) -> bool {
     let enlisted = resource.backend.enlisted_tables().await;
     enlisted.map_or(true, |enlisted| {

@@ -1,4 +1,10 @@
 //! Makes a global transaction wait before it starts to use a table that DDL has closed (`atone_proxy_isolation::closure`).
+//!
+//! DDL *closes* its tables before it runs, so that their present users can finish without new ones arriving. The name `FENCE`
+//! stands for the whole database. A statement waits by requesting a shared global lock for each closed table that it uses.
+//!
+//! A local transaction that already has the server's lock on a closed table is *ahead* of the DDL. The DDL must wait for it, so
+//! it goes on.
 
 use crate::{
     catalog::backend_of,
@@ -38,7 +44,8 @@ pub(crate) async fn await_ddl(
     {
         return Ok(());
     }
-    // A Parse takes the table's lock, but does not join.
+
+    // A Parse takes the table's lock before its tag has joined the session to a global transaction, so the tag is read here too.
     let tagged = || Some(tag::read(about.carried()?, &[]).ok()??.xid);
     let Some(xid) = txn.binding.joined().or_else(tagged) else { return Ok(()) };
     // During a wait for the whole database, a migration closes further tables.
@@ -64,6 +71,7 @@ async fn await_tables(
     xid: Xid,
     mentioned: Vec<Mentioned>,
 ) -> Result<(), Stop> {
+    // A name with its schema is taken to mean that table. The client's session resolves any other.
     let mut tables = Vec::new();
     let place = Place::before_message(link);
     for one in mentioned {
@@ -81,7 +89,8 @@ async fn await_tables(
         }
     }
 
-    // A transaction that has a lock on a closed table is ahead of the DDL, and must not wait for it.
+    // A transaction that has a lock on a closed table is ahead of the DDL, and must not wait for it. Only one that is older than
+    // the closure can be ahead. It always is if the whole database is closed.
     let mut has_lock = false;
     if tables.iter().any(|table| table.was_closed_during(txn.binding.activity())) {
         let closed = Vec::from_iter(link.resource.ddl.closed.list().into_keys()).join("\n");
@@ -90,7 +99,9 @@ async fn await_tables(
     let is_ahead =
         |one: &Mentioned| one.was_closed_during(txn.binding.activity()) && (has_lock || one.table == FENCE);
     let keys = keys_to_await(tables, xid, is_ahead, &mut txn.reservations);
-    // The server would make it wait for the table's lock without a limit, unless the session has set one.
+
+    // The server would make it wait for the table's lock without a limit, unless the session has set one. A timeout below the
+    // proxy's default counts as set.
     let default = link.resource.lock_wait;
     let limit = |timeout| if timeout < default { timeout } else { MAX_WAIT };
     let has_waited = await_keys(link, txn, Some(xid), keys.clone(), Instant::now(), limit, place).await?;

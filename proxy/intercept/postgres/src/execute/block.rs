@@ -2,6 +2,13 @@
 //!
 //! A *block* is a transaction between BEGIN and COMMIT. The proxy opens an *internal* one where the client has none. The *write
 //! set* is the record of what the local transaction has written.
+//!
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). Their first reading in a
+//! transaction is the *baseline*, and a later reading shows what has been written since.
+//!
+//! Messages for the server are queued in `link.pipeline`, and `send` runs the queue. After an error the client's messages are
+//! skipped until its Sync. `link.skips()` is then true, and `link.proceed()?` stops. `frame` is always the Execute message of the
+//! client's statement, and `chain` says that it has `AND CHAIN`.
 
 use crate::{
     commit::{Committed, FailedCommit, commit_action, commit_writes, fire_deferred, queue_proof},
@@ -42,13 +49,14 @@ pub(crate) async fn run_commit(
         return end_refused(link, txn).await;
     }
 
-    // Complete the write set: fire deferred triggers, and read the row counters.
+    // Complete the write set: fire deferred triggers, and read the row counters. A transaction that should only have read gets
+    // the *proof* instead, a query that fails if it has written and that goes out with the `COMMIT`.
     count_what_is_deferred(link, txn).await;
     if !queue_proof(link, txn) {
         fire_deferred(link, txn, true).await;
         match txn.checks_local_writes(link) || !link.resource.backend.mode().may_prepare() {
             true => check_before(link, txn).await?,
-            // An XA branch does not run the client's COMMIT.
+            // An XA branch does not run the client's `COMMIT`, so its Parse and Bind must not stay queued.
             false => check_counters(link, txn).await?,
         }
     }
@@ -58,6 +66,8 @@ pub(crate) async fn run_commit(
         txn.add_large_objects_to_branch();
         let has_changes = txn.binding.open_branch.has_published
             || txn.writes.branch.as_ref().is_some_and(Branch::has_writes);
+
+        // The server turns the `COMMIT` of a failed block into a rollback, without an error. Record that these writes are lost.
         if has_changes && link.block.has_failed() {
             txn.binding.write_log.commit_became_rollback();
         }
@@ -107,6 +117,8 @@ async fn commit_written(
     match commit_writes(link, txn, branch, Some(frame)).await? {
         Committed::Yes { reply, prepared_at } => {
             link.reply.bytes.extend(reply);
+
+            // `PREPARE TRANSACTION` has no `AND CHAIN`, so the proxy begins the next transaction.
             if let Some(level) = prepared_at.filter(|_| chain) {
                 link.query_with_sync(&format!("BEGIN ISOLATION LEVEL {level}")).await?;
             }
@@ -131,6 +143,7 @@ async fn end_refused(link: &mut Link, txn: &mut Transaction) -> Result<(), Stop>
     Err(Stop::Skipped)
 }
 
+/// Runs a `ROLLBACK`, and drops the write set.
 pub(crate) async fn run_rollback(
     link: &mut Link,
     txn: &mut Transaction,
@@ -150,7 +163,10 @@ pub(crate) async fn run_rollback(
     Ok(send_last(link, txn).await?)
 }
 
-/// Whether an open branch has written nothing after all. Its rollback must then not fail a commit that waits for it.
+/// Whether an open branch has written nothing after all. Its rollback must then not fail a global commit that waits for it.
+///
+/// A branch is also opened by a statement that only might write, such as a function call. The server gives a transaction an id at
+/// its first write, so one without an id has only read.
 async fn has_only_read(link: &mut Link, txn: &mut Transaction) -> Result<bool, End> {
     const UNWRITTEN: &str = "SELECT 1 WHERE pg_catalog.txid_current_if_assigned() IS NULL";
     let open = &txn.binding.open_branch;
@@ -162,7 +178,8 @@ async fn has_only_read(link: &mut Link, txn: &mut Transaction) -> Result<bool, E
     Ok(held.query_results.first().is_some_and(|rows| !rows.is_empty()))
 }
 
-/// Runs SAVEPOINT or RELEASE, and then `follows` it in the branch. Earlier changes must be counted now, to separate them from later ones.
+/// Runs `SAVEPOINT` or `RELEASE`, and then calls `follows`, which does the same in the branch. The row counters must be read now,
+/// to separate earlier changes from later ones.
 pub(crate) async fn run_savepoint(
     link: &mut Link,
     txn: &mut Transaction,
@@ -186,7 +203,8 @@ pub(crate) async fn run_savepoint(
     Ok(())
 }
 
-/// With an unknown savepoint name, a later ROLLBACK TO may undo any of the rows so far. Their tables are checked whole.
+/// Runs a `SAVEPOINT` whose name the proxy cannot parse. A later `ROLLBACK TO` may undo any of the rows so far, so their tables
+/// are checked whole.
 pub(crate) async fn run_unnamed_savepoint(
     link: &mut Link,
     txn: &mut Transaction,
@@ -200,6 +218,7 @@ pub(crate) async fn run_unnamed_savepoint(
     Ok(())
 }
 
+/// Runs `ROLLBACK TO SAVEPOINT`, and drops the changes since that savepoint from the write set.
 pub(crate) async fn roll_back_to(
     link: &mut Link,
     txn: &mut Transaction,
@@ -210,6 +229,8 @@ pub(crate) async fn roll_back_to(
     send_last(link, txn).await?;
     link.proceed()?;
     link.block.recovered();
+
+    // The rollback also reverts settings and frees locks, so the cached meanings of table names and the baseline no longer hold.
     txn.targets.expire();
     txn.writes.row_locks_freed();
     txn.writes.counters.forget_within();

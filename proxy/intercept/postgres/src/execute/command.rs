@@ -1,4 +1,8 @@
 //! Runs the statements that change the state of the session or of its transaction, and follows their effects.
+//!
+//! `txn.targets` caches which table each name means in this session, so a statement that may change that must clear it. Messages
+//! for the server are queued in `link.pipeline`, and `send` runs the queue. After an error the client's messages are skipped
+//! until its Sync. `link.skips()` is then true, and `link.proceed()?` stops.
 
 use super::{
     block::{begin_block, roll_back_to, run_commit, run_rollback, run_savepoint},
@@ -12,6 +16,7 @@ use crate::{
     transaction::Transaction,
 };
 
+/// Runs one such statement: a setting, a reset, transaction control, or DDL on a temporary object.
 pub(crate) async fn run_command(
     link: &mut Link,
     txn: &mut Transaction,
@@ -32,6 +37,7 @@ pub(crate) async fn run_command(
         Command::Begin => begin_block(link, frame),
         Command::Commit { chain } => run_commit(link, txn, frame, chain).await,
         Command::Rollback { chain } => run_rollback(link, txn, frame, chain).await,
+        // A `COMMIT` or `ROLLBACK` where writes are not checked.
         Command::End { chain } => {
             link.pipeline.pass(frame, Expected::Execute);
             link.block.ended(chain);
@@ -55,10 +61,12 @@ async fn set(
     statement: &Statement,
     frame: &[u8],
 ) -> Result<(), Stop> {
-    // SET CONSTRAINTS fires deferred triggers.
+    // `SET CONSTRAINTS` fires deferred triggers, whose writes the server's row counters must show.
     count_what_is_deferred(link, txn).await;
     txn.targets.forget(statement);
     link.pipeline.pass(frame, Expected::Execute);
+
+    // It may drop the proxy's own prepared statements too.
     if statement.starts_with(&["DEALLOCATE"]) {
         send(link, txn).await?;
         link.statements.own.forget_all();
@@ -66,6 +74,7 @@ async fn set(
     Ok(())
 }
 
+/// Runs `RESET ALL`.
 async fn reset_all(
     link: &mut Link,
     txn: &mut Transaction,
@@ -73,7 +82,8 @@ async fn reset_all(
     frame: &[u8],
 ) -> Result<(), Stop> {
     txn.targets.forget(statement);
-    // It also clears the baseline that is stored in a setting.
+
+    // The baseline of the row counters is stored in a setting, which this clears. So compare them with it first.
     check_counters(link, txn).await?;
     link.proceed()?;
     link.pipeline.pass(frame, Expected::Execute);
@@ -86,6 +96,7 @@ async fn reset_all(
     Ok(())
 }
 
+/// Runs `DISCARD ALL`, which drops the prepared statements and portals, and ends the binding to a global transaction.
 async fn discard_all(
     link: &mut Link,
     txn: &mut Transaction,

@@ -3,6 +3,13 @@
 //! The server treats them as an implicit block: VACUUM is refused, LOCK TABLE and DECLARE CURSOR work, and a
 //! procedure cannot commit. Run one by one in the extended protocol they are no block, so the proxy opens one
 //! where the difference could show.
+//!
+//! That block is *internal*: the client does not see its `BEGIN` and `COMMIT`. The query may also have transaction control of its
+//! own, as in `INSERT …; COMMIT; SELECT …`. On a direct connection that `COMMIT` commits the `INSERT`, with the notice "there is
+//! no transaction in progress". The proxy gives the client the same notices and errors, by *provoking* them from the server.
+//!
+//! Messages for the server are queued in `link.pipeline`, and `send` runs the queue. After an error the client's messages are
+//! skipped until its Sync. `link.skips()` is then true, and `link.proceed()?` stops.
 
 use super::block::run_commit;
 use crate::{
@@ -63,6 +70,8 @@ impl MultiStatement {
             Class::Commit { chain: false } => {
                 return commit_without_block(link, txn).await.map(|()| Step::Done);
             }
+
+            // The server refuses savepoints and `AND CHAIN` in an implicit block.
             Class::Savepoint(_)
             | Class::RollbackTo(_)
             | Class::Release(_)
@@ -70,6 +79,7 @@ impl MultiStatement {
             | Class::Commit { .. } => {
                 return out_of_block(link, txn, &next.text).await.map(|()| Step::Done);
             }
+            // The `PREPARE TRANSACTION` itself comes next. It gets the saved notice, and the block counts as the client's.
             _ if prepares && stretch.is_empty() => {
                 send(link, txn).await?;
                 link.proceed()?;
@@ -140,6 +150,7 @@ async fn commit_without_block(link: &mut Link, txn: &mut Transaction) -> Result<
 /// Sends COMMIT as the second of two statements. The notice must come from a multi-statement query, because it names its source
 /// location. `tagged`: the client also gets the command tag.
 async fn provoke_notice(link: &mut Link, tagged: bool) -> Result<(), End> {
+    // The closure selects the messages to forward: only the second CommandComplete (`C`), which is that of the `COMMIT`.
     let mut is_first = true;
     link.simple_query(&format!("{NOTHING};COMMIT"), |tag| {
         tag == b'C' && !std::mem::take(&mut is_first) && tagged
@@ -153,6 +164,8 @@ async fn out_of_block(link: &mut Link, txn: &mut Transaction, text: &str) -> Res
     send(link, txn).await?;
     link.proceed()?;
     abandon(link, txn).await?;
+
+    // The appended `EXECUTE` makes this a multi-statement query, and would fail if it were reached.
     Ok(link
         .simple_query(&format!("{text}\n;EXECUTE \"atone refused the statement before\""), |_| false)
         .await?)

@@ -10,6 +10,7 @@ use crate::{
     transaction::Transaction,
 };
 
+/// Runs such a write. It returns no keys, so the server's row counters must show which tables it has changed.
 pub(crate) async fn write_with_rules(
     link: &mut Link,
     txn: &mut Transaction,

@@ -32,6 +32,7 @@ pub(crate) async fn run_on_session_object(
         SessionObject::Table | SessionObject::HeldCursor => {
             !link.effects_of(statement).reached.leads_to_write
         }
+        // The statement drops, empties, indexes or analyzes tables, all of which must be temporary.
         SessionObject::NamedTables => names_only_temporary_tables(link, txn, statement).await?,
     };
     link.proceed()?;
@@ -49,7 +50,8 @@ pub(crate) async fn run_on_session_object(
         link.ensure_block();
     }
 
-    // The counters separate this statement's changes to the system catalogs from those of all others, which are refused.
+    // Read the server's row counters before and after the statement. That separates its changes to the system catalogs from those
+    // of all other statements, which are refused.
     rely_on_counts(link, txn, false);
     check_counters(link, txn).await?;
     link.proceed()?;
@@ -62,6 +64,7 @@ pub(crate) async fn run_on_session_object(
     Ok(check_counters(link, txn).await?)
 }
 
+/// Whether the statement names tables, and none of them is a permanent one in this session.
 async fn names_only_temporary_tables(
     link: &mut Link,
     txn: &mut Transaction,

@@ -20,7 +20,8 @@ const AFTER_PARSING: &str = "exec_parse_message";
 pub(crate) async fn check_syntax(link: &mut Link, query: &Query) -> Result<bool, End> {
     let name = own_name();
     let mut first_error = None;
-    // In a failed block every Parse fails, so only the kind of error tells.
+
+    // In a failed block every Parse fails, so this check is skipped. Only the kind of error that the next step gets tells there.
     if !link.block.has_failed() {
         queue_syntax_check(link, &name, query);
         let Some(FirstError { message: error, .. }) = link.run_internal().await?.error else {
@@ -29,16 +30,20 @@ pub(crate) async fn check_syntax(link: &mut Link, query: &Query) -> Result<bool,
         first_error = Some(error.frame.to_vec());
         link.pipeline.sync();
     }
-    // The original text gives the error with the right position. It never runs.
+
+    // Parse the original text, which gives the error with the right position. It never runs.
     link.pipeline.parse(&name, query.raw(), &[], ReplyAction::DropExceptDiagnostics);
     link.pipeline.close(b'S', &name);
     link.pipeline.sync();
     let mut messages = Vec::new();
     let mut ran = link.pipeline.run(&mut link.server, &mut link.client, &mut messages).await?;
     link.observe(&mut ran);
+
+    // The syntax is right if the Parse has succeeded, or has failed only after parsing.
     if ran.error.is_none_or(|error| Fault::read(error.message.body()).routine == AFTER_PARSING) {
         link.reply.keep_async(&messages);
-        // A cancel request may have hit the first check.
+
+        // The first check has then failed for another reason, such as a cancel request. The client gets that error.
         let Some(error) = first_error else { return Ok(true) };
         messages = error;
     }

@@ -1,7 +1,18 @@
-//! Runs a query as the client has sent it, without added columns.
+//! Runs a statement as the client has sent it, without added columns.
 //!
-//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). They reveal what the
-//! query writes, or prove that it writes nothing.
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). Their first reading in a
+//! transaction is the *baseline*, and a later reading shows what has been written since. They reveal what the statement writes,
+//! or prove that it writes nothing. `begin_counting` takes the baseline. `rely_on_counts` also notes that only the counters will
+//! show this statement's writes.
+//!
+//! `Watch` says how the writes are found:
+//!
+//! * `Untracked`: not at all.
+//! * `Read`: in a global transaction the counters prove that there are none.
+//! * `LockingRead`: a local read whose locked rows cannot be identified. It is counted if it calls functions.
+//! * `ByText`: the statement belongs to an XA branch, and changes only the tables that it names.
+//! * `Counted`: only the counters reveal them, as for `MERGE`, `COPY`, `CALL` and `EXECUTE`.
+//! * `Unparsed`: a local statement that is not analysed, such as DDL. It is counted if it may write.
 
 use super::block::run_unnamed_savepoint;
 use crate::{
@@ -20,7 +31,8 @@ use atone_sql::{
     postgres::{Class, Counted},
 };
 
-/// Fails if the proxy has aborted the block, unless the statement ends it.
+/// Fails if the proxy has aborted the block, unless the statement ends it. Otherwise notes that the statement is about to be
+/// queued.
 pub(crate) fn admit_statement(link: &mut Link, statement: &Statement) -> Result<(), Stop> {
     link.proceed()?;
     if statement.ends_transaction() {
@@ -120,9 +132,11 @@ async fn prepare_counted(
     // In a block the server refuses a procedure's own COMMIT.
     let may_commit = *how == Counted::Procedure && !link.block.is_open();
     match how {
+        // The session may write only under an xid, and the procedure's own commit would come before that check.
         _ if may_commit && !is_global && link.settings.requires_xid => {
             return Err(ClientError::xid_required(None).into());
         }
+        // Where XA is allowed, the procedure runs in a block of the proxy. Otherwise it is refused.
         _ if may_commit && is_global && link.resource.backend.mode().may_prepare() => link.ensure_block(),
         _ if may_commit && is_global => {
             return Err(error::unprotected(

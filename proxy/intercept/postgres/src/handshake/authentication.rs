@@ -1,4 +1,8 @@
 //! Relays the startup packet and the authentication exchange, up to the first ReadyForQuery.
+//!
+//! The server's messages here are `R` (an authentication request), `E` (ErrorResponse), `S` (ParameterStatus), `K`
+//! (BackendKeyData) and `Z` (ReadyForQuery). An `Applicant` is a client that has sent its startup packet, and a `Ticket` is its
+//! place in the listener's connection limits.
 
 use super::{
     access::{Access, Endpoint, check_access, refusal},
@@ -49,6 +53,7 @@ pub struct Connected {
     pub(crate) parameters: BTreeMap<String, String>,
     /// The session's cancel key.
     pub key: Vec<u8>,
+    /// The transaction status of the first ReadyForQuery.
     pub status: u8,
     /// The `atone` settings from the server's configuration, ALTER ROLE or ALTER DATABASE.
     pub(crate) given: InitialSettings,
@@ -89,6 +94,9 @@ async fn finish(
             b'Z' => {
                 let status = message.body().first().copied().unwrap_or(b'I');
                 let backend = &endpoint.resource.backend;
+
+                // `fit` fails for a session that cannot join global transactions, such as one on another database than the
+                // listener's.
                 let given = match fit(backend.database(), &startup) {
                     Ok(()) => {
                         initial_settings::request(&mut database, &mut client, backend.identity()).await?
@@ -156,13 +164,15 @@ impl Handshake<'_> {
             let message = next(&mut database, &mut self.applicant.client).await?;
             let first = std::mem::take(&mut may_retry);
             match (message.tag, BodyReader(message.body()).int()) {
-                // A `hostnossl` account, which this client could use directly.
+                // The server has refused the proxy's TLS connection. This may be a `hostnossl` account, which this client could
+                // use directly, so try again without TLS.
                 (b'E', _) if first && Fault::read(message.body()).state == NO_ENTRY => {
                     database = route.server.connect().await.map_err(|error| self.unreachable(&error))?;
                     database.write(&self.applicant.packet).await?;
                 }
                 (b'E', _) => return Err(Failure::Refused(message.frame.into())),
                 (b'R', None) => return Err(invalid("a short authentication request").into()),
+                // The server has accepted the login without a challenge, although a client at this address must prove who it is.
                 (b'R', Some(OK)) if needs_credentials => {
                     database.write(&terminate()).await?;
                     let what = "the server asks for no password because it trusts the proxy, not the client";
@@ -179,6 +189,7 @@ impl Handshake<'_> {
                     self.applicant.client.write(&message.frame).await?;
                     return Ok(database);
                 }
+                // Every other request but the last message of SASL expects an answer.
                 (b'R', Some(kind)) if kind != SASL_FINAL => {
                     self.challenge(&mut database, &message, kind).await?;
                     needs_credentials = false;
@@ -201,7 +212,9 @@ impl Handshake<'_> {
         if kind == CLEARTEXT_PASSWORD && exposes_password(route, self.origin, client, database) {
             return Err(Failure::Refused(error::fatal_response(&error::cleartext_password())));
         }
-        // Channel binding works end to end if the proxy shows the server's own certificate.
+
+        // Channel binding works end to end only if the proxy shows the server's own certificate. Otherwise it is removed from the
+        // offered mechanisms.
         let own = route.client_tls.as_ref().filter(|_| client.is_tls()).map(|tls| tls.certificate());
         if kind == SASL && (own.is_none() || own.as_ref() != database.peer_certificate()) {
             let offered = without_channel_binding(request.body())
@@ -228,6 +241,7 @@ impl Handshake<'_> {
         tokio::select! {
             biased;
             answer = self.applicant.client.message(MESSAGE_LIMIT) => Ok(answer?),
+            // A client that stays silent must give its place to one that waits.
             () = self.ticket.displaced() => Err(Failure::Refused(too_many_connections(Full::Unauthenticated))),
         }
     }

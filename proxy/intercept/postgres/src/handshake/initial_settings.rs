@@ -26,7 +26,8 @@ pub(crate) struct InitialSettings {
     pub(crate) identity: String,
 }
 
-/// Queries them after the first ReadyForQuery.
+/// Queries the settings and the identity after the first ReadyForQuery. `identity` is the SQL that returns the server's identity.
+/// ParameterStatus messages are forwarded to the client.
 pub(crate) async fn request(
     database: &mut Packets,
     client: &mut Packets,

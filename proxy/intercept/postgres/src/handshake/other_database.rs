@@ -1,7 +1,7 @@
 //! A login to another database of the server than the one that the listener protects.
 //!
 //! Such a session is relayed without any check, as test runners and migration tools need. But if a proxy serves that database too,
-//! the session would pass its global locks and read its undecided rows.
+//! the session would bypass its global locks and read its undecided rows.
 
 use super::startup::MESSAGE_LIMIT;
 use atone_proxy_branch::{ClientError, ErrorKind};

@@ -78,6 +78,7 @@ pub(crate) async fn read_request(route: &Route, client: TcpStream) -> io::Result
             }
             (Some(First::Tls | First::Gss), _) => client.write(b"N").await?,
             (Some(First::Cancel), _) => {
+                // The cancel key follows the packet's length and request code, which take 8 bytes.
                 return Ok(Some(Request::Cancel(packet[8..].to_vec(), Box::new(client))));
             }
             (Some(First::Session(startup)), _) => {

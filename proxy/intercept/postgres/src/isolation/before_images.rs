@@ -4,6 +4,11 @@
 //! The read has run once as the client has sent it, which has checked the account's privileges. The proxy then makes a *guess*,
 //! which is the set of rows to replace, and binds the rewritten statement to a portal of its own. That Bind takes the snapshot,
 //! and so *pins* it. If the guess is still right afterwards, the portal's rows stream to the client.
+//!
+//! For example, an undecided branch has changed `n` of one row of `stock` from 50 to 49. In `SELECT sum(n) FROM stock`, the table
+//! is replaced by a subquery that has the row's before image in its place, and all other rows as they are.
+//!
+//! `NoImages` is the reason why a read cannot be answered in this way. Such a read waits for the decision instead.
 
 use super::rows_read::RowsRead;
 use crate::{
@@ -65,6 +70,8 @@ pub(super) async fn answer_from_images(
             Ok(attempt) => attempt,
             Err(why) => return Ok(Err(why)),
         };
+
+        // An image must not hide the transaction's own write, and each name must mean the guessed table in this session.
         for (name, table) in &rewritten.tables {
             if written.contains(table) && may_have_written(txn, table, &guess) {
                 return Ok(Err(NoImages::OWN_WRITE));
@@ -96,6 +103,9 @@ pub(super) async fn answer_from_images(
 /// commit. Until then, an image could hide it from its own transaction.
 fn may_have_written(txn: &Transaction, table: &str, guess: &Guess) -> bool {
     let Some(branch) = &txn.writes.branch else { return true };
+
+    // The branch's keys are complete only if every write has returned its rows, and the table has no triggers or cascades. The
+    // keys of a very large branch are not compared.
     let has_all_keys = !txn.writes.counters.relied_on()
         && !txn.unchecked.any()
         && branch.specific.uncaptured.is_empty()
@@ -129,6 +139,7 @@ fn rewrite(guess: &Guess, uses: &TableUses, execution: &Execution) -> Result<Rew
         return Err(NoImages("the images have more values than a statement may have parameters"));
     }
 
+    // The client's parameters keep their formats. The added ones have format 1, which is binary.
     let mut bind = Bind::clone(&execution.bind);
     bind.formats =
         (0..own_count).map(|at| execution.format(at)).chain(added.values.iter().map(|_| 1)).collect();
@@ -153,6 +164,8 @@ async fn pin(
         pipeline.bind_as(&name, &name, &rewritten.bind, 0, ReplyAction::Drop);
         pipeline.describe(&name, ReplyAction::DropNoData);
     };
+
+    // The two RowDescriptions (`T`) are those of the client's portal and of the rewritten one.
     let replies = bind_aside(link, place, &queue).await?.unwrap_or_default();
     let descriptions = messages(&replies)
         .filter(|(tag, _)| *tag == b'T')

@@ -1,14 +1,30 @@
-//! Reads whose reply is buffered until a check has passed.
+//! Reads whose reply is buffered until a check has passed. There are two kinds (`ReadCheckKind`):
 //!
-//! Under `read_committed` the coordinator must confirm that none of the rows' writers is undecided, and the read is repeated if one
-//! was undone meanwhile. Local locking reads whose rows cannot be identified (subqueries, views, cursors, EXECUTE, COPY) are buffered
-//! under any setting, until the current lock holders of their tables are decided.
+//! * `Writers`: under `read_committed`, none of the writers of the read's rows may be undecided. The read is repeated if one was
+//!   undone meanwhile.
+//! * `Holders`: a local locking read whose rows cannot be identified (subqueries, views, cursors, EXECUTE, COPY). It is buffered
+//!   under any setting, until the current lock holders of its tables are decided.
 //!
-//! A read goes to the server with its Sync, and a long result [streams](StreamCheck). Only if an undecided change may concern it does
-//! the proxy ask for its settings, and for the tables that it has accessed.
+//! The session calls `begin`, queues the read's Execute, and calls `buffered` and `check`. If the verdict is to run again, it
+//! calls `queue_again` and `check` once more. The check takes the cheapest way that suffices:
 //!
-//! A *gate* is a query for `atone.isolation` that precedes the read. Its result decides whether the reply is buffered. A
-//! *stand-in* is a statement without the tag that stays prepared, and runs in place of the client's (`crate::stand_in`).
+//! 1. Usually the read's tables are *quiet*: no undecided or newly undone change has touched them since its snapshot. The read
+//!    goes to the server with its Sync, and a long result [streams](StreamCheck).
+//! 2. Otherwise the read's conditions may prove that no such change concerns its rows (`is_clear`).
+//! 3. Only then does the proxy ask the session for its settings, and for the tables that it has accessed (`TOUCHED`). It waits
+//!    briefly for the writers and answers from before images, or else waits for their decision (`check_reply`).
+//!
+//! Terms:
+//!
+//! * A `Moment`, or *mark*, is a point in the order in which this proxy has learned of registrations and undos. An undo after the
+//!   mark of a snapshot may have removed rows that the snapshot still shows.
+//! * `TableUses` describes the rows and columns that a statement reads.
+//! * The proxy resolves table names from a cache, and *may be mistaken* if another schema has a changed table of the same name.
+//!   It then has the server confirm the names.
+//! * A *gate* is a query for `atone.isolation` that precedes the read. Its result decides whether the reply is buffered.
+//! * A *stand-in* is a statement without the tag that stays prepared, and runs in place of the client's (`crate::stand_in`).
+//! * `Place` is the transaction state before the read: `Idle`, in a `Block` that began with `BEGIN`, or after other statements of
+//!   an `Implicit` transaction.
 
 use super::{before_images::answer_from_images, tables_read::is_plain_read, views::expand_views};
 use super::{
@@ -84,6 +100,7 @@ enum Checked {
     Replaced,
     /// Its rows may have been undone.
     Undone {
+        /// The moment before the snapshot of the next run.
         mark: Moment,
         /// The read may be repeated in the same transaction.
         repeats: bool,
@@ -100,6 +117,8 @@ impl CheckedRead {
         execution: &Execution,
     ) -> Result<Option<Self>, Stop> {
         let statement = &execution.statement;
+
+        // `is_first`: this is the portal's first Execute. A later one only fetches further rows.
         let (since, is_first) =
             link.portals.read(&execution.bind.portal).unwrap_or((link.resource.undecided.mark(), true));
         let has_later_snapshots = statement.plan.reads(backend_of(&link.resource)).has_later_snapshots;
@@ -134,7 +153,8 @@ impl CheckedRead {
             link.proceed()?;
         }
 
-        // Decide whether it can run again, and whether it may go with its Sync. Then open it.
+        // Decide whether it can run again, and whether it may go with its Sync. Then open it. A second run needs the statement
+        // that the portal was bound to. A Sync may commit, so only a read without effects and with one snapshot goes with it.
         let is_current = execution.is_simple() || link.statements.is_current(&execution.bind, statement);
         let may_repeat = is_first && is_current;
         let traits = &statement.plan.traits;
@@ -143,6 +163,8 @@ impl CheckedRead {
         let may_sync = kind == ReadCheckKind::Writers && may_repeat && !has_effects && !has_later_snapshots;
 
         let mut execution = execution.clone();
+
+        // A simple `FETCH` from a `BINARY` cursor returns binary rows, which a Bind must request with format 1.
         if execution.is_simple() && link.portals.fetches_binary(&execution.statement) {
             Arc::make_mut(&mut execution.bind).results = vec![1];
         }
@@ -212,6 +234,8 @@ impl CheckedRead {
                 .and_then(|row| text_at(row, if self.kind == ReadCheckKind::Holders { 3 } else { 0 }));
             txn.reads.isolation_read(link.resource.rules.isolation, setting)?;
         }
+
+        // The gate has shown that no check is needed, or the reply has had its check while it streamed.
         if held.passed {
             return Ok(RunVerdict::Passed);
         }
@@ -270,6 +294,9 @@ impl CheckedRead {
             let since = self.earliest_snapshot(link, txn);
             let statement = &execution.statement;
             let is_quiet = link.resource.undecided.seems_quiet(since, txn.binding.reads_as(), any_table());
+
+            // While no table at all has an undecided change, the check may assume that the read uses any table. That avoids
+            // looking up the code behind its names.
             let names = if is_quiet && !statement.plan.is_code_confirmed(backend_of(&link.resource)) {
                 any_table().to_vec()
             } else {
@@ -290,7 +317,8 @@ impl CheckedRead {
             link.queue_prepared(TOUCHED, Vec::new(), ReplyAction::KeepWithHeld);
         }
 
-        // Send the client's Sync along if that commits nothing unchecked.
+        // Send the client's Sync along if that commits nothing unchecked. In a block it commits nothing. When idle it commits
+        // only this read, and if the row counters are in use, they must first prove that the read has not written.
         let syncs = self.may_sync
             && match self.place {
                 Place::Block => link.may_sync_early(),
@@ -318,6 +346,8 @@ impl CheckedRead {
 
     /// Waits for the writers of the rows that may have caused the read's error. Unless they commit, the client gets a retryable error
     /// in its place. The read cannot run again, because its transaction has failed.
+    ///
+    /// For example, a division by zero or a failed cast may be due to a value that an undo will remove.
     async fn check_error(&self, link: &mut Link, txn: &mut Transaction, error: &Message) -> Result<(), Stop> {
         let Some(execution) = self.execution.as_ref().filter(|_| self.kind == ReadCheckKind::Writers) else {
             return Ok(());
@@ -355,6 +385,7 @@ impl CheckedRead {
             Some(execution) if !execution.statement.starts_with(&["FETCH"]) => {
                 earliest_snapshot(link, txn, self.since)
             }
+            // A cursor took its snapshot at some earlier point of the block.
             Some(_) | None => txn.snapshot_mark,
         }
     }
@@ -367,7 +398,9 @@ impl CheckedRead {
         let since = self.earliest_snapshot(link, txn);
         let statement = &execution.statement;
         let reader = Reader { connection: link.server.id, xid: txn.binding.reads_as() };
-        // A read of a stale row must be looked at closely, since it ends that.
+
+        // A row is *stale* for a reader that has been given its before image. Reading it again ends that state, so such a
+        // reader's rows must be looked at even if the tables are quiet.
         if !link.resource.undecided.stale_rows().has_any(reader)
             && was_quiet(link, txn, statement, since).await
         {
@@ -429,20 +462,26 @@ impl CheckedRead {
         held: &mut Held,
         has_ended: bool,
     ) -> Result<Checked, Stop> {
-        // The session's locks no longer show which tables it has read, so it runs again in a transaction that stays open.
+        // Discard the rows that were looked up if a name may mean another table.
         let since = self.earliest_snapshot(link, txn);
         let statement = self.execution.as_ref().map(|execution| &execution.statement);
         let is_mistaken = |rows: &TableUses| {
             statement.is_none_or(|statement| may_be_mistaken(link, statement, rows, since))
         };
         self.uses.take_if(|rows| !self.are_names_confirmed && is_mistaken(rows));
+
+        // The transaction has ended, so the session's locks no longer show which tables it has read, and its snapshot is gone. If
+        // either is needed, the read runs again in a transaction that stays open.
         if has_ended && !held.has_begun && (self.uses.is_none() || txn.reads.may_keep_snapshot()) {
             return Ok(Checked::Undone { mark: link.resource.undecided.mark(), repeats: true });
         }
+
+        // The Sync has also dropped the portal.
         if let Some(execution) = self.execution.as_ref().filter(|_| has_ended) {
             link.rebind(&execution.bind);
         }
         if self.kind == ReadCheckKind::Writers {
+            // A `Holders` read has sent these two queries with its run.
             link.queue_prepared(settings_query(link), Vec::new(), ReplyAction::KeepWithHeld);
             link.queue_prepared(TOUCHED, Vec::new(), ReplyAction::KeepWithHeld);
             held.query_results = exchange(link, txn).await?.held.query_results;
@@ -455,7 +494,8 @@ impl CheckedRead {
         let (settings, touched) = results
             .ok_or_else(|| ClientError::internal("an internal query of the proxy returned no result"))?;
         let is_isolated = txn.reads.isolation() == Isolation::ReadCommitted;
-        // Its tables belong to another database, which has no undecided rows of this resource.
+
+        // The session is on another database, which has no undecided rows of this resource.
         if is_isolated
             && link.settings.fit.is_err()
             && held.overflow.is_none()
@@ -464,6 +504,8 @@ impl CheckedRead {
             return Ok(Checked::Stands);
         }
         link.settings.fit.as_ref().map_err(|why| error::unchecked_read(why))?;
+
+        // The columns of `settings` are `atone.isolation`, `atone.lock_wait` and `transaction_isolation`.
         link.settings.lock_wait_read(text_at(settings, 1))?;
         let fits = || match held.overflow {
             Some(overflow) => Err(ClientError::result_too_large(overflow, is_isolated.then_some(ISOLATION))),
@@ -493,6 +535,8 @@ impl CheckedRead {
         if rows.is_empty() {
             return Ok(fits()?);
         }
+
+        // `is_fresh`: each statement takes its own snapshot, so only undos since this read's start matter.
         let is_fresh = text_at(settings, 2).is_some_and(has_snapshot_per_statement);
         let since = if is_fresh && !is_cursor { self.since } else { since };
         let check = RowsRead { rows: &rows, execution: text, since, holds_rows: touched.has_written };
@@ -520,8 +564,10 @@ impl CheckedRead {
         // Otherwise wait for the decision.
         tracing::debug!(reason = no_images.0, "a read cannot use before images");
         match check.await_writers(link, txn).await {
+            // All writers have committed, so the buffered reply is right.
             Ok(None) if held.overflow.is_none() || !(is_fresh && can_run_again) => Ok(fits()?),
-            // A result that was too large to buffer streams in the next run.
+            // A writer was undone, or the result was too large to buffer, in which case it streams in the next run. That run
+            // needs a new snapshot.
             Ok(mark) => {
                 let repeats = can_run_again && (is_fresh || Box::pin(self.renew_snapshot(link, txn)).await?);
                 Ok(Checked::Undone { mark: mark.unwrap_or_else(|| link.resource.undecided.mark()), repeats })
@@ -537,6 +583,8 @@ impl CheckedRead {
 
     /// Waits for the writers that have just begun, and then answers the read from before images. `written` has the tables that its
     /// local transaction has written.
+    ///
+    /// `Ok(Err(_))` gives the reason why images cannot answer it. The client has then got nothing.
     async fn wait_briefly(
         &self,
         link: &mut Link,
@@ -546,6 +594,7 @@ impl CheckedRead {
         held: &Held,
         written: &[String],
     ) -> Result<Result<Checked, NoImages>, Stop> {
+        // Only tables that the text names can be replaced by images, so views are first replaced by their definitions.
         let mut expanded = None;
         if !first_run.rows.are_all_named() {
             expanded = expand_views(link, txn, execution).await?;

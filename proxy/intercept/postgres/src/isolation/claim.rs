@@ -1,13 +1,13 @@
 //! Claims: statements that take jobs from a queue with SKIP LOCKED, in their own text or in a routine.
 //!
-//! In one database a job of an open transaction is invisible or locked, so a claim passes it over. Here its branch has
-//! committed locally. The service account therefore locks the queue's undecided rows while the claim runs, and the
-//! database skips them itself.
+//! In one database a job of an open transaction is invisible or locked, so a claim passes it over. Here the job's branch has
+//! committed locally, although it may still be undone. The service account therefore locks the queue's undecided rows while the
+//! claim runs, and the database skips them itself. Those locks of the service account are a *hold*.
 //!
-//! A branch may commit in between, so the rows that the claim has written are checked before the client gets its reply.
-//! If one is undecided, the claim is rolled back, which frees its row locks, and runs again.
+//! A branch may commit in between, so the rows that the claim has written are checked before the client gets its reply. If one is
+//! undecided, the claim is rolled back, which frees its row locks, and runs again.
 //!
-//! Those locks of the service account are a *hold*.
+//! For each run the session calls `begin_run`, runs the statement, and calls `end_hold` and `check`.
 
 use crate::{
     commit::{Evidence, commit_error_response, search_tables},
@@ -45,8 +45,10 @@ const UNDO_POLL: Duration = Duration::from_millis(10);
 
 /// The runs of one claim.
 pub(crate) struct Claim {
+    /// The tables that it reads with SKIP LOCKED.
     tables: Vec<Arc<Entry>>,
-    /// `None`: it runs once. A plain locking read repeats itself.
+    /// How a run is taken back: by a savepoint, or by rolling back its implicit transaction. `None`: it runs once. A plain
+    /// locking read repeats itself.
     rewind: Option<Rewind>,
     /// The undecided rows that the service account has locked for the current run.
     pub hold: Option<Hold>,
@@ -182,6 +184,8 @@ impl Claim {
     ) -> Result<RunVerdict, Stop> {
         let Some(rewind) = self.rewind.filter(|_| !link.skips()) else { return Ok(RunVerdict::Passed) };
         let before = &self.before;
+
+        // A reply of which the client has got a part cannot be taken back.
         let is_unsent = link.reply.overflows == before.reply_overflows;
         let conflict = self.conflict(link, txn, before.changes.unwrap_or(0)).await;
         if conflict.is_err() && is_unsent {
@@ -225,7 +229,9 @@ impl Claim {
         let is_claimed = |table: &str| self.tables.iter().any(|entry| entry.name == table);
         let Some(branch) = &txn.writes.branch else { return Ok(None) };
         let mut locks = locks_since(branch, first);
-        // The rows that a routine has written must be searched for, which changes the client encoding to UTF-8.
+
+        // The rows that a routine has written must be searched for, in a branch of their own. The search changes the client
+        // encoding to UTF-8, so it runs only if the session uses that already, and only if those tables have a global lock.
         let mut unknown = Branch::new(branch.id);
         unknown.specific.written.clone_from(&branch.specific.written);
         unknown.specific.uncaptured.extend(

@@ -2,6 +2,12 @@
 //! [`atone_proxy_branch::guards`] says why.
 //!
 //! A *guard* is a lock by which an application protects other rows: that of a parent row, or an advisory lock.
+//!
+//! For example, an application locks an order `FOR UPDATE`, counts its lines, and adds one. In one database that lock would wait
+//! for an open transaction that has added a line. A branch has released its locks at its local commit, so the proxy must wait for
+//! its decision instead. Nothing here waits under `read_uncommitted`.
+//!
+//! `may_have_set` says that the session may have changed `atone.isolation`.
 
 use crate::{
     link::{Link, Stop},
@@ -25,6 +31,8 @@ const ISOLATION: &str = "SELECT pg_catalog.current_setting('atone.isolation', tr
 
 /// The advisory locks that the session holds: each key as the application gives it, and whether it is exclusive. The marks of XA
 /// branches are taken only at the commit.
+///
+/// `objsubid = 1` means one 64-bit key. Otherwise the key is two 32-bit integers.
 const ADVISORY_LOCKS: &str = "SELECT CASE WHEN objsubid = 1 \
     THEN ((classid::pg_catalog.int8 << 32) | objid::pg_catalog.int8)::pg_catalog.text \
     ELSE classid::pg_catalog.int4 || ', ' || objid::pg_catalog.int4 END, mode \
@@ -60,6 +68,9 @@ pub(crate) async fn await_children(
     may_have_set: bool,
 ) -> Result<(), Stop> {
     let Class::Locking(Some(locking)) = execution.statement.class() else { return Ok(()) };
+
+    // Only a lock that waits for writers of children guards them. Without undecided branches of others there is nothing to wait
+    // for.
     let locks_parents = locking.exclusive && !locking.weak && locking.waits && !locking.skips;
     let (resource, xid) = (link.resource.clone(), txn.binding.xid());
     if !(locks_parents && link.can_run() && checks_guards(link, txn))
@@ -88,6 +99,8 @@ pub(crate) async fn await_children(
             return Ok(());
         }
         await_guard(link, txn, place, CHILD_ROW, writers).await?;
+
+        // At REPEATABLE READ, a snapshot from before the wait could show children that have been undone since.
         if txn.reads.may_keep_snapshot() {
             renew_snapshot(link, txn).await?;
         }
@@ -106,6 +119,8 @@ async fn await_guard(
 ) -> Result<(), Stop> {
     let (lock_wait, statement_timeout) = timeouts(link, txn, place).await?;
     link.proceed()?;
+
+    // A session that holds row locks could block the undo that it waits for.
     let may_hold_rows = txn.writes.may_have_changed_rows() || link.block.is_open() && !txn.is_at_start(link);
     let (locks, limit) = (RowLocks::held_if(may_hold_rows), lock_wait.min(statement_timeout));
     let waited = await_holders(&mut txn.lock_check(link), what, holders, locks, limit).await;
@@ -151,7 +166,8 @@ pub(crate) async fn await_advisory_locks(
         txn.writes.open_branch().specific.advisory_locks.extend(taken.iter().map(AdvisoryLock::lock_key));
     }
 
-    // The previous holder has registered before it released the lock in the database, so a current view has it.
+    // The previous holder has registered before it released the lock in the database, so an up-to-date copy of the global locks
+    // has it.
     let keys = Vec::from_iter(taken.iter().flat_map(AdvisoryLock::conflicting_keys));
     let tables = || Some(vec![AdvisoryLock::TABLE.to_owned()]);
     let holders = resource.undecided.look(tables, |view| view.holders_of_keys(&keys, xid)).await;

@@ -24,8 +24,9 @@ const UUID_TYPE: u32 = 2950;
 /// The type of a parameter that the client has left to the server.
 const UNSPECIFIED_TYPE: u32 = 0;
 
-/// In `mode = "xa"`, makes the local transaction a branch for a write or locking read whose tables are known from its text. Returns
-/// their versions, or `None` if the statement may have other effects, which the row counters must then show.
+/// In `mode = "xa"`, makes the local transaction a branch for a write or locking read whose tables are known from its text.
+/// Returns the versions of their definitions, or `None` if the statement may have other effects, which the row counters must then
+/// show.
 pub(crate) async fn note_self_contained_statement(
     link: &Link,
     txn: &mut Transaction,
@@ -35,6 +36,9 @@ pub(crate) async fn note_self_contained_statement(
     if link.resource.backend.mode() != Mode::Xa || !txn.binding.is_bound() || link.block.has_failed() {
         return Ok(None);
     }
+
+    // The search path is not known here, so a name stands for the tables of that name in all schemas. None of them may have
+    // partitions, triggers or cascades.
     let mut tables = Vec::new();
     for name in table_names(link, statement) {
         let entries = backend_of(&link.resource)
@@ -65,7 +69,8 @@ pub(crate) async fn note_self_contained_statement(
     Ok(Some(tables.iter().map(|entry| entry.confirmed.version()).collect()))
 }
 
-/// The tables that a statement writes or locks. There are none if it may reach others too.
+/// The tables that a statement writes or locks. The list is empty if it may reach others too, as through a function, a view or a
+/// subquery that locks.
 fn table_names(link: &Link, statement: &Statement) -> Vec<String> {
     let traits = &statement.plan.traits;
     if !statement.is_utf8()
@@ -117,7 +122,8 @@ pub(crate) async fn check_read(
         return Err(ClientError::missed_own_write(None).into());
     };
 
-    // Views, functions and policies have no conditions that could be compared.
+    // The views, functions and policies that the read reaches have no conditions that could be compared, so any mention of a
+    // written table in them fails it. The read's own conditions may exclude the written rows.
     let reached = backend_of(&link.resource)
         .definitions_reached(&text)
         .await
@@ -160,7 +166,8 @@ async fn may_read_written_rows(
     Ok(false)
 }
 
-/// The value of a marker or number in a statement's plan.
+/// The value of an operand in a statement's plan, which is a parameter such as `$1` or a number. The default `Constant` stands
+/// for an unknown value.
 fn constant(execution: &Execution, operand: &str) -> Constant {
     let Some(number) = operand.strip_prefix('$') else { return Constant::of_integer(operand.parse().ok()) };
     let marker = number.parse::<usize>().ok().and_then(|number| number.checked_sub(1));
@@ -179,6 +186,7 @@ fn constant(execution: &Execution, operand: &str) -> Constant {
         [a, b, c, d, e, f, g, h] if may_be_integer => {
             Constant::of_integer(Some(i64::from_be_bytes([a, b, c, d, e, f, g, h])))
         }
+        // A binary UUID is compared as its hexadecimal digits.
         _ if value.len() == 16 && (kind == UUID_TYPE || kind == UNSPECIFIED_TYPE && !is_printable) => {
             Constant::of_text(String::from_iter(value.iter().map(|byte| format!("{byte:02x}"))).as_bytes())
         }

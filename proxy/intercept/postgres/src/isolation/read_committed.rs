@@ -40,7 +40,7 @@ pub(crate) struct Reads {
     given: bool,
     /// The session has mentioned the setting.
     mentioned: bool,
-    /// The last message that was inspected has ended a batch.
+    /// The last message that was inspected has ended a batch: it was a Sync, a Query or a FunctionCall.
     between_batches: bool,
 }
 
@@ -89,6 +89,8 @@ impl Reads {
                 link.settings.lock_wait = *wait.as_ref().map_err(|why| ClientError::invalid_value(why))?;
             }
         }
+
+        // A Bind may pass the name to `set_config`.
         self.mentioned |= tag == b'B' && mentions_atone(message.body()) && mentions_isolation();
         // The client may have learned of an undo's end from another proxy. That undo must not fail its retry too.
         if self.between_batches && link.turn.expects_retry() && link.resource.coordinator.connected() {
@@ -136,7 +138,8 @@ impl Reads {
     }
 }
 
-/// The moment before the snapshot of a statement that is sent after `now`, whatever the level of its transaction.
+/// The moment before the snapshot of a statement that is sent after `now`, whatever the level of its transaction. At REPEATABLE
+/// READ, a statement that is not the first of its transaction may use an older snapshot.
 pub(crate) fn earliest_snapshot(link: &Link, txn: &Transaction, now: Moment) -> Moment {
     let is_first = !link.block.is_open() && link.batch.is_first();
     if txn.reads.may_keep_snapshot() && !is_first { now.min(txn.snapshot_mark) } else { now }

@@ -4,6 +4,12 @@
 //!
 //! A statement is *quiet* if no undecided change concerns a table with one of its names. A *namesake* is a table of the same name
 //! in another schema.
+//!
+//! A plan's `reads` has the names of the tables that the statement may read, also through the code of its views and functions.
+//! `any_table()` is the list of names that stands for every table. `since` is the moment before the statement's snapshot.
+//!
+//! The result is a `TableUses`. Its *restricted* uses are the tables that the catalog has resolved, each with the statement's
+//! condition on it. Of its `unresolved` tables and `namesakes` only the names are known, so any of their rows may matter.
 
 use super::tables_read::is_plain_read;
 use crate::{
@@ -92,7 +98,8 @@ pub(super) async fn uses_of_query(
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
     if table_names(link, txn, statement).await == any_table() {
-        // The code that may read any table can be a namesake in a schema outside the `search_path`.
+        // The code that may read any table can be a namesake in a schema outside the `search_path`. So look again with the
+        // session's path, and use the result if every table in it has a name.
         let may_narrow =
             is_known(link, txn, statement).await && statement.plan.reads(backend).found.spans_schemas;
         let rows = if may_narrow { Some(rows_read(link, txn, execution).await?) } else { None };
@@ -102,7 +109,7 @@ pub(super) async fn uses_of_query(
         return Ok(rows.filter(is_narrow).map(Arc::new));
     }
 
-    // A query that names all its tables can be rewritten.
+    // If a query names all its tables itself, its conditions apply to them, and it can be rewritten to use before images.
     let reads = statement.plan.reads(backend);
     if let Some(conditions) = statement.plan.conditions()
         && reads.names.iter().all(|name| statement.plan.table_names().contains(name))
@@ -113,6 +120,9 @@ pub(super) async fn uses_of_query(
         let mut are_all_known = true;
         for place in conditions.uses() {
             let entry = table_named(link, txn, place.text()).await?;
+
+            // A name that means neither a table nor a view belongs to a `WITH` query. `Some(None)`: it has lately resolved to no
+            // table.
             let is_common_table = || {
                 place.may_be_common_table()
                     && txn.targets.guess(place.text()) == Some(None)
@@ -137,7 +147,8 @@ pub(super) fn may_be_mistaken(link: &Link, statement: &Statement, uses: &TableUs
         == Some(true)
 }
 
-/// Asks the server whether each name of a statement that [may be mistaken](may_be_mistaken) means one of these tables, or none.
+/// Asks the server whether each name of a statement that [may be mistaken](may_be_mistaken) means one of the tables in `uses`, or
+/// no table.
 pub(super) async fn confirms_names(
     link: &mut Link,
     txn: &mut Transaction,

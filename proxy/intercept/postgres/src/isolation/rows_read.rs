@@ -1,7 +1,9 @@
 //! Waits until the writers of the rows that a statement reads are decided.
 //!
-//! A *mark* is a moment in the lock view's history. The one from before a read's snapshot shows whether a writer was undone
-//! since.
+//! The *lock view* is the proxy's copy of the global locks, and a *mark* is a moment in its history. The mark from before a
+//! read's snapshot shows whether a writer was undone since. The read may then have seen rows that no longer exist.
+//!
+//! `TableUses` describes the rows that are read. A `Finding` is what the lock view says about their writers.
 
 use crate::{
     link::{Link, Stop},
@@ -64,6 +66,7 @@ impl RowsRead<'_> {
         self.outcome(link, txn, waited)
     }
 
+    /// The values of the statement's parameters and literals, with which its conditions are evaluated.
     pub(crate) fn constants(&self) -> &dyn Constants {
         self.execution.map_or(&NoConstants as &dyn Constants, |execution| execution)
     }
@@ -81,6 +84,7 @@ impl RowsRead<'_> {
         .await
     }
 
+    /// Turns the result of a wait into that of [`Self::await_writers`].
     fn outcome(
         &self,
         link: &Link,
@@ -91,6 +95,7 @@ impl RowsRead<'_> {
         let xid = txn.binding.reads_as();
         match waited {
             Ok(()) => {
+                // The reader has seen the current rows, so before images that it got earlier no longer make its writes stale.
                 undecided.stale_rows().forget_read(
                     Reader { connection: link.server.id, xid },
                     self.rows,

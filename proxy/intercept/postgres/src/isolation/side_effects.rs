@@ -1,6 +1,12 @@
 //! Hidden side effects: statements that write or lock through a view, policy, operator or function are
 //! treated as if they said so. This is looked up before each execution, because a view may have changed since
 //! the statement was prepared.
+//!
+//! For example, `SELECT * FROM v` locks rows if the view has `FOR UPDATE`, and writes if it calls a function that does. `Hidden`
+//! has those two flags. To *resolve* them is to look them up in the service account's catalog and to store them in the statement
+//! (`hides`), where its routing finds them.
+//!
+//! `defines` says that the transaction has uncommitted DDL.
 
 use crate::catalog::backend_of;
 use crate::{
@@ -13,6 +19,8 @@ use std::sync::Arc;
 
 /// Whether a message that looks like a plain read must be intercepted anyway.
 pub(crate) fn may_have_side_effects(link: &Link, txn: &Transaction, about: &Subject, body: &[u8]) -> bool {
+    // In a *wide* encoding, such as SJIS, a multibyte character may contain ASCII bytes. A text with such characters is
+    // intercepted too.
     let is_wide = link.settings.reported_syntax().wide.is_some();
     link.statements.all_of(about, body).iter().any(|statement| {
         hidden_in(link, txn, statement, txn.targets.has_ddl()) != Hidden::default()
@@ -57,16 +65,17 @@ pub(crate) async fn confirm_side_effects(link: &mut Link, txn: &Transaction, sta
     }
 }
 
-/// Resolves those of the statement that an EXECUTE runs.
+/// If `statement` is an `EXECUTE`, resolves the side effects of the prepared statement that it runs.
 fn resolve_execute_side_effects(link: &mut Link, txn: &Transaction, statement: &Statement, defines: bool) {
     if let Class::Counted(Counted::Execute(name)) = statement.class() {
+        // The arguments may write too. They take one parenthesis, so a second one may be a function call.
         let may_call = txn.checks_local_writes(link) && statement.plan.traits.has_second_parenthesis;
         let arguments_write = may_call || hidden_in(link, txn, statement, false).writes;
         resolve_side_effects(link, txn, name.as_bytes(), defines, arguments_write);
     }
 }
 
-/// Resolves those of the prepared statement with this name.
+/// Resolves the side effects of the prepared statement with this name.
 fn resolve_side_effects(
     link: &mut Link,
     txn: &Transaction,

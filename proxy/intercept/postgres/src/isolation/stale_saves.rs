@@ -2,6 +2,9 @@
 //!
 //! A write *saves* a row if it stores values that the application may have computed from an earlier read. That read may have been
 //! given a before image in place of an undecided row. If the change has committed since, the save would overwrite it unseen.
+//!
+//! For example, a session reads `n = 50` from a before image, while an undecided branch has set 49. The branch commits, and the
+//! session then runs `UPDATE stock SET n = 48`. That write fails. The row is *stale* for this session.
 
 use crate::{
     catalog::backend_of,
@@ -23,6 +26,8 @@ pub(crate) async fn refuse_stale_save(
     if !link.can_run() || !link.resource.undecided.stale_rows().has_any(reader) {
         return Ok(());
     }
+
+    // For an `EXECUTE`, the prepared statement is checked.
     let executed = link.executed_by(&execution.statement);
     let write = executed.as_ref().unwrap_or(execution);
     if !write.statement.plan.traits.may_assign {

@@ -11,9 +11,18 @@ use atone_proxy_io::wire::postgres::{Row, text_at};
 use atone_proxy_isolation::table_uses::TableUses;
 use atone_sql::{condition::TableUse, postgres::Class};
 
-/// Returns whether the transaction has an id, and each accessed table or view: its kind, its name in lock keys, whether rows were
-/// locked, its OID unless a read of it may reach other tables, and whether it may have been written. A policy may reach other
-/// tables if it has a subquery, or uses another object such as a user's function.
+/// Returns one row for each table or view on which the session has a lock, or one row without a table if there is none. Its
+/// columns:
+///
+/// 0. Whether the transaction has an id, and so has written.
+/// 1. The `relkind`, which is `v` for a view.
+/// 2. The name in lock keys.
+/// 3. Whether rows were locked.
+/// 4. The OID, if it is a *plain* table: a read of it reaches no other table.
+/// 5. Whether it may have been written.
+///
+/// A flag is NULL if it is false. A policy may reach other tables if it has a subquery, or uses another object such as a user's
+/// function.
 pub(crate) const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL THEN 'w' END, \
     t.kind, t.name, t.locks, t.plain, t.writes FROM (VALUES (1)) one \
     LEFT JOIN (SELECT c.relkind::pg_catalog.text AS kind, (n.nspname || '.' || r.relname)::pg_catalog.text AS name, \
@@ -32,6 +41,7 @@ pub(crate) const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id
 /// The result of [`TOUCHED`].
 #[derive(Default)]
 pub(crate) struct Touched {
+    /// The transaction has an id, which it gets when it first writes or locks a row.
     pub has_written: bool,
 
     /// The tables in which rows were locked.
@@ -39,6 +49,7 @@ pub(crate) struct Touched {
     /// The tables that the transaction may have written.
     pub written: Vec<String>,
 
+    /// All accessed tables, without views.
     tables: Vec<String>,
     /// Tables and views, each with its OID if it is a plain table.
     relations: Vec<(String, Option<u32>)>,
@@ -83,6 +94,9 @@ impl Touched {
         let Some(conditions) = statement.plan.conditions().filter(|_| reads_only_named_tables) else {
             return whole();
         };
+
+        // Match each name in the text with a locked relation. A name without one may belong to a `WITH` query. If it is
+        // ambiguous, or is no plain table, the conditions cannot be used, and all accessed tables count whole.
         let mut uses = Vec::new();
         for place in conditions.uses().filter(|place| place.is_only_read()) {
             match self.named_by(&place)[..] {
@@ -95,13 +109,15 @@ impl Touched {
                 _ => return whole(),
             }
         }
-        // Without another explanation, a further table was read by an operator or a cast.
+
+        // In a block, a further table may be that of an earlier statement. For a plain read outside one, it must have been read
+        // by an operator or a cast.
         let is_alone = is_plain_read && !link.block.is_explicit();
         let is_named = |table: &String| uses.iter().any(|(_, entry)| entry.name == *table);
         if is_alone && !self.tables.iter().all(is_named) { whole() } else { TableUses::read(uses) }
     }
 
-    /// The relations that a name may mean.
+    /// The accessed relations that a name may mean, each with its OID if it is a plain table.
     fn named_by(&self, place: &TableUse<'_>) -> Vec<Option<u32>> {
         let path = place.path().join(".");
         let is_meant =

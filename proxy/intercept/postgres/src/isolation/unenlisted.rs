@@ -2,6 +2,9 @@
 //!
 //! A table is *enlisted* if a global transaction has written or locked it in the last hour. Only such tables can have global
 //! locks. The *relay* forwards messages as bytes, without intercepting them.
+//!
+//! A write that may pass is *admitted*. Its `Unchecked` value lets a global transaction that enlists one of its tables wait for
+//! it. The message tags here are `Q` (Query), `P` (Parse), `B` (Bind), `D` (Describe), `E` (Execute) and `S` (Sync).
 
 use super::{read_committed::Reads, read_scope::may_read_tables};
 use crate::{
@@ -24,6 +27,7 @@ pub(crate) enum Passage {
     Intercept,
     /// The message runs nothing by itself, or only begins or ends a block.
     Pass,
+    /// The message is an admitted write, and is forwarded.
     Write(Unchecked),
 }
 
@@ -38,6 +42,9 @@ pub(crate) fn passage_of(
     rest: &[u8],
 ) -> Passage {
     let [statement] = about.statements() else { return Passage::Intercept };
+
+    // Look ahead for the Execute, past any Describe, and past the Bind that follows a Parse. After a Bind, it must name the same
+    // portal.
     let mut next =
         messages(rest).filter(|(next, _)| *next != b'D').skip_while(|(next, _)| tag == b'P' && *next == b'B');
     // A portal that is executed later would run outside its admission.
@@ -48,7 +55,8 @@ pub(crate) fn passage_of(
         return Passage::Intercept;
     }
     if tag != b'Q' && about.moves_block() {
-        // The ReadyForQuery that follows reports the block, as it does after a simple Query.
+        // Transaction control passes only if it is alone in its batch. The ReadyForQuery that follows then reports the block, as
+        // it does after a simple Query.
         let sole = !link.batch.awaits_sync() && next.next().is_some_and(|(next, _)| next == b'S');
         return if sole { Passage::Pass } else { Passage::Intercept };
     }
@@ -59,7 +67,7 @@ pub(crate) fn passage_of(
     }
 }
 
-/// Admits a write that can change only rows of the table that it names.
+/// Admits a write that can change only rows of the table that it names. `None`: it needs the lock check.
 fn admit_unchecked(
     link: &Link,
     txn: &Transaction,
@@ -67,6 +75,9 @@ fn admit_unchecked(
     statement: &Statement,
 ) -> Option<Unchecked> {
     let settings = &link.settings;
+
+    // The proxy must see the write if the session may write only under an xid, if its uncommitted DDL is unknown to the catalog,
+    // or if what the write reads may need the check of `read_committed`.
     if !txn.checks_local_writes(link)
         || settings.requires_xid
         || txn.targets.has_ddl()
@@ -77,16 +88,23 @@ fn admit_unchecked(
     }
     let traits = &statement.plan.traits;
     let name = traits.plain_target.as_deref()?;
+
+    // Its *sources* are rows that it reads and does not write, as in `INSERT … SELECT`.
     if txn.reads.isolation() != Isolation::ReadUncommitted && statement.plan.has_sources() {
         return None;
     }
     if !link.resource.enlistment.may_admit(name) {
         return None;
     }
+
+    // `reach` has the table and those that foreign keys connect it with. None of them may be configured to require an xid.
     let reach = backend_of(&link.resource).neighborhood(name)?;
     if settings.required_tables.iter().any(|listed| reach.contains(&enlisted_name(listed))) {
         return None;
     }
+
+    // The text must not be in an encoding that hides ASCII bytes in its characters, and must have no locking clause and no hidden
+    // side effects.
     let is_harmless = (settings.reported_syntax().wide.is_none() || statement.text.is_ascii())
         && !traits.may_lock
         && link.effects_of(statement).reached.local == Hidden::default();

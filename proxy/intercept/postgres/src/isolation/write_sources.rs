@@ -1,8 +1,11 @@
-//! What a statement that returns no rows of its own reads at `read_committed`: the sources and subqueries of a write, the query of
-//! a cursor, and whatever routines and triggers read.
+//! Checks at `read_committed` the *sources* of a statement that returns no rows of its own: the rows that a write only reads, as
+//! in `INSERT … SELECT` or a subquery, the query of a cursor, and whatever routines and triggers read.
 //!
-//! The statement first waits for the undecided changes to those rows, while it has no row locks. Branches may commit until it
-//! has taken its snapshot, so the rows are checked again after it, as those of a read are.
+//! The statement first waits for the undecided changes to those rows, while it has no row locks (`await_sources`). Branches may
+//! commit until it has taken its snapshot, so the rows are checked again after it, as those of a read are (`Sources::check`).
+//!
+//! A *mark* is a moment in the history of the proxy's copy of the global locks. A statement is *quiet* since a mark if no
+//! undecided change has concerned its tables since then.
 
 use super::{
     read_committed::{Reads, earliest_snapshot, has_snapshot_per_statement, settings_query},
@@ -41,7 +44,9 @@ pub(crate) async fn await_sources(
     execution: &Execution,
 ) -> Result<Option<Sources>, Stop> {
     let statement = &execution.statement;
-    // Only the locked rows in the reply of a locking read are checked.
+
+    // A statement that returns rows has its reply checked as a read, except for a locking read, of which only the locked rows are
+    // checked. A statement that will be refused reads nothing.
     let has_checked_reply = statement.gives_rows() && !matches!(statement.class(), Class::Locking(_));
     let is_refused = txn.binding.is_bound()
         && matches!(statement.class(), Class::Unsupported(_))
@@ -64,7 +69,8 @@ pub(crate) async fn await_sources(
         link.portals.routine_has_read();
     }
 
-    // Find the session's level and the moment before the snapshot. The settings are queried only if they matter.
+    // Find the session's level and the moment before the snapshot. The settings are queried only if the session may have changed
+    // its level, or if an older snapshot would matter. They are `atone.isolation`, `atone.lock_wait` and `transaction_isolation`.
     let place = Place::before_statement(link);
     let may_query = may_query_before(link, txn, statement);
     let now = link.resource.undecided.mark();
@@ -85,7 +91,7 @@ pub(crate) async fn await_sources(
         return Ok(Some(Sources { since, rows: None }));
     }
 
-    // A later wait for its own rows would leave the mark older than the undos in that time.
+    // Reserve the rows that it writes first. A later wait for them would leave the mark older than the undos in that time.
     let keeps_snapshot = txn.reads.may_keep_snapshot() && link.block.is_open();
     Box::pin(reserve(link, txn, &Execution { limit: 0, ..execution.clone() })).await?;
     let rows = Box::pin(source_rows(link, txn, execution, since)).await?;
@@ -95,12 +101,15 @@ pub(crate) async fn await_sources(
         since: link.resource.undecided.mark(),
         holds_rows: false,
     };
-    // A check that reports an earlier undo has not waited for anybody.
+
+    // A check that reports an earlier undo has not waited for anybody, so it is repeated once with a new mark.
     for _ in 0..2 {
         let Some(mark) = check.await_writers(link, txn).await? else { break };
         check.since = mark;
     }
     link.turn.forget_undos();
+
+    // Undos during the wait do no harm if the statement takes a new snapshot. With an older one, the later check must see them.
     let later = link.resource.undecided.mark();
     let is_fresh = !keeps_snapshot || has_fresh_snapshot(link, txn).await?;
     Ok(Some(Sources { since: if is_fresh { later } else { since }, rows: Some(rows) }))
@@ -129,6 +138,7 @@ async fn source_rows(
     }
     rows = rows_read(link, txn, execution).await?;
     if !confirms_names(link, txn, statement, &rows).await? {
+        // The names are still uncertain, so every table with one of them counts, in any schema.
         let anywhere = |name| Namesakes { name: Some(name), ..Namesakes::all(RowUse::Consulted) };
         rows.namesakes.extend(reads.names.iter().cloned().map(anywhere));
     }

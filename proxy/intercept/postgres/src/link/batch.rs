@@ -7,6 +7,10 @@
 //!
 //! A Sync directly after such a Query commits nothing. The proxy detects that rollback, and reports the branch as
 //! failed. Errors thus come earlier than without the proxy, never later.
+//!
+//! `Batch` is told of each event, by methods named after the event, and answers questions about the state. The message tags here
+//! are `P` (Parse), `B` (Bind), `D` (Describe), `E` (Execute), `S` (Sync), `Q` (Query) and `F` (FunctionCall). A *control
+//! statement*, such as `SELECT atone_commit(…)`, is answered by the proxy and does not reach the server.
 
 use super::block::Block;
 
@@ -31,6 +35,7 @@ enum NextSync {
     Answered(u8),
 }
 
+/// The state of the current batch.
 #[derive(Default)]
 pub(crate) struct Batch {
     /// The server's major version.
@@ -46,12 +51,15 @@ pub(crate) struct Batch {
 struct Progress {
     implicit: Implicit,
     sync: NextSync,
+    /// The client has sent an earlier message in this batch.
     begun: bool,
     /// A statement has been sent to the server, in a block or not.
     executed: bool,
     /// The relay has forwarded a Bind, whose portal the proxy does not know.
     bound_in_relay: bool,
+    /// The current statement is the first of an implicit transaction, and no unknown portal is open.
     is_first: bool,
+    /// A simple Query is running.
     is_query: bool,
 }
 
@@ -99,7 +107,7 @@ impl Batch {
         self.is_implicit() && self.major >= 18
     }
 
-    /// Whether the last message was such a Query.
+    /// Whether the last message was a simple Query that has left the implicit transaction open.
     pub(crate) fn ends_in_query(&self) -> bool {
         self.current.implicit == Implicit::ExecutesAndQuery
     }
@@ -120,6 +128,7 @@ impl Batch {
             b'E' => self.executed(outside_block, true),
             b'B' => self.current.bound_in_relay = true,
             b'S' => self.synchronized(),
+            // A Query ends the batch, unless the implicit transaction survives it.
             b'Q' => self.current.executed &= self.survives_query(),
             _ => {}
         }
@@ -131,13 +140,15 @@ impl Batch {
         self.current.executed = !synced;
     }
 
-    /// An intercepted message is about to be handled.
+    /// An intercepted message is about to be handled. A Query before it is then no longer the last message.
     pub(crate) fn message_received(&mut self, tag: u8) {
         if self.ends_in_query() && matches!(tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F') {
             self.current.implicit = Implicit::Executes;
         }
     }
 
+    /// A message has been handled or relayed. After a Sync, Query or FunctionCall a new batch begins, unless something still
+    /// awaits a Sync.
     pub(crate) fn message_handled(&mut self, tag: u8) {
         self.current.begun = !matches!(tag, b'S' | b'Q' | b'F') || self.awaits_sync();
     }
@@ -154,7 +165,7 @@ impl Batch {
         self.current.is_query = true;
     }
 
-    /// One of those statements has been queued.
+    /// A statement has been queued, so the next one is not the first of its transaction.
     pub(crate) fn statement_queued(&mut self) {
         self.current.is_first = false;
     }
@@ -170,7 +181,8 @@ impl Batch {
         self.current.implicit = Implicit::Nothing;
     }
 
-    /// The Sync that follows has been sent already, or the server need not get it. `None`: it must still be sent.
+    /// The Sync that follows has been sent already, or the server need not get it. `status` is the one for its ReadyForQuery.
+    /// `None`: it must still be sent.
     pub(crate) fn sync_answered(&mut self, status: Option<u8>) {
         let unanswered = if self.sync_follows() { NextSync::Follows } else { NextSync::Later };
         self.current.sync = status.map_or(unanswered, NextSync::Answered);
@@ -183,6 +195,7 @@ impl Batch {
         Some(status)
     }
 
+    /// A Sync has ended the batch.
     pub(crate) fn synchronized(&mut self) {
         self.current = Progress::default();
     }

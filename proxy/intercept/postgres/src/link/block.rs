@@ -23,12 +23,15 @@ enum Kind {
     Internal,
 }
 
-/// Where the latest statement stands in its block. Only before the first can the block begin anew unnoticed.
+/// Where the latest statement stands in its block. Before the first statement runs, the proxy can roll the block back and begin
+/// it again without the client noticing, which gives it a new snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Position {
     /// The statement has begun the block, or set its characteristics.
     Opening,
+    /// The statement is the first after those that open the block.
     First,
+    /// The statement is a later one, or is outside a block.
     Other,
 }
 
@@ -99,9 +102,12 @@ impl Block {
     /// The client runs a statement or Query.
     pub(crate) fn statement_received(&mut self, role: BlockRole) {
         self.position = match (self.position, role) {
+            // A Query with several statements has no single first one.
             (Position::Opening, BlockRole::Several) => Position::Other,
+            // `SET TRANSACTION ISOLATION LEVEL` takes no snapshot.
             (Position::Opening, BlockRole::SetsLevel) => Position::Opening,
             (Position::Opening, BlockRole::Begins | BlockRole::Other) => Position::First,
+            // A `BEGIN` inside a block opens nothing.
             (Position::First | Position::Other, BlockRole::Begins) if self.is_idle() => Position::Opening,
             (Position::First | Position::Other, _) => Position::Other,
         };
@@ -114,6 +120,9 @@ impl Block {
     }
 
     /// Whether the statement that has just been received in this role comes before the snapshot of a block, or may take it.
+    ///
+    /// That is so at the start of a block, unless a Parse has taken the snapshot already. A Query with several statements may
+    /// also begin a block and read in it.
     pub(crate) fn may_take_snapshot(&self, role: BlockRole) -> bool {
         self.position != Position::Other && !self.has_parsed || role == BlockRole::Several && self.is_idle()
     }

@@ -26,6 +26,7 @@ pub struct Cancels {
 struct Signals {
     /// Held while the session runs the proxy's own statements.
     busy: Arc<Mutex<()>>,
+    /// Wakes the session if it waits in the proxy, as for a global lock.
     cancelled: Arc<Notify>,
 }
 
@@ -66,6 +67,7 @@ impl Cancels {
         }
     }
 
+    /// Sends a cancel request to the server. Fails if the session is running the proxy's own statements.
     async fn request(&self, key: &[u8]) -> io::Result<()> {
         let signals = self.sessions.get(key).map(|b| b.clone());
         let _held = match &signals {

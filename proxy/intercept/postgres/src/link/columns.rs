@@ -17,6 +17,9 @@ pub(crate) const ADDED_COLUMNS: usize = 4;
 
 /// Gives the captured rows of a DataRow to `capture`, and appends the client's part to `reply`. `reads`: the number
 /// of tables of a locking read, or 0 for a write.
+///
+/// `write` is the index of the statement among the pipeline's captured ones. A write without a `RETURNING` of its own gives the
+/// client no row.
 pub(crate) fn split_row(
     message: &Message,
     write: usize,
@@ -34,7 +37,9 @@ pub(crate) fn split_row(
             // An outer join found no row in this table.
             continue;
         }
-        // The first column may have a stamp after the OID.
+
+        // The first column may have a *stamp* after the OID: when the server last analysed the statement, and the value of
+        // `atone.lock_wait`.
         let mut named = text(0).unwrap_or_default().splitn(3, ' ');
         let target = named.next().and_then(|oid| oid.parse().ok());
         let stamp =
@@ -42,6 +47,8 @@ pub(crate) fn split_row(
         let (Some(target), Some(found), Some(row)) = (target, oid(1), ours[2].and_then(decode_hex)) else {
             return Err(malformed());
         };
+
+        // NULL means that the row did not exist before. An empty text means that the old version was not returned.
         let old = match ours[3] {
             None => Before::Absent,
             Some([]) => Before::Unknown,
@@ -64,6 +71,8 @@ pub(crate) fn split_description(message: &Message, reads: usize, reply: &mut Vec
     if own == 0 && reads == 0 {
         return Ok(());
     }
+
+    // The columns follow the two bytes of their count.
     let mut end = 2;
     for _ in 0..own {
         let name = body[end..].iter().position(|b| *b == 0).ok_or_else(malformed)?;

@@ -35,9 +35,11 @@ pub(crate) fn invalid(what: &'static str) -> io::Error {
 pub(crate) enum Stop {
     /// A message has failed, and the client has that error.
     Skipped,
+    /// The proxy fails the statement with this error, which the client has not got yet.
     Refused(ClientError),
     /// One of the proxy's queries has got this ErrorResponse, which concerns the client.
     Server(Bytes),
+    /// The session ends.
     End(End),
 }
 

@@ -4,6 +4,10 @@
 //! The server reports its state only in ReadyForQuery, which may be many messages away. The proxy must know it earlier, so it follows
 //! three things itself: the transaction [`Block`], the [`Batch`] of messages up to the next Sync, and the [`Recovery`] from an error.
 //! Their fields are private. A stage reports what has happened, and their methods make the transition.
+//!
+//! Messages for the server are queued in `pipeline`, each with a `ReplyAction` that says what becomes of its reply. Messages for
+//! the client collect in `reply`. A *stage* is one step of an intercepted statement, such as the wait for its keys or its
+//! capture. The *relay* forwards all other messages as bytes.
 
 mod batch;
 mod block;
@@ -88,12 +92,16 @@ pub(crate) struct Link {
     pub block: Block,
     pub batch: Batch,
     pub recovery: Recovery,
+    /// The client's prepared statements, and the proxy's own.
     pub statements: Statements,
     pub portals: Portals,
     pub pipeline: Pipeline,
     pub reply: Reply,
+    /// The notifications that are held back until their senders are decided.
     pub notifications: notifications::Notifications,
+    /// The messages of an autocommit write, which may run again after a lock conflict.
     pub replay: Replay,
+    /// The failed runs of the current statement. One that keeps failing gets a *turn*, in which its tables are closed to others.
     pub turn: Turn,
     /// Shared with the other sessions of the database.
     pub plans: Arc<Plans>,
@@ -101,6 +109,7 @@ pub(crate) struct Link {
     pub left_by_relay: Option<Subject>,
     /// When the session last prepared an XA branch, the service account could finish those of its role.
     pub has_finishable_role: bool,
+    /// The session's record of its writes, which is told of each error that the client gets.
     write_log: Arc<WriteLog>,
 }
 
@@ -280,6 +289,7 @@ impl Link {
         let mut bytes = self.reply.take();
         self.notifications.take_from(&mut bytes);
         if !bytes.is_empty() {
+            // A write whose reply has reached the client cannot run again.
             self.replay.forbid();
             self.client.write(&bytes).await?;
         }
@@ -312,6 +322,9 @@ impl Link {
     /// Queues what the server has not got yet of an execution, up to its Execute.
     pub(crate) fn open(&mut self, execution: &Execution) {
         let Execution { statement, bind, .. } = execution;
+
+        // A statement of a simple Query runs in the extended protocol. An extended one has been sent already, unless the proxy
+        // has withheld its Bind.
         if execution.is_simple() {
             self.pipeline.parse_query(statement.sent());
             self.pipeline.bind(bind, ReplyAction::DropExceptDiagnostics);
@@ -370,6 +383,8 @@ impl Link {
         if prepared.is_new {
             self.pipeline.parse(&prepared.name, sql().as_bytes(), &[], ReplyAction::Drop);
         }
+
+        // A single format code applies to all parameters, and 1 is binary.
         let bind = Bind { formats: vec![1; values.len().min(1)], values, ..Bind::default() };
         self.pipeline.bind_as(PORTAL, &prepared.name, &bind, 0, ReplyAction::Drop);
         self.pipeline.execute(PORTAL, 0, action);
@@ -435,6 +450,9 @@ impl Link {
     }
 
     /// Runs a text in the simple protocol. The client gets its diagnostics, and the results whose tag `forwards` accepts.
+    ///
+    /// The tags are `Z` (ReadyForQuery), `S` (ParameterStatus), `E` (error), `N` (notice), `A` (notification), `C`
+    /// (CommandComplete) and `D` (DataRow).
     pub(crate) async fn simple_query(
         &mut self,
         text: &str,

@@ -1,9 +1,9 @@
 //! Holds a notification back until the global transaction of its sender is decided.
 //!
 //! The server delivers a NOTIFY at the sender's local commit. A worker that woke then would find the new job undecided, skip it, and
-//! sleep until its next poll. The message has the sender's process id, and the view knows which connection has written each branch.
-//! So the listener's proxy keeps the message until that connection's branches are decided. It delivers it after a rollback too, since
-//! a needless wake-up is harmless and a lost one is not.
+//! sleep until its next poll. The message has the sender's process id, and the *view*, the proxy's copy of the global locks,
+//! knows which connection has written each branch. So the listener's proxy keeps the message until that connection's branches are
+//! decided. It delivers it after a rollback too, since a needless wake-up is harmless and a lost one is not.
 
 use atone_proxy_coordinator_client::{
     client::{DatabaseView, ReadEnd},
@@ -35,7 +35,8 @@ pub(crate) struct Notifications {
 /// What a notification waits for.
 pub(crate) struct Hold {
     sender: u64,
-    /// The sender's branches up to this moment count.
+    /// The sender's branches up to this moment count. It is the first moment after the arrival at which the view was known to be
+    /// current. While the leader has not confirmed that, it is `Moment::FUTURE`.
     until: ReadEnd,
     arrived_at: Instant,
 }
@@ -53,13 +54,17 @@ impl Notifications {
     pub(crate) fn must_hold(&self, body: &[u8]) -> Option<Hold> {
         let sender = u64::from(u32::from_be_bytes(*body.first_chunk()?));
         let has_branch = |view: &Database| view.has_branch_of_session(sender, Moment::FUTURE);
-        // A proxy's view always has the branches of its own sessions.
+
+        // A proxy's view always has the branches of its own sessions. Another sender may use another proxy, and its branch may
+        // not have reached this view yet.
         let (until, may_be_undecided) = if sender == self.own_process {
             (ReadEnd::At(self.view.now()), self.view.peek(has_branch) == Some(true))
         } else {
             let after = self.view.after_read(has_branch);
             (after.end, after.may_be_speculative)
         };
+
+        // A notification also waits behind earlier ones, to keep their order.
         (may_be_undecided || !self.is_empty()).then(|| Hold { sender, until, arrived_at: Instant::now() })
     }
 

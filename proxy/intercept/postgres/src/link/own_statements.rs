@@ -1,4 +1,7 @@
 //! The statements that the proxy keeps prepared in the client's session, so that the server need not plan them each time.
+//!
+//! A *rewritten* statement is a client's write or locking read with the extra columns that capture its rows. A *tag* is the
+//! comment with the xid, so a tagged text differs in every global transaction. A `Version` identifies one definition of a table.
 
 use super::pipeline::own_name;
 use crate::statement::Statement;
@@ -62,14 +65,19 @@ impl Reused {
     }
 }
 
+/// The proxy's prepared statements in one session, in four caches: `queries`, `named`, `reused` and `kept`.
+///
+/// Nothing here sends a message. The caller queues the Parse of a new statement, and reports the replies with `answered`. A
+/// statement that leaves a cache goes to `stale`, and the caller queues its Close later.
 #[derive(Default)]
 pub(crate) struct OwnStatements {
+    /// The proxy's own frequent queries.
     queries: BTreeMap<OwnQuery, Arc<str>>,
     /// The rewritten forms of the client's named statements, by those names.
     named: BTreeMap<Vec<u8>, (Arc<str>, Arc<Rewrite>)>,
-    /// The oldest comes first.
+    /// The forms of the client's unnamed or tagged statements, by their text. The oldest comes first.
     reused: Vec<Reused>,
-    /// The least recently used comes first.
+    /// The statements whose result is awaited at once, by their text. The least recently used comes first.
     kept: Vec<Kept>,
     /// The names of the statements prepared since the last reply. After an error they may not exist.
     fresh: Vec<Arc<str>>,
@@ -153,6 +161,7 @@ impl OwnStatements {
         self.kept.push(Kept { is_new: false, ..statement });
     }
 
+    /// Notes a statement whose Parse is about to be queued.
     fn begin(&mut self, name: String) -> Prepared {
         let name = Arc::<str>::from(name);
         self.fresh.push(name.clone());
@@ -188,7 +197,7 @@ impl OwnStatements {
         self.forget_reused();
     }
 
-    /// Has another statement with one of the proxy's names closed together with these.
+    /// Adds another statement of the proxy to those that are closed later.
     pub(crate) fn close_later(&mut self, name: Arc<str>) {
         self.stale.push(name);
     }

@@ -1,5 +1,12 @@
 //! The queue of messages to the server, each with what to do with its reply. The client's and the proxy's messages share the queue,
 //! so their replies stay in order, and the proxy's queries cost no round trip of their own.
+//!
+//! The methods only append to the queue, and `run` sends it. The server's message tags in `run` are `Z` (ReadyForQuery), `N`
+//! (notice), `E` (error), `t` (ParameterDescription) and `G` (CopyInResponse).
+//!
+//! A reply is kept from the client for two reasons. That of a *captured* statement, a write or locking read with extra columns,
+//! stays in the buffer, since a later check may replace it with an error. That of a checked read is *held* apart
+//! (`ReplyAction::Hold`) until its check, or until `stream_check` lets a part of it pass.
 
 use super::{
     copy::forward_copy_data,
@@ -54,6 +61,7 @@ pub(crate) fn is_own_name(name: &[u8]) -> bool {
 #[derive(Default)]
 pub(crate) struct Pipeline {
     out: Vec<u8>,
+    /// For each queued message, the reply that it expects and what to do with that.
     awaited: VecDeque<(Expected, ReplyAction)>,
     /// The most captured rows to keep. `None`: all.
     pub max_captured: Option<usize>,
@@ -296,14 +304,20 @@ impl Pipeline {
             drop(out);
         }
 
-        // Decide how much of the client's reply may be buffered before it is forwarded.
+        // Decide how much of the client's reply may be buffered before it is forwarded. `captures(0)` finds any captured
+        // statement, and `captures(1)` a locking read.
         let captures = |tables| {
             self.awaited
                 .iter()
                 .any(|(_, action)| matches!(action, ReplyAction::Capture { reads, .. } if *reads >= tables))
         };
-        // The rows of a locking read are never forwarded before their check.
+
+        // Only local writes have `max_captured`. The reply of a global write, and the rows of a locking read, are never forwarded
+        // before their check.
         let hold = if self.max_captured.is_some() && !captures(1) { HOLD } else { usize::MAX };
+
+        // While `holds` is set, the buffer may grow to `hold`. A held reply is offered to `stream_check` once it exceeds
+        // `check_at`.
         let mut holds = captures(0);
         let mut copying = false;
         let stream_check = self.stream_check.take();
@@ -340,7 +354,8 @@ impl Pipeline {
             let mut is_urgent = false;
             match (message.tag, expected) {
                 (b'N', _) => {
-                    // The statement may run for a long time before its next message.
+                    // The statement may run for a long time before its next message, so the notice is forwarded at once. If the
+                    // reply is held, its check runs at once instead.
                     let is_last = self.prompt
                         && !holds
                         && expected == Expected::Execute
@@ -374,6 +389,7 @@ impl Pipeline {
                 (tag, _) => {
                     replies.part(&message, expected, action)?;
                     match tag {
+                        // The rest of the reply is like that to the Describe of a portal.
                         b't' => self.awaited[0].0 = Expected::DescribePortal,
                         // COPY FROM: the client sends its rows now.
                         b'G' => (is_urgent, copying) = (true, true),
@@ -391,6 +407,8 @@ impl Pipeline {
                     replies.release_held(check.has_one_snapshot);
                     is_urgent = true;
                 }
+
+                // After a failed check, wait until twice as much is held.
                 check_at = STREAMED_PART.max(2 * replies.held_bytes());
             }
             if is_urgent || replies.buffered().len() > if holds { hold } else { PASS_ON } {

@@ -2,6 +2,9 @@
 //!
 //! The portal of a captured statement is bound but never executed. The proxy runs its own, with extra columns, and keeps here what
 //! the client has not fetched yet.
+//!
+//! A *portal* is a statement with its parameters, which a Bind creates. A *captured* statement is a write or locking read whose
+//! rows the proxy records. A *checked read* has its reply buffered until no undecided change concerns it.
 
 use crate::statement::{Execution, Statement};
 use atone_proxy_coordinator_client::view::Moment;
@@ -14,7 +17,8 @@ use std::{
     sync::Arc,
 };
 
-/// What became of the client's Bind.
+/// What became of the client's Bind. The proxy may *withhold* it, and send it only if the client's own portal turns out to be
+/// needed.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Delivery {
     #[default]
@@ -37,6 +41,7 @@ pub(crate) struct NextExecute {
 impl NextExecute {
     /// `next` are the bytes after the Bind.
     pub(crate) fn at_start_of(next: &[u8]) -> Option<Self> {
+        // Each has its tag, its length in four bytes, and the empty name of the unnamed portal. `P` means a portal.
         const DESCRIBE: &[u8] = b"D\0\0\0\x06P\0";
         const EXECUTE: &[u8] = b"E\0\0\0\x09\0";
         let execute = next.strip_prefix(DESCRIBE).unwrap_or(next).strip_prefix(EXECUTE)?;
@@ -78,6 +83,7 @@ struct Portal {
     is_read: bool,
     /// Set once it has run with capture: the messages that the client has not fetched yet.
     unfetched: Option<VecDeque<Vec<u8>>>,
+    /// The proxy's portal that runs in its place, while that has more rows.
     own: Option<OwnPortal>,
 }
 
@@ -90,6 +96,7 @@ pub(crate) struct Portals {
     locking_cursor: bool,
     /// The transaction may have a cursor for which a routine reads rows at each FETCH.
     late_cursor: bool,
+    /// The names of the cursors that were declared `BINARY`.
     binary_cursors: BTreeSet<String>,
 }
 
@@ -160,7 +167,7 @@ impl Portals {
         self.portals.get(name).is_some_and(|portal| matches!(portal.delivery, Delivery::Withheld { .. }))
     }
 
-    /// What became of the portal's Bind. The caller makes up for it.
+    /// What became of the portal's Bind. It counts as sent afterwards, so the caller must queue what is missing.
     pub(crate) fn take_delivery(&mut self, name: &[u8]) -> Delivery {
         self.portals.get_mut(name).map(|portal| std::mem::take(&mut portal.delivery)).unwrap_or_default()
     }

@@ -69,12 +69,15 @@ impl Recovery {
     }
 
     /// The implicit transaction has failed after the client got its last ReadyForQuery.
+    ///
+    /// `at_sync`: a lone Sync gets the error too.
     pub(crate) fn deferred(&mut self, response: Vec<u8>, at_sync: bool) {
         self.deferred = Some(Deferred { response, at_sync });
     }
 
     /// A message has arrived. Returns the deferred error if this message gets it. `is_known`: whether the statement of a Bind exists.
     pub(crate) fn message_received(&mut self, tag: u8, is_known: impl FnOnce() -> bool) -> Option<Vec<u8>> {
+        // Parse, Bind, Describe, Execute, Query and FunctionCall get the error. A Sync gets it only with `at_sync`.
         let gets_it = |deferred: &mut Deferred| {
             matches!(tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F') || tag == b'S' && deferred.at_sync
         };

@@ -1,4 +1,7 @@
 //! Keeps the messages of an implicit transaction that is one write, so that it can run again after a lock conflict.
+//!
+//! The session passes each message to `message_received`. If the commit fails on a conflict, `batch_failed` returns them, and
+//! `repeat` queues them as if the client had sent them again. A *batch* is the messages up to a Sync, or one simple Query.
 
 use crate::{catalog::backend_of, statement::Statement};
 use atone_proxy_branch::resource::Resource;
@@ -22,7 +25,8 @@ pub(crate) struct Replay {
     again: bool,
 }
 
-/// Functions may have effects that a rollback leaves, so they are repeated only if they lock rows, as those do that claim a job.
+/// Whether a statement may run again. Functions may have effects that a rollback leaves, so they are repeated only if they lock
+/// rows, as those do that claim a job. A statement with `NOWAIT` wants the error.
 fn is_repeatable(statement: &Statement, resource: &Resource) -> bool {
     let claims = || statement.plan.effects(&backend_of(resource).side_effects()).reached.leads_to_claim;
     let repeatable = match statement.class() {
@@ -56,8 +60,9 @@ impl Replay {
     pub(crate) fn message_received(&mut self, message: &Message) {
         let Some(seen) = &mut self.seen else { return };
         let repeatable = match message.tag {
-            // A named statement or portal would exist already.
+            // The name of a Parse or Bind must be empty. A named statement or portal would exist already in the next run.
             b'P' | b'B' => message.body().first() == Some(&0),
+            // Only one statement may run: no Execute may have come before.
             b'E' | b'Q' => seen.iter().all(|earlier| earlier.tag != b'E'),
             tag => matches!(tag, b'D' | b'S'),
         };
@@ -71,6 +76,7 @@ impl Replay {
 
     /// Whether these bytes after a Bind end the batch, so that all of it will be kept.
     pub(crate) fn will_keep(&self, rest: &[u8]) -> bool {
+        // An Execute and a Sync must follow, perhaps after a Describe.
         let tags = Vec::from_iter(messages(rest).take(3).map(|(tag, _)| tag));
         matches!(tags[..], [b'E', b'S', ..] | [b'D', b'E', b'S'])
             && self.seen.as_ref().is_some_and(|seen| seen.len() + 3 <= MAX_MESSAGES)

@@ -1,4 +1,16 @@
-//! Sorts the server's replies to a pipeline: into the client's reply, into the proxy's [`RunResult`], or away.
+//! Sorts the server's replies to a pipeline: into the client's reply, into the proxy's [`RunResult`], or away. The `ReplyAction`
+//! of the message that they answer decides where.
+//!
+//! A *captured* statement is a write or locking read with extra columns, which go to the `RunResult`. A *held* reply is that of a
+//! read which is not checked yet. It collects in `RunResult::held`, apart from the client's reply.
+//!
+//! The message tags:
+//!
+//! * `1` ParseComplete, `3` CloseComplete, `Z` ReadyForQuery.
+//! * `t` ParameterDescription, `T` RowDescription, `D` DataRow.
+//! * `C` CommandComplete, `I` EmptyQueryResponse.
+//! * `G` CopyInResponse, `H` CopyOutResponse, `d` CopyData, `c` CopyDone.
+//! * `S` ParameterStatus, `A` NotificationResponse.
 
 use super::{
     columns::{split_description, split_row},
@@ -22,8 +34,10 @@ const NO_ACTIVE_TRANSACTION: &str = "25P01";
 
 /// The replies of one round trip so far.
 pub(crate) struct Replies<'a> {
+    /// The messages for the client.
     reply: &'a mut Vec<u8>,
     ran: RunResult,
+    /// The most captured rows to keep. Further ones are only counted.
     max_captured: Option<usize>,
     /// The rows of the proxy's running query.
     rows: Rows,
@@ -37,7 +51,7 @@ pub(crate) struct Replies<'a> {
     captured_bytes: usize,
     /// The size of the rows that wait for another Execute.
     unfetched_bytes: usize,
-    /// The session's charge for what it buffers.
+    /// The session's share of the proxy's memory budget, for what it buffers.
     charge: Charge,
 }
 
@@ -84,7 +98,8 @@ impl<'a> Replies<'a> {
         if self.ran.held.complete.is_some() { 0 } else { self.ran.held.frames.len() }
     }
 
-    /// Gives the client what is held so far. If a row `proves_snapshot`, the rest then passes too.
+    /// Gives the client what is held so far. `proves_snapshot`: the read has only one snapshot. A row shows that it has been
+    /// taken, so the check that has just passed covers the rest too, which then passes directly.
     pub(crate) fn release_held(&mut self, proves_snapshot: bool) {
         let held = &mut self.ran.held;
         let has_row = messages(&held.frames).any(|(tag, _)| matches!(tag, b'D' | b'd'));
@@ -117,6 +132,7 @@ impl<'a> Replies<'a> {
         false
     }
 
+    /// Records an ErrorResponse, and forwards it unless it answers one of the proxy's own messages.
     pub(crate) fn error(&mut self, message: Message, expected: Expected, action: ReplyAction) {
         // An error at the Sync comes from the client's deferred constraints.
         let is_forwarded = expected == Expected::Sync || !action.is_ours();
@@ -239,6 +255,8 @@ impl<'a> Replies<'a> {
     /// fails when its reply has ended.
     fn make_room(&mut self, write: usize, more: usize) {
         let ran = &mut self.ran;
+
+        // `result` is the client's part of this statement's rows. `all` adds the earlier replies and the captured rows.
         let start = self.start.unwrap_or_default().min(self.reply.len());
         let result = self.reply.len() - start + self.unfetched_bytes;
         let all = start + result + self.captured_bytes + more;
@@ -259,10 +277,12 @@ impl<'a> Replies<'a> {
         expected: Expected,
         action: ReplyAction,
     ) -> io::Result<()> {
+        // Count the client's own Parse and Close messages.
         self.ran.named += usize::from(matches!(message.tag, b'1' | b'3') && action == ReplyAction::Pass);
         match (message.tag, action) {
             _ if expected == Expected::Execute => self.completion(message, action),
             (b'Z', _) => self.ran.ready = message.body().first().copied(),
+            // The description of a write waits for its first row or its end. That of a locking read starts its result.
             (b'T', ReplyAction::Capture { reads: 0, .. }) => {
                 split_description(message, 0, &mut self.withheld)?
             }
@@ -335,6 +355,8 @@ impl<'a> Replies<'a> {
             }
             ReplyAction::Gate | ReplyAction::KeepWithHeld => {
                 if action == ReplyAction::Gate {
+                    // The first value is `atone.isolation`. The next reply needs no check if that is valid, and is not
+                    // `read_committed`.
                     let setting = self.rows.first().and_then(|row| text_at(row, 0));
                     self.ran.held.passed =
                         Isolation::parse("", setting).is_ok_and(|set| set != Some(Isolation::ReadCommitted));

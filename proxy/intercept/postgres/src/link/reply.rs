@@ -27,10 +27,14 @@ impl Reply {
 
     /// Follows a round trip that has appended to the buffer. In a simple Query outside a block, the server would have committed
     /// before the last CommandComplete, so the messages of deferred triggers go there.
+    ///
+    /// `is_query`: a simple Query is running.
     pub(crate) fn appended(&mut self, ran: &mut RunResult, is_query: bool, in_block: bool) {
         self.overflows += u64::from(ran.flushed);
         self.complete = ran.last_complete.or(self.complete.filter(|_| !ran.flushed));
         let error = ran.error.as_ref().filter(|error| error.is_forwarded).map(|error| &error.message.frame);
+
+        // Otherwise the notices go to the end, before any error.
         if !ran.commit_notices.is_empty() {
             let complete = self.complete.filter(|_| is_query && !in_block);
             let at = complete.unwrap_or(self.bytes.len().saturating_sub(error.map_or(0, Bytes::len)));
@@ -38,6 +42,8 @@ impl Reply {
             self.complete = ran.last_complete.or(self.complete);
             self.bytes.splice(at..at, ran.commit_notices.drain(..));
         }
+
+        // A failed commit takes the place of the Query's last CommandComplete.
         if let Some((error, at)) = error.zip(self.complete).filter(|_| is_query && ran.is_commit_refused) {
             self.bytes.truncate(at);
             self.bytes.extend(error);

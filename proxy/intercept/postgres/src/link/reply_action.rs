@@ -33,6 +33,7 @@ impl Expected {
             Self::Parse => tag == b'1',
             Self::Bind => tag == b'2',
             Self::Close => tag == b'3',
+            // Its ParameterDescription turns it into `DescribePortal` (`Pipeline::run`).
             Self::DescribeStatement => false,
             Self::DescribePortal => matches!(tag, b'T' | b'n'),
             Self::Execute => matches!(tag, b'C' | b'I' | b's'),
@@ -73,7 +74,7 @@ pub(crate) enum ReplyAction {
     Keep,
     /// Keep only this many of the last values of its rows. The others are the client's own, and may be large.
     KeepLast(usize),
-    /// Keep its rows. The first value decides whether the next reply is buffered or forwarded.
+    /// Keep its rows. The first value is `atone.isolation`, which decides whether the next reply is buffered or forwarded.
     Gate,
     /// Buffer it until the read is checked.
     Hold,

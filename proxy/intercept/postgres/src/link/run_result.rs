@@ -1,4 +1,7 @@
 //! What the server's replies to a pipeline contained.
+//!
+//! A *captured* statement is a write or locking read to which the proxy has added columns with its rows. "Write" in an index or a
+//! map stands for either, by its position among the captured statements of the round trip.
 
 use atone_proxy_branch::Before;
 use atone_proxy_io::{
@@ -8,7 +11,7 @@ use atone_proxy_io::{
 use atone_proxy_isolation::BUFFER_LIMIT;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// A reply that the client may get later.
+/// The reply to a read, held back until its check.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
     pub frames: Vec<u8>,
@@ -27,7 +30,7 @@ pub(crate) struct Held {
 }
 
 impl Held {
-    /// Appends messages.
+    /// Appends messages, and charges them to the memory budget. If they do not fit, the whole reply is discarded.
     pub(crate) fn extend(&mut self, frames: &[u8], charge: &mut Charge) {
         if self.overflow.is_some() {
             return;
@@ -43,7 +46,8 @@ impl Held {
     }
 }
 
-/// Why a `result` of this size cannot be buffered, if it cannot. The charge, which rises to the size of `all` buffers, is then released.
+/// Why a `result` of this size cannot be buffered: it exceeds the limit, or the memory budget has no room. `None` if it can. The
+/// charge rises to the size of `all` buffers, and is released after an overflow.
 pub(super) fn overflow_of(result: usize, all: usize, charge: &mut Charge) -> Option<Overflow> {
     let overflow = match result > BUFFER_LIMIT {
         true => Overflow::Limit,
@@ -109,7 +113,7 @@ pub(crate) struct RunResult {
     pub kept: Vec<Rows>,
     /// The captured rows.
     pub captured: Vec<CapturedRow>,
-    /// Per write and table: the number of rows beyond the limit.
+    /// For each write and table OID: the number of rows beyond `Pipeline::max_captured`, which were only counted.
     pub overflow: BTreeMap<usize, BTreeMap<u32, u64>>,
     /// The write or locking read whose rows could not be buffered, and why. Its rows and all later ones are missing.
     pub unbuffered: Option<(usize, Overflow)>,

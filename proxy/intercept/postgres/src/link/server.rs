@@ -17,6 +17,7 @@ pub(crate) struct ServerConnection {
     /// The result of the identity query, from the start of the session.
     pub reported_identity: String,
     pub cancellable: Cancellable,
+    /// What the session needs in order to wait on the server for a global lock.
     pub waits: Waits,
 }
 
@@ -28,6 +29,7 @@ impl ServerConnection {
         cancels: &Arc<Cancels>,
         reported_identity: String,
     ) -> Self {
+        // A cancel key starts with the process id.
         let id = key.first_chunk::<4>().map_or(0, |id| u32::from_be_bytes(*id).into());
         Self {
             packets,

@@ -1,7 +1,12 @@
 //! The statement with which a session waits on the server. See [`atone_proxy_isolation::server_wait`].
 //!
-//! It must leave the server as it has found it. So it ends with a Sync only if the session's last message was one: otherwise the Sync
-//! would commit an implicit transaction. Its error fails the transaction, as the error of the client's statement is about to do.
+//! While a session waits in the proxy for a global lock, the server takes it for idle, so `pg_cancel_backend` and the statement's
+//! timeouts would miss it. A long wait therefore runs a query that waits for an advisory lock. The service account holds that
+//! lock until the real wait ends.
+//!
+//! The query must leave the server as it has found it. So it ends with a Sync only if the session's last message was one:
+//! otherwise the Sync would commit an implicit transaction. Its error fails the transaction, as the error of the client's
+//! statement is about to do.
 
 use super::{
     batch::Batch,
@@ -32,11 +37,13 @@ pub(crate) struct Waits {
     sends: u64,
     /// The notifications and changed settings that have arrived during a wait.
     async_messages: Vec<u8>,
+    /// The server's last error during a wait. If the connection ends, it says why.
     closing_error: Option<Bytes>,
     /// The client's error for a wait that has just failed the transaction.
     failure: Option<Bytes>,
 }
 
+/// The last message of a round trip.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Ending {
     Sync,
@@ -76,7 +83,8 @@ impl ServerConnection {
 }
 
 impl Waits {
-    /// The client's next statement must be the first that runs after a Sync, as `CREATE INDEX CONCURRENTLY` must.
+    /// The client's next statement must be the first that runs after a Sync, as `CREATE INDEX CONCURRENTLY` must. A wait that
+    /// ends with a Flush would come before it, so it is ruled out.
     pub(crate) fn next_statement_must_be_first(&mut self) {
         self.ending.take_if(|ending| *ending == Ending::Flush);
     }
@@ -92,7 +100,8 @@ impl Waits {
     }
 }
 
-/// A query that returns once it has had the lock.
+/// A query that returns once it has had the lock. A `Check` fails at the server's `lock_timeout`. The other kinds have limits of
+/// their own, so their query turns that setting off, and restores it afterwards.
 fn query(lock: WaitLockId, kind: WaitKind) -> String {
     let lock = lock.for_postgres();
     let wait = format!(
@@ -111,6 +120,7 @@ fn query(lock: WaitLockId, kind: WaitKind) -> String {
 impl ServerWait for ServerConnection {
     fn begin_wait(&mut self, lock: WaitLockId, kind: WaitKind) -> BoxFuture<'_, Result<bool, Stopped>> {
         Box::pin(async move {
+            // False: the server's state is not known, or it can run no statement, so the session cannot wait there.
             let Some(ending) = self.waits.ending.filter(|_| !self.has_sent_more()) else { return Ok(false) };
             let name = own_name();
             let mut out = Vec::new();
@@ -141,6 +151,8 @@ impl ServerWait for ServerConnection {
                         // If the connection ends now, this error says why.
                         fault = Some(Fault::read(message.body()));
                         self.waits.closing_error = Some(message.frame);
+
+                        // After an error the server skips all messages until a Sync.
                         if std::mem::replace(&mut ending, Ending::Sync) == Ending::Flush {
                             let mut sync = Vec::new();
                             build::sync(&mut sync);

@@ -1,4 +1,7 @@
 //! What the proxy knows of a session's settings. The server reports some with each ReadyForQuery; the proxy's own are queried.
+//!
+//! `COPIED_SETTINGS` are those that an undo must reproduce, such as the time zone, because a table's expressions may depend on
+//! them. The undo record has one value of each, so this module also notices a change between two writes of a branch.
 
 use crate::statement::{ENCODING, LOCK_WAIT, STRINGS, Statement, Strings, Syntax};
 use atone_proxy_branch::ClientError;
@@ -18,6 +21,7 @@ pub(crate) struct SessionSettings {
     derived: Derived,
     /// A statement may have changed the client encoding, which the server reports only at the next Sync.
     recoded: bool,
+    /// Whether, and since when, the open transaction has written in a global one.
     writes: GlobalWrites,
     /// The values that [`COPIED_SETTINGS`] had at such a write, and have lost since.
     replaced_after_write: Vec<(String, String)>,
@@ -42,7 +46,8 @@ enum GlobalWrites {
     InEarlierBatch,
 }
 
-/// The methods of [`SessionSettings`] explain these.
+/// Values that are computed once from the reported parameters: the server's major version, how it lexes texts, and the client
+/// encoding.
 struct Derived {
     major: u32,
     syntax: Syntax,
@@ -107,6 +112,7 @@ impl SessionSettings {
         self.derived.encoding.as_deref().is_none_or(|encoding| encoding == "UTF8")
     }
 
+    /// Whether a statement since the last Sync may have changed the client encoding.
     pub(crate) fn may_be_recoded(&self) -> bool {
         self.recoded
     }
@@ -144,6 +150,9 @@ impl SessionSettings {
     }
 
     /// Whether a setting is known to have had another value at a write of the open transaction.
+    ///
+    /// Either the last reported value, which held after a write of an earlier batch, differs from `value`, or a value that has
+    /// been replaced since then does.
     pub(crate) fn has_written_under_other(&self, name: &str, value: &str) -> bool {
         self.writes == GlobalWrites::InEarlierBatch
             && self.get(name).is_some_and(|reported| reported != value)

@@ -6,6 +6,10 @@
 //! The same text does not always give the same statement. The server infers the types of its parameters and columns from the tables
 //! that its names mean at that moment, and they never change afterwards. So the server parses and describes every new handle's text.
 //! Only if the description equals that of an older statement do the two become one, and the other is closed.
+//!
+//! For example, the client prepares `S_1` and `S_2` as `UPDATE t SET n = $1` with different tags. Each gets a server statement of
+//! its own (`add`), whose description arrives (`described`). At the end of its batch, `S_2` moves to the statement of `S_1`
+//! (`merge`).
 
 use super::pipeline::own_name;
 use crate::statement::Statement;
@@ -15,7 +19,7 @@ use std::{
     sync::Arc,
 };
 
-/// Further statements are prepared on the server.
+/// The most handles of a session. Further statements are prepared on the server as the client has sent them.
 const MAX_HANDLES: usize = 1 << 16;
 
 /// Identifies a [`Shared`].
@@ -26,8 +30,9 @@ struct Shared {
     name: Arc<str>,
     /// A new object may hide one that it names. The next statement with its text takes over all its handles.
     is_outdated: bool,
+    /// The number of handles that use it.
     handles: usize,
-    /// Set while it takes in new handles.
+    /// Set while new handles may move to it.
     identity: Option<Identity>,
 }
 
@@ -51,11 +56,14 @@ struct Newcomer {
 
 #[derive(Default)]
 pub(super) struct Handles {
+    /// For each of the client's names, its statement and what its comments said, such as the tag.
     handles: BTreeMap<Box<[u8]>, (Id, Comments)>,
     statements: BTreeMap<Id, Shared>,
+    /// The statements to which new handles may move.
     by_identity: BTreeMap<Identity, Id>,
     /// The handles whose description has been requested, in order.
     undescribed: VecDeque<Newcomer>,
+    /// The handles whose description has arrived, and which `merge` has not moved yet.
     described: Vec<Newcomer>,
     next_id: Id,
 }
@@ -136,6 +144,8 @@ impl Handles {
                 continue;
             };
 
+            // One of the two server statements is closed: the newer one, unless the older is outdated or may hold an older
+            // `'now'`.
             let keeps_older = !newcomer.needs_own_statement && !older.is_outdated;
             let loser = if keeps_older { &newer.name } else { &older.name };
             if has_portal(loser.as_bytes()) {
@@ -144,7 +154,8 @@ impl Handles {
                 continue;
             }
             if !keeps_older {
-                // The old handles cannot tell: the server may analyse a prepared statement again at any time.
+                // The older entry takes over the newer server statement. Its handles cannot tell, since the server may analyse a
+                // prepared statement again at any time.
                 std::mem::swap(&mut older.name, &mut newer.name);
                 older.is_outdated = newer.is_outdated;
             }
@@ -155,6 +166,7 @@ impl Handles {
         closed
     }
 
+    /// A new table, function or type may hide one that a statement names.
     pub(crate) fn names_changed(&mut self) {
         self.statements.values_mut().for_each(|shared| shared.is_outdated = true);
     }

@@ -4,6 +4,9 @@
 //! skipped after an error, the statement that had its name comes back.
 //!
 //! A *handle* is a client's name for a statement that several tagged texts share (`super::shared`).
+//!
+//! The statements of Parse messages are in `parsed`. Those of SQL's PREPARE are in `by_sql`, `prepares` and `lockers`. The
+//! unnamed statement has the empty name. Its Parse is *withheld* if the server has not got it (`super::withheld_parse`).
 
 use super::{own_statements::OwnStatements, shared::Handles, withheld_parse::WithheldParse};
 use crate::statement::{Prepares, STRINGS, Statement, Subject};
@@ -22,7 +25,7 @@ use std::{
 /// The most statements that are remembered. An evicted one is refused in a global transaction.
 const CAPACITY: usize = 20_000;
 
-/// A name and the statement that it referred to before.
+/// A name and the statement that it referred to before a Parse or Close. `None`: there is nothing to restore.
 type Before = Option<(Vec<u8>, Arc<Statement>)>;
 
 #[derive(Default)]
@@ -36,6 +39,7 @@ pub(crate) struct Statements {
     pub(super) withheld: Option<WithheldParse>,
     /// The names that stand for a shared statement. That is in `parsed`, under the server's name for it.
     handles: Handles,
+    /// Changes when a new table, function or type may hide an older one of the same name. This is the last value seen.
     names_version: u64,
     /// Names prepared with SQL's PREPARE, and whether each was always a read.
     by_sql: BTreeMap<String, bool>,
@@ -45,11 +49,12 @@ pub(crate) struct Statements {
     lockers: BTreeSet<String>,
     /// For each Parse and Close that awaits its reply, what it has replaced.
     unanswered: VecDeque<Before>,
-    /// The statements parsed after an Execute and since the last Sync, in order.
+    /// The statements parsed after an Execute and since the last Sync, in order. If the commit fails, the client loses their
+    /// ParseComplete and will prepare them again, so they must be closed.
     parsed_late: Vec<String>,
     /// Some of the client's statements are not remembered.
     incomplete: bool,
-    /// `standard_conforming_strings` may have been off at some time.
+    /// `standard_conforming_strings` may have been off at some time, so that a backslash in a string may be an escape.
     may_escape: bool,
 }
 
@@ -72,7 +77,7 @@ impl Statements {
         self.handles.get(name).map(|(_, comments)| comments)
     }
 
-    /// What the text of a statement has carried.
+    /// The tags and `atone` settings in the text of a statement.
     pub(crate) fn carried(&self, name: &[u8]) -> Option<Cow<'_, Carried>> {
         match self.handles.get(name) {
             Some((_, comments)) => Some(Cow::Owned(comments.carried())),
@@ -80,7 +85,7 @@ impl Statements {
         }
     }
 
-    /// Whether this name can become a handle. If it is in use, the server must say so.
+    /// Whether this name can become a handle. A name that is in use cannot, because the server must refuse its Parse.
     pub(crate) fn may_share(&self, name: &[u8]) -> bool {
         !name.is_empty() && !self.parsed.contains_key(name) && !self.handles.is_full() && !self.may_escape
     }
@@ -170,7 +175,8 @@ impl Statements {
         }
     }
 
-    /// Whether EXECUTE of this name definitely only reads.
+    /// Whether EXECUTE of this name definitely only reads. If both a Parse and a PREPARE have used the name, it is not known
+    /// which one the server has.
     pub(crate) fn reads(&self, name: &str) -> bool {
         match (self.parsed.get(name.as_bytes()), self.by_sql.get(name)) {
             (Some(statement), None) => *statement.class() == Class::Read,
@@ -187,7 +193,7 @@ impl Statements {
         self.lockers.contains(name) || self.parsed.get(name.as_bytes()).is_some_and(locking)
     }
 
-    /// Sets a statement's hidden side effects.
+    /// Records whether the statement with this name may write or lock through a view or function.
     pub(crate) fn hides(&mut self, name: &[u8], hidden: Hidden) {
         if let Some(statement) = self.get(name) {
             statement.hides(hidden);
@@ -213,6 +219,8 @@ impl Statements {
         if statement.plan.definition.may_define {
             self.names_changed();
         }
+
+        // Most statements prepare an empty list of names. One that may prepare any name invalidates all that is known.
         let Prepares::Named { names, only_reads } = &changes.prepares else { return self.forget_all() };
         for name in names {
             self.prepares.remove(name);
@@ -227,6 +235,8 @@ impl Statements {
             if statement.plan.traits.may_lock {
                 self.lockers.insert(name.clone());
             }
+
+            // The same holds if a Parse has used the name, so the proxy no longer knows its statement.
             self.incomplete |= self.parsed.contains_key(name.as_bytes());
             self.remove(name.as_bytes());
         }
@@ -292,6 +302,7 @@ impl Statements {
         Some(withheld.statement)
     }
 
+    /// Gives `name` to this statement.
     fn replace(&mut self, name: &[u8], statement: &Arc<Statement>, is_late: bool) {
         self.parsed_late.extend(is_late.then(|| String::from_utf8_lossy(name).into_owned()));
         self.remove(name);
@@ -339,6 +350,7 @@ impl Statements {
         }
     }
 
+    /// The statements that are kept by their text may mean other objects than a new Parse would.
     fn names_changed(&mut self) {
         self.own.forget_reused();
         self.handles.names_changed();

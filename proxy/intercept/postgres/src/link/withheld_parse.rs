@@ -12,6 +12,9 @@
 //! | The unnamed statement is bound or described later | The client's Parse, whose reply is dropped. |
 //!
 //! The server's previous unnamed statement is closed at once, so that it can never be taken for the client's.
+//!
+//! A *captured* statement is a write or locking read whose rows the proxy records. It runs in a *rewritten* form, without its tag
+//! and with extra columns (`Rewrite`).
 
 use super::{Link, ReplyAction};
 use crate::statement::{Parsed, Statement};
@@ -33,7 +36,8 @@ pub(super) struct WithheldParse {
 impl Link {
     /// Withholds a Parse, if the server keeps a rewritten form of its statement. Returns whether it has.
     pub(crate) fn withhold_parse(&mut self, Parsed { name, statement, .. }: &Parsed) -> bool {
-        // The server counts an error's position in characters of its own encoding.
+        // The text must be ASCII, because the server counts an error's position in characters of its own encoding. It must also
+        // have no name that only a new Parse checks, such as a schema that needs a privilege.
         let is_candidate = name.is_empty()
             && self.statements.own.has_rewritten(statement)
             && statement.has_removable_tag()
@@ -117,6 +121,7 @@ fn with_moved_position(error: &Message, new_offset: impl Fn(usize) -> Option<usi
     };
     let mut body = Vec::new();
     for field in fields(error.body()).filter(|field| !field.is_empty()) {
+        // `P` is the field with the position.
         match field.strip_prefix(b"P").map(new_position) {
             None => body.extend(field),
             Some(Some(position)) => body.extend(format!("P{position}").bytes()),

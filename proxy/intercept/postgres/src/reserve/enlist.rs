@@ -1,5 +1,7 @@
-//! Enlists the tables that a statement of a global transaction names or may reach, before it locks their rows. Local writes to
-//! enlisted tables are checked for global locks.
+//! Enlists the tables that a statement of a global transaction names or may reach, before it locks their rows.
+//!
+//! Only local writes to *enlisted* tables are checked for global locks. So a table must be enlisted, on all proxies, before a
+//! global transaction takes a lock in it.
 
 use crate::{
     catalog::{backend_of, entry_of},
@@ -20,6 +22,9 @@ pub(crate) async fn enlist_targets(resource: &Resource, targets: &Targets, state
         }
     }
     let backend = backend_of(resource);
+
+    // The search for further tables starts from all words of a statement that calls functions, or from a table with triggers or
+    // cascading deletes.
     let names = match statement.class() {
         _ if statement.calls() => statement.plan.words().to_owned(),
         Class::Write(write) => {

@@ -4,6 +4,10 @@
 //! first reads the keys of the matching rows. The session then reserves the keys at the coordinator (see the parent module).
 //!
 //! A row is *hidden* if it met the statement's condition until an undecided change.
+//!
+//! `ExpectedRows` is what the statement's text says of its rows, and its `Intent` is what happens to them: insert, update, delete
+//! or a shared lock. `txn.targets` caches which table a name means in the session. `Folds` are the key values that only the
+//! server can compute, such as those of a unique index on an expression.
 
 use crate::{
     catalog::{backend_of, entry_of, entry_unless_locked},
@@ -27,6 +31,8 @@ use atone_sql::{
 use atone_undo_log::images::postgres::{ExpectedRows, Folds, KeySources, ProposedRows};
 use std::sync::Arc;
 
+/// Returns the OID of the relation named `$1`, and whether the client may read all of its columns.
+///
 /// A wait tells the client something of a table's rows, so it must be allowed to read at least one column.
 /// `to_regclass` fails for a schema that the client may not use, which a view or a routine can name.
 const RESOLVE: &str = "SELECT c.oid, pg_catalog.has_table_privilege(c.oid, 'SELECT') FROM pg_catalog.pg_class c \
@@ -78,6 +84,7 @@ pub(crate) async fn find_table(
     name: &str,
     may_query: bool,
 ) -> Result<Option<Arc<Entry>>, Stop> {
+    // Try the cache first. `Some(None)`: the name has lately meant no table.
     let guessed = txn.targets.guess(name);
     if guessed == Some(None) || !may_be_plain(link, name) {
         return Ok(None);
@@ -148,7 +155,8 @@ impl<'a> ExpectedKeys<'a> {
         (locks, named)
     }
 
-    /// Whether one of the plan's queries may run ahead of the statement.
+    /// Whether one of the plan's queries may run ahead of the statement. An implicit transaction has no savepoint that would
+    /// catch its error, and a view or function that writes or locks must not run twice.
     fn may_query(&self, place: Place) -> bool {
         place != Place::Implicit && !self.execution.statement.has_hidden_effects()
     }
@@ -306,6 +314,8 @@ pub(crate) async fn resolve_name(
     let rows = side_query(link, txn, place, RESOLVE, &[Param::text(name)], 1).await?;
     let column = |at| text_at(rows.first()?, at);
     let oid = column(0).and_then(|oid| oid.parse().ok());
+
+    // The client may read only some of the columns.
     if let (Some(oid), Some("f")) = (oid, column(1)) {
         txn.targets.note_column_grants(oid);
     }

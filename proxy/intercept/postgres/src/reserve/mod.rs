@@ -6,6 +6,12 @@
 //!
 //! A row is *hidden* if it met the statement's condition until an undecided change. A `MissCheck` looks for such rows once the
 //! statement has run.
+//!
+//! For example, an undecided branch has changed an order from `open` to `cancelled`. `UPDATE orders … WHERE state = 'open'` does
+//! not see that row, although it would match again after an undo. So the statement waits for it too.
+//!
+//! `Named` says how far the keys in the text identify the rows: `All` of their keys are given, another `UniqueKey` is, or
+//! `Nothing`. A *counter update* only adds to declared columns, and takes a lock that other counter updates can share.
 
 mod enlist;
 mod keys;
@@ -96,7 +102,8 @@ pub(crate) async fn reserve(
     let statement = &execution.statement;
     let mut reserved = Reserved::default();
 
-    // Wait for the rows that the statement's own plan expects.
+    // Wait for the rows that the statement's own plan expects. In XA mode the server's row locks last until the decision, and a
+    // statement with `SKIP LOCKED` must not wait.
     let waits = link.can_run()
         && txn.captures(link)
         && link.resource.backend.mode() != Mode::Xa
@@ -153,6 +160,7 @@ async fn find_and_wait(
     if let Some(proposed) = expected.proposed_rows(link, xid)
         && let Some(computed) = Box::pin(expected.computed(link, txn, proposed)).await?
     {
+        // A local write with too many keys to reserve, such as a backfill, closes its tables to new global transactions instead.
         if computed.shared.len() >= MAX_KEYS && xid.is_none() {
             txn.reservations.close_tables(computed.tables()).await;
         }
@@ -162,12 +170,16 @@ async fn find_and_wait(
     if let Some(write) = expected.cascading(xid) {
         further.extend(&Box::pin(expected.cascaded(link, txn, write)).await?);
     }
-    // The statement finds no rows by these, so the check afterwards leaves them out.
+
+    // `named_keys` are for the check after the statement. The statement finds no rows by the keys in `further`, so they are left
+    // out.
     let table = expected.tables.only_entry().and_then(|entry| entry.table.as_ref().ok());
     let named_keys = table
         .filter(|_| named == Named::All && rows.intent != Intent::Insert)
         .map(|table| named_rows(&given, table));
     given.extend(&further);
+
+    // Find the lock mode, and whether a policy or trigger may search further rows.
     let entry = expected.tables.only_entry();
     let adds = entry.is_some_and(|entry| is_counter_update(&link.resource.backend, entry, execution));
     let runs_code = if rows.is_read() {
@@ -180,10 +192,12 @@ async fn find_and_wait(
     let is_nowait = rows.is_nowait();
     let mut waiting = Waiting { link, txn, expected: &expected, begun, has_limit: false, polls: false };
 
-    // If those are all its keys, one request suffices.
+    // If the given keys are all its keys, one request suffices. With `NOWAIT`, or on a table with counters, the statement must
+    // first see whether its row matches at all.
     let may_spare_counter =
         mode.may_spare_counter(rows.intent) && waiting.txn.reservations.may_be_counter(&given);
     if named == Named::All && !is_nowait && !may_spare_counter {
+        // True means that it had to wait.
         if waiting.reserve(mode.applied_to(given), Wait::Visible).await? {
             Box::pin(waiting.before_next_round(&BTreeSet::new())).await?;
         }
@@ -248,8 +262,10 @@ impl Waiter for Waiting<'_> {
         await_keys(self.link, self.txn, xid, locks, self.begun, limit, place).await
     }
 
-    /// If the transaction keeps its snapshot, it cannot see a row that an undo has brought back.
+    /// Renews the snapshot after a wait, if possible. `holders` are the transactions that had hidden matching rows. A transaction
+    /// that keeps its snapshot cannot see a row that an undo has brought back, so it fails unless they have all committed.
     async fn before_next_round(&mut self, holders: &BTreeSet<Xid>) -> Result<(), Stop> {
+        // Without hidden rows the snapshot is renewed only at the start of a block.
         if holders.is_empty() && !self.txn.is_at_start(self.link)
             || renew_snapshot(self.link, self.txn).await?
         {

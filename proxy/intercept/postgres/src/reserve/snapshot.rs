@@ -16,7 +16,7 @@ use crate::{
 };
 use atone_proxy_isolation::missed_rows::MissCheck;
 
-/// Returns a row at those levels, which says whether the transaction has written nothing.
+/// Returns a row only at REPEATABLE READ and SERIALIZABLE. Its value is NULL if the transaction has written.
 const KEPT: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NULL THEN 'unwritten' END \
     WHERE pg_catalog.current_setting('transaction_isolation') IN ('repeatable read', 'serializable')";
 
@@ -48,7 +48,8 @@ pub(crate) async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Re
     Ok(true)
 }
 
-/// A branch that concerns the next statement has been undone since its block began. That matters if the block keeps its snapshot.
+/// Call it if a branch that concerns the next statement has been undone since its block began. Renews the snapshot if possible.
+/// Otherwise it fails if the statement may miss a restored row.
 pub(crate) async fn check_old_snapshot(
     link: &mut Link,
     txn: &mut Transaction,

@@ -6,6 +6,9 @@
 //! A *search* is one place where a statement, or stored code that it may run, finds a table's rows by a condition. The proxy
 //! collects the searches and resolves their tables in the session. It then waits for the undecided rows that may have matched. A
 //! *namesake* is any table with a search's name, in whichever schema. It stands for a table whose name could not be resolved.
+//!
+//! A search's `Origin` is the client's `Statement`, stored `Code` that resolves names as the session does, or `CodeWithOwnPath`,
+//! which sets another `search_path`. The result is a `TableUses`, in which a `Restricted` is a resolved table with its condition.
 
 use super::{await_keys, compares_unreadable_column, find_table, renew_snapshot};
 use crate::{
@@ -43,8 +46,10 @@ pub(super) enum TableCode {
     Possible,
 }
 
-/// Whether the searches in the statement's own text need this wait. `None` if it can reach no others either.
-/// `is_prepared`: EXECUTE runs the statement, so no plan has waited for its rows.
+/// Whether the searches in the statement's own text need this wait (`Wanted`), or only those of the code that it reaches, since
+/// the reservation has waited for its own (`Awaited`). `None` if neither needs it.
+///
+/// `is_prepared`: EXECUTE runs the statement, so no reservation has waited for its rows.
 pub(super) fn own_searches(
     txn: &Transaction,
     statement: &Statement,
@@ -55,6 +60,7 @@ pub(super) fn own_searches(
     match statement.class() {
         Class::Counted(Counted::Plain | Counted::Procedure | Counted::Copy) => Some(OwnSearches::Wanted),
         Class::Write(_) | Class::Locking(_) if is_prepared => Some(OwnSearches::Wanted),
+        // The name may be a view. An insert searches rows only if it may skip one, as with `ON CONFLICT DO NOTHING`.
         Class::Write(write)
             if names_no_table() && (write.verb != Verb::Insert || statement.plan.may_skip_inserts()) =>
         {
@@ -139,10 +145,12 @@ async fn uses_in_session(
     found: &FoundSearches,
     on_path: &(dyn Fn(&[String]) -> Searches + Sync),
 ) -> Result<TableUses, Stop> {
+    // If only the code of one schema was followed, try without the path first.
     let may_narrow = found.depends_on_path && !found.searches.is_empty();
     if !may_narrow || !found.spans_schemas {
         let uses = uses_of(link, txn, searcher, &found.searches).await?;
-        // A table that the session cannot name is a sign of such code.
+
+        // A table that the session cannot name is a sign that this schema is outside the path.
         if !may_narrow || uses.namesakes.is_empty() {
             return Ok(uses);
         }
@@ -219,6 +227,8 @@ pub(crate) async fn search_path(
 
 /// Whether a query of the proxy may precede this statement. From PostgreSQL 18 on, a procedure cannot commit after another statement
 /// in its pipeline.
+///
+/// So a procedure within an implicit transaction gets no query, unless that transaction may have changed what names mean.
 pub(crate) fn may_query_before(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     *statement.class() != Class::Counted(Counted::Procedure)
         || Place::before_statement(link) != Place::Implicit
@@ -253,6 +263,7 @@ async fn add_search(
             // The code may use a table that the client cannot.
             uses.namesakes.push(namesakes(None));
         } else if Box::pin(is_view(link, txn, &search.written)).await? {
+            // The view's definition is not known, so it may use any table.
             uses.namesakes.push(Namesakes::all(search.row_use));
         } else if txn.targets.guess(&search.written).is_none() {
             // The server could not be asked what the name means.
@@ -268,6 +279,8 @@ async fn add_search(
     {
         return Ok(());
     }
+
+    // Under the code's own path, the name may mean a table of any other schema too.
     if search.origin == Origin::CodeWithOwnPath && !search.written.contains('.') {
         uses.namesakes.push(namesakes(Some(entry.name.clone())));
     }
@@ -277,7 +290,9 @@ async fn add_search(
         return Ok(());
     };
     let mut rows = Restricted::new(&entry, restriction);
-    // A client can time a wait, so the proof uses only columns that it may read.
+
+    // A client can time a wait, so the condition is used only if the client may read its columns. It is also dropped for an
+    // insert whose trigger may store other values. Without a condition, any undecided row of the table counts.
     let has_column_grants =
         entry.as_postgres().layout.as_ref().is_some_and(|layout| txn.targets.has_column_grants(layout.oid));
     if search.origin == Origin::Statement && compares_unreadable_column(link, txn, execution, &entry).await? {

@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 const TIMEOUTS: &str = "SELECT pg_catalog.current_setting('atone.lock_wait', true), \
     pg_catalog.current_setting('lock_timeout'), pg_catalog.current_setting('statement_timeout')";
 
-/// How long the session waits for a global lock, and its statement timeout.
+/// How long the session waits for a global lock, and its statement timeout. The first is the lesser of `atone.lock_wait` and
+/// `lock_timeout`. A server timeout of 0 means none, and becomes `Duration::MAX`.
 pub(crate) async fn timeouts(
     link: &mut Link,
     txn: &mut Transaction,
@@ -27,7 +28,8 @@ pub(crate) async fn timeouts(
     Ok((setting(0).unwrap_or(link.resource.lock_wait).min(timeout(1)), timeout(2)))
 }
 
-/// Reserves keys, and returns whether others had the keys first. `limit` turns the session's timeout into that of this wait.
+/// Reserves keys, and returns whether it had to wait for them. `limit` turns the session's timeout into that of this wait, which
+/// counts from `begun`.
 pub(crate) async fn await_keys(
     link: &mut Link,
     txn: &mut Transaction,

@@ -47,8 +47,11 @@ fn without_counts(link: &Link, txn: &Transaction) -> Result<Counts, ClientError>
     Ok(Counts::new())
 }
 
-/// Handles each table with uncaptured changes. An error comes with the offset in the reply at which it belongs, which is that of the
-/// `last` CommandComplete if it concerns that statement. Returns the changes to system catalogs that temporary tables may explain.
+/// Compares a reading of the counters, `rows`, with the captured rows, and handles each table with uncaptured changes. Returns
+/// the changes to system catalogs that temporary tables may explain.
+///
+/// A `Rejection` is an error with the offset in the reply at which it belongs. `last` is the offset of the last CommandComplete,
+/// which an error about that statement replaces.
 pub(crate) async fn compare_counts(
     link: &mut Link,
     txn: &mut Transaction,
@@ -66,7 +69,8 @@ pub(crate) async fn compare_counts(
     let all = txn.writes.counters.check(counts, Counters::has_written(rows));
     let mut in_catalogs = Vec::new();
     for uncaptured in &all {
-        // A local transaction may still join a global one, so its large objects are noted too.
+        // `note_counted` returns whether the change belongs to large objects. A local transaction may still join a global one, so
+        // its large objects are noted too. A change to an existing one cannot be undone, and needs an XA branch.
         let noted = if !large_objects::note_counted(&mut txn.writes.large_objects, uncaptured, &all) {
             if !txn.checks_local_writes(link) && temporary_tables::may_explain(uncaptured) {
                 in_catalogs.push(uncaptured.clone());

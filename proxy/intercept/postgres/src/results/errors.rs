@@ -34,7 +34,9 @@ pub(crate) fn explain_error(
 ) {
     let Some(FirstError { message: error, is_forwarded }) = &ran.error else { return };
     let fault = Fault::read(error.body());
-    // A statement that the proxy keeps prepared may be outdated, or gone.
+
+    // A statement that the proxy keeps prepared may be outdated or gone: its result type has changed (0A000), it does not exist
+    // (26000), a name or privilege fails (class 42), or the server reports an internal error (class XX).
     if [NOT_SUPPORTED, "26000", "42", "XX"].iter().any(|state| fault.state.starts_with(state)) {
         link.statements.stop_sharing();
         link.statements.own.forget_reused();
@@ -60,12 +62,16 @@ pub(crate) fn explain_error(
         link.reply.bytes.truncate(link.reply.bytes.len().saturating_sub(error.frame.len()));
         return link.refuse(&failure);
     }
-    // The failed query has made the server skip the client's COMMIT.
+
+    // One of the proxy's own queries has failed, which makes the server skip the client's COMMIT too.
     link.recovery.commit_refused();
     if ["57", "XX", "40P01"].iter().any(|state| fault.state.starts_with(state)) {
         // A cancel, deadlock, shutdown or internal server error is the client's to see.
         return link.fail(&error.frame);
     }
+
+    // The query that confirms a predicted table fails if the prediction was wrong. No write has run, so the client gets no error
+    // here.
     if ran.writes.is_empty() && txn.targets.confirmation_failed() {
         return;
     }

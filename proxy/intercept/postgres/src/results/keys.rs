@@ -1,9 +1,11 @@
 //! Records the keys of a local write, for the lock check at its commit.
 //!
-//! Nothing is registered, and a write that cannot be captured is not refused. Its whole table is marked instead.
+//! Nothing is registered, and a write whose keys are not all known is not refused. Its whole table is *marked* as written
+//! instead, and the commit checks that table.
 //!
-//! That is the case where RETURNING would change what the client sees: with views, rules or row security, or without
-//! the SELECT privilege. The *row counters*, the server's counts of changed rows for each table, then show what it has written.
+//! Some writes return no keys at all, because RETURNING would change what the client sees: with views, rules or row security, or
+//! without the SELECT privilege. The *row counters*, the server's counts of changed rows for each table, then show what they have
+//! written.
 
 use super::returned::{Returned, folds_of, keys_of};
 use crate::{
@@ -123,7 +125,8 @@ pub(crate) async fn record_keys(
     Ok(())
 }
 
-/// A write returned nothing relevant, but its triggers and functions may have written.
+/// A write has returned nothing relevant, but its triggers and functions may have written. If the counters have a baseline, the
+/// commit must read them.
 fn rely_if_counted(writes: &mut WriteSet) {
     if writes.counters.known() {
         writes.counters.rely();
@@ -165,6 +168,9 @@ async fn protected_entry(
     if entry.as_ref().is_some_and(|entry| entry.name == UNDO_LOG) {
         return Err(error::undo_table());
     }
+
+    // The table may be one that this transaction has created with foreign keys. Its rows then reference other tables, which the
+    // commit finds by their table locks.
     if let (Some(branch), None) = (&mut writes.branch, &entry) {
         branch.specific.takes_tables |= branch.specific.created_foreign_keys;
     }

@@ -2,6 +2,9 @@
 //!
 //! In a global transaction they take global locks. Outside one they wait until their rows have none. Only
 //! then does the client get the rows, so what it reads under a lock is never undone.
+//!
+//! This module checks the rows after the read has run, while its reply is still buffered. In a `Locking`, `skips` is `SKIP
+//! LOCKED`, `waits` means neither that nor `NOWAIT`, and `weak` is `FOR KEY SHARE`.
 
 use super::returned::{Returned, folds_of, keys_of};
 use crate::{catalog::entry_of, link::Link, transaction::Transaction};
@@ -84,6 +87,7 @@ pub(crate) async fn check_locked_rows(
     // With SKIP LOCKED, or if the read can run again and all its rows have keys, only ask which rows others hold.
     let only_asks = locking.skips || rerun.is_ok() && wanted.tables.is_empty();
     if only_asks {
+        // If the read cannot run again, one held row is enough to fail it.
         let limit = if rerun.is_ok() { HELD_ROWS_PER_ATTEMPT } else { 1 };
         let held = txn.lock_check(link).held_rows(wanted.clone(), keys, limit).await;
         if let Some(held) = held.map_err(|error| txn.lock_error(&error))? {
@@ -103,12 +107,13 @@ pub(crate) async fn check_locked_rows(
         let branch = txn.writes.open_branch();
         for (entry, row) in keyed_rows {
             let at = branch.table(&entry);
-            // FOR KEY SHARE lets others update the row, as a foreign key's check does.
+
+            // FOR KEY SHARE lets others update the row, as a foreign key's check does. So only its referenced values are locked.
             let keys = if locking.weak { row.references.referenced } else { vec![row.key] };
             branch.changes.extend(keys.into_iter().map(|key| Change::Locked { table: at, key, shared }));
         }
         if !link.block.is_explicit() && !locking.weak && wanted.tables.is_empty() && locking.waits {
-            // The read autocommits, so Register follows, and waits for these locks before the client gets any row.
+            // The read autocommits, so its registration follows, and waits for these locks before the client gets any row.
             return Ok(None);
         }
     }

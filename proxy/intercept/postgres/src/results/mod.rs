@@ -160,7 +160,8 @@ fn note_replies(link: &mut Link, running: &[Running], ran: &mut RunResult) {
     }
 }
 
-/// Records the rows of each statement that has completed. `baselines` were queued between the statements.
+/// Records the rows of each statement that has completed. `baselines` were queued between the statements. Returns the rows that
+/// others hold, if a locking read has met some and will run again.
 async fn capture_rows(
     link: &mut Link,
     txn: &mut Transaction,
@@ -192,7 +193,7 @@ async fn capture_rows(
             }));
         }
 
-        // Find out which table the statement's name has meant, if that was only predicted.
+        // Find out which table the statement's name has meant, if that was only predicted. The answer is a *sighting*.
         let sighting = match running.confirmation {
             Some(Confirmation { table, by: ConfirmedBy::Probe }) => {
                 // Only an error, which undoes the statement, comes between it and this result.
@@ -325,6 +326,7 @@ async fn confirm_table(
             let rows = MissedRows::Unconfirmed(table);
             txn.writes.to_check.push(PendingCheck { execution: execution.clone(), position, rows });
         }
+        // An earlier statement has confirmed the name, so only the rows' table is compared.
         (None, ConfirmedBy::Probe | ConfirmedBy::EarlierStatement) => {
             if rows.iter().any(|row| row.target != table) {
                 return Err(mispredicted(txn, statement));

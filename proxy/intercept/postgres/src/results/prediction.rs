@@ -1,26 +1,24 @@
-//! Lets a warm branch run without the row counters, and without any query of the catalog.
+//! Lets a branch whose tables the session has used before run without the row counters, and without any query of the catalog. The
+//! *row counters* are the server's counts of changed rows for each table (`transaction::counters`).
 //!
-//! The session's last use of a name *predicts* the table of a write or locking read. If that table has no code and the statement is
-//! self-contained, RETURNING shows all that it changes, so the counters need not be read. Two things must then be confirmed, once for
-//! each name in a branch: that the name meant this table, and that the table's definition is the one that the proxy knows.
+//! The session's last use of a name *predicts* the table of a write or locking read. A write is *self-contained* if it names only
+//! built-ins and the columns of a table without triggers, cascades or user code. RETURNING then shows all that it changes, so the
+//! counters need not be read. A locking read of such tables skips the counters too, as does a `SELECT` after a tag that names
+//! nothing known to write.
 //!
-//! Both come with a [stamp](atone_undo_log::images::postgres::STAMP), which says when the server last analysed a prepared statement. The
-//! server does that again after any DDL on the statement's tables. So the service account reads a table's schema version once for each
-//! stamp, and phase one compares that version with the catalog entry's.
+//! Two things must then be confirmed, once for each name in a branch: that the name meant this table, and that the table's
+//! definition is the one that the proxy knows.
+//!
+//! Both come with a [stamp](atone_undo_log::images::postgres::STAMP), which says when the server last analysed a prepared
+//! statement. It is the value of `'now'`, which the server evaluates during the analysis, and needs no event trigger and no
+//! privilege. The server analyses a statement again after any DDL on its tables. So the service account reads a table's schema
+//! version once for each stamp, and phase one compares that version with the catalog entry's. A partitioned table has its version
+//! read in each branch.
 //!
 //! | The statement | Its table and stamp come from |
 //! |---|---|
 //! | Was prepared for an earlier run | Its own rows. If a write has none, a probe follows in a round trip of its own. |
 //! | Is parsed for this run | A *probe* in the same round trip: a small prepared query that depends on the table. |
-//!
-//! A write is *self-contained* if it names only built-ins and the columns of a table without triggers,
-//! cascades or user code. A locking read of such tables skips the counters too, as does a `SELECT` after a tag that names
-//! nothing known to write.
-//!
-//! The stamp is the value of `'now'`, which the server evaluates during the analysis. It needs no event trigger and no
-//! privilege. A partitioned table has its version read in each branch.
-//!
-//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`).
 
 use super::missed_rows::syncs;
 use crate::{
@@ -51,6 +49,8 @@ pub(crate) async fn predicted_table(
 ) -> Option<Arc<Entry>> {
     let [name] = statement.tables() else { return None };
     let is_candidate = match statement.class() {
+        // The text must reach only its own table, and no parameter may have a user's type, which could run code. Once the
+        // counters are read anyway, a prediction saves nothing.
         Class::Write(write) => {
             write.contained.is_some()
                 && !txn.writes.counters.are_expected()
@@ -117,8 +117,9 @@ pub(crate) fn queue_confirmation(
     Some(Confirmation { table, by })
 }
 
-/// Queues the query for what a name means now, and for its own stamp. The constant makes it depend on the predicted table. The last
-/// column is the stamp that an analysis in this transaction has.
+/// Queues the probe. Its columns are the text `target`, which identifies its result, the OID that the name means now, its own
+/// stamp, `atone.lock_wait`, and the stamp that an analysis in this transaction has. The `regclass` constant makes it depend on
+/// the predicted table.
 fn queue_probe(link: &mut Link, txn: &mut Transaction, name: &str, predicted: u32) {
     txn.targets.versions.probe_queued(predicted);
     let sql = || {
@@ -144,6 +145,8 @@ impl Sighting {
         let table = column(1).parse().unwrap_or_default();
         let stamp = Stamp::read(column(2), column(3));
         link.settings.lock_wait_read(Some(&stamp.lock_wait))?;
+
+        // The stamp is NULL if the server has analysed the probe in this transaction.
         let analysed = match stamp.analysed {
             Some(earlier) => Some(Analysed::Probe(earlier)),
             None => u64::from_str_radix(column(4), 16).ok().map(Analysed::ProbeJustNow),

@@ -133,8 +133,8 @@ fn decode(
     Some(RowImages { now, old })
 }
 
-/// Adds the rows of a table without a key, where an update removes one row and adds another. If the old rows are unknown, the commit's
-/// search replaces these changes.
+/// Adds the rows of a table without a key, where an update removes one row (`Deleted`) and adds another (`Resolved`). If the old
+/// rows are unknown, the commit's search replaces these changes.
 fn add_keyless_rows(branch: &mut Branch, table_index: usize, rows: Vec<RowImages>, verb: Verb) {
     for RowImages { now, mut old } in rows {
         branch.changes.extend(old.take_row().map(|old| Change::Deleted(table_index, old)));

@@ -17,7 +17,8 @@ const TEMPORARY_TABLES: &str = "(SELECT oid FROM pg_catalog.pg_class WHERE relpe
 const TEMPORARY_SCHEMAS: &str =
     "(SELECT oid FROM pg_catalog.pg_namespace WHERE nspname ~ '^pg_(toast_)?temp_')";
 
-/// The catalogs whose rows need no proof. An owner or a grant also changes its object's own row, and statistics are no data.
+/// The catalogs whose rows need no proof. A change of an owner or a grant in `pg_shdepend` also changes the object's own row,
+/// which is checked. `pg_statistic` has no data that an undo would restore.
 const ACCOMPANYING: [&str; 2] = ["pg_catalog.pg_shdepend", "pg_catalog.pg_statistic"];
 
 /// The condition for the rows of a catalog that describe permanent objects. `None` if a temporary table needs no row there.

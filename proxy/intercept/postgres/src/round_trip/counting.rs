@@ -1,12 +1,11 @@
 //! Decides when the server's row counters are queried.
 //!
-//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`).
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). A *baseline* is their
+//! reading before the first statement that may write rows which it does not return. The counts are read again before anything
+//! that would commit its writes or separate them from later ones. Both queries travel with the client's statements.
 //!
-//! A *baseline* is their reading before the first statement that may write unseen. The counts are read again before anything that
-//! would commit its writes or separate them from later ones. Both queries travel with the client's statements.
-//!
-//! Counters are read before the first Bind that may write, and at each savepoint. The planner runs functions too, and counters
-//! include undone work.
+//! The baseline is read before the first Bind that may write, because the planner runs functions too. The counts are read at each
+//! savepoint, because the counters include work that was rolled back.
 
 use super::sending::{report, send, send_statements};
 use crate::{
@@ -39,6 +38,8 @@ pub(crate) fn begin_counting_in(link: &mut Link, txn: &mut Transaction, wanted: 
         CountedTables::All => {
             link.queue_prepared(BASELINE, Vec::new(), ReplyAction::Keep);
             if link.resource.backend.mode().may_prepare() {
+                // If the branch becomes an XA branch, this second baseline shows which tables it must mark
+                // (`transaction::marks`).
                 link.queue_prepared(MARK_BASELINE, Vec::new(), ReplyAction::Drop);
             }
         }
@@ -69,9 +70,9 @@ pub(crate) fn count_planning(link: &mut Link, txn: &mut Transaction, statement: 
     }
 }
 
-/// Whether the counters must prove that this read writes nothing. SHOW is exempt: it takes no snapshot,
-/// so SET TRANSACTION may follow it. In a transaction that joined by a tag, so is a SELECT that the catalog shows to be
-/// harmless, as before its first write.
+/// Whether the counters must prove that this read writes nothing. Two reads are exempt. SHOW takes no snapshot, so SET
+/// TRANSACTION may follow it, which a query of the proxy would prevent. A SELECT that the catalog shows to be harmless is exempt
+/// in a transaction that has joined by a tag, as it was before that transaction's first write.
 pub(crate) fn proves_read(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     let is_harmless = || {
         txn.binding.is_local()
@@ -84,12 +85,13 @@ pub(crate) fn proves_read(link: &Link, txn: &Transaction, statement: &Statement)
         && !is_harmless()
 }
 
-/// Prepares for a statement whose writes only the counters can reveal.
+/// Prepares for a statement whose writes only the counters can reveal. `procedure`: it is a `CALL` or `DO`, which may commit.
 pub(crate) fn rely_on_counts(link: &mut Link, txn: &mut Transaction, procedure: bool) {
     let is_first =
         !link.block.is_open() && !txn.writes.may_have_written() && !txn.writes.counters.are_expected();
     if procedure && is_first && txn.checks_local_writes(link) {
-        // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline.
+        // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline, so no baseline query may
+        // precede it.
         txn.writes.counters.begin_without_baseline();
     }
     begin_counting(link, txn);
@@ -130,6 +132,7 @@ pub(crate) async fn check_before(link: &mut Link, txn: &mut Transaction) -> Resu
 /// Takes a new baseline before COMMIT if deferred triggers may fire. Their writes must be counted even if the baseline was
 /// dropped.
 pub(crate) async fn count_what_is_deferred(link: &mut Link, txn: &mut Transaction) {
+    // Only a table with triggers or cascades, or one with changes that were not returned, can have deferred work.
     let fires = |branch: &Branch| {
         !branch.specific.uncaptured.is_empty()
             || !branch.specific.unexplained.is_empty()

@@ -13,13 +13,14 @@ pub(crate) async fn send(link: &mut Link, txn: &mut Transaction) -> Result<(), E
     if link.pipeline.is_empty() { Ok(()) } else { exchange(link, txn).await.map(drop) }
 }
 
-/// Like [`send`], for a stage that has queued a checked or repeatable read.
+/// Like [`send`], but returns the `Outcome`: the held reply of a checked read, or the globally locked rows that a locking read
+/// has met.
 pub(crate) async fn exchange(link: &mut Link, txn: &mut Transaction) -> Result<Outcome, End> {
     let ran = txn.run_pipeline(link).await?;
     record_results(link, txn, ran).await
 }
 
-/// Like [`send`], unless the queue holds only messages that may wait behind one of the proxy's queries.
+/// Like [`send`], unless the queue executes nothing. A Parse, Bind or Describe may wait behind one of the proxy's queries.
 pub(crate) async fn send_statements(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     if link.pipeline.only_prepares() { Ok(()) } else { send(link, txn).await }
 }
@@ -35,7 +36,8 @@ pub(crate) async fn send_last(link: &mut Link, txn: &mut Transaction) -> Result<
     record_results(link, txn, ran).await.map(drop)
 }
 
-/// Runs one of the proxy's prepared queries after the queue. It has no results if anything fails.
+/// Runs the queue, and then one of the proxy's prepared queries. Its rows are in `Held::query_results`, which is empty if
+/// anything fails.
 pub(crate) async fn query_after_queue(
     link: &mut Link,
     txn: &mut Transaction,
@@ -53,6 +55,7 @@ pub(crate) async fn query_after_queue(
 /// Sends the error with which a stage has stopped, and makes the local transaction fail as a server error would. An error of an
 /// earlier message takes precedence.
 pub(crate) async fn report(link: &mut Link, txn: &mut Transaction, stop: Stop) -> Result<(), End> {
+    // `Ok` is the server's ErrorResponse. `Err` is the proxy's error, which is recorded only if the client really gets it.
     let response = match stop {
         Stop::Skipped => return Ok(()),
         Stop::End(end) => return Err(end),

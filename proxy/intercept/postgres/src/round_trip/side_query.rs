@@ -15,7 +15,8 @@ use atone_proxy_io::wire::postgres::Message;
 use atone_proxy_io::wire::postgres::{Fault, Rows};
 
 const SAVEPOINT: Rewind = Rewind::Savepoint("atone reserve");
-/// Cancellation, shutdown, deadlock, lock timeout and internal errors. The statement itself would have met them.
+/// The SQLSTATEs that the client gets although a side query has raised them: cancellation and shutdown (class 57), deadlock, lock
+/// timeout and internal errors. The statement itself would have met them.
 const CLIENT_ERRORS: [&str; 4] = ["57", "40P01", "55P03", "XX"];
 
 /// The server's transaction state before the statement.
@@ -58,7 +59,7 @@ impl Place {
     }
 }
 
-/// Up to `limit` rows of the query, or none if it fails.
+/// Up to `limit` rows of the query, or none if it fails. A `limit` of 0 means all rows.
 pub(crate) async fn side_query(
     link: &mut Link,
     txn: &mut Transaction,
@@ -134,7 +135,8 @@ pub(crate) async fn recurring_query(
         failed => {
             link.statements.own.close_later(kept.name);
             failed?;
-            // An older statement may have failed only because of DDL.
+
+            // A statement that was prepared earlier may have failed only because of DDL, so it is tried once more as a new one.
             if kept.is_new {
                 Ok(Rows::new())
             } else {
@@ -224,6 +226,7 @@ async fn recover(
     error: Message,
     is_synced: bool,
 ) -> Result<(), Stop> {
+    // A Sync ends the server's skipping, and in a block the savepoint ends the failure. An implicit transaction is lost.
     let mut recovered = is_synced;
     if !recovered {
         pipeline.sync();

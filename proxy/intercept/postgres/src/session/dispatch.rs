@@ -2,6 +2,9 @@
 //!
 //! `statement::route` picks the *route* from the statement's class and the session's state: a write, a locking read, transaction
 //! control, one of Atone's commands, a refusal, or a statement that runs unchanged.
+//!
+//! A statement that runs *unchanged* gets no extra columns, and `Unchanged` says how its writes are found and its reply is
+//! checked. A *captured* one is rewritten to return its rows. `Reserved` is what the wait for its rows has learned.
 
 use super::{Session, driver::Check};
 use crate::{
@@ -51,7 +54,7 @@ impl Session {
 
         // Wait for its rows, and for the transactions that it must follow.
         let reserved = match route {
-            // Such a write reads no other rows.
+            // A local write on tables that no global transaction uses needs no check. It reads no other rows either.
             Route::Write if pass_unenlisted(link, txn, reads, execution) => return Ok(Check::None),
             Route::Write | Route::LockingRead(_) | Route::Unchanged(_) => {
                 reserve(link, txn, execution).await?
@@ -75,6 +78,8 @@ impl Session {
     /// What the route of this statement depends on.
     pub(super) fn situation(&self, statement: &Statement) -> Situation {
         let Self { link, txn, .. } = self;
+
+        // Whether it takes its rows from a cursor or a prepared statement that locks them.
         let source_locks = match statement.class() {
             Class::Read => link.portals.has_locking_cursor() && statement.starts_with(&["FETCH"]),
             Class::Counted(Counted::Execute(name)) => link.statements.locks(name),
@@ -95,6 +100,8 @@ impl Session {
     /// An INSERT, UPDATE or DELETE, global or local.
     async fn write<'a>(&mut self, execution: &'a Execution, reserved: Reserved) -> Result<Check<'a>, Stop> {
         let Self { link, txn, .. } = self;
+
+        // An XA branch needs no images. It needs no row counters either, if the text shows all that the write can change.
         if link.resource.backend.mode() == Mode::Xa
             && let Some(tables) = Box::pin(note_self_contained_statement(link, txn, execution)).await?
         {
@@ -180,6 +187,8 @@ impl Session {
         } else if txn.captures(link) {
             rely_on_counts(link, txn, false);
         }
+
+        // The portal may be a cursor that locks rows, or one whose rows have not been checked. Its reply is then buffered.
         let locks = link.portals.has_locking_cursor() && txn.checks_local_writes(link);
         let kind = if locks {
             Some(ReadCheckKind::Holders)

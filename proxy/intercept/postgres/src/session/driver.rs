@@ -118,9 +118,12 @@ impl Session {
     async fn drive(&mut self, execution: &Execution, is_new: bool) -> Result<(), Stop> {
         let Self { link, txn, reads, .. } = self;
 
+        // The functions that it calls may be newer than the proxy's copy of the catalog.
         if is_new && matches!(execution.statement.class(), Class::Counted(_)) {
             Box::pin(confirm_side_effects(link, txn, &execution.statement)).await;
         }
+
+        // A read cannot see what a prepared XA branch of its own global transaction has written.
         if is_new && txn.binding.may_miss_own_writes() {
             Box::pin(own_writes::check_read(link, txn, execution)).await?;
         }
@@ -137,7 +140,8 @@ impl Session {
             link.proceed()?;
         }
 
-        // Advisory locks at the level of the session are not its transaction's.
+        // A statement that takes transaction-level advisory locks must afterwards wait for their undecided holders. The locks
+        // that the session holds already are listed first, since a session-level lock is not its transaction's.
         let takes_locks = is_new
             && execution.statement.plan.traits.takes_transaction_locks
             && link.can_run()
@@ -155,6 +159,8 @@ impl Session {
             Box::pin(claim.end_hold()).await;
         }
         ran?;
+
+        // If the commit must search for changed rows, the statement's values show where to look first.
         if self.txn.writes.counters.are_expected() {
             self.txn.writes.note_values(execution);
         }
@@ -248,6 +254,9 @@ impl Session {
     }
 
     /// Runs the queue. If a write's table was mispredicted, it queues the write again and returns true.
+    ///
+    /// The proxy *predicts* which table a name means from its last use, and sends a query that confirms it together with the
+    /// write.
     pub(super) async fn confirm_prediction(&mut self) -> Result<bool, End> {
         release_prediction(&mut self.link, &self.txn);
         send(&mut self.link, &mut self.txn).await?;

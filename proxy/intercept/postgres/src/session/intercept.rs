@@ -7,6 +7,12 @@
 //!
 //! A message's `tag` is its type byte, such as `Q` for Query or `S` for Sync. That differs from an *xid tag*, the SQL comment by
 //! which a statement joins a global transaction. A *fence* keeps global transactions out of whole tables.
+//!
+//! The other tags here are `P` (Parse), `B` (Bind), `D` (Describe), `E` (Execute), `C` (Close), `H` (Flush), `F` (FunctionCall)
+//! and `X` (Terminate). `about` has the statements of a message.
+//!
+//! A session's `Scope` is `Global` in a global transaction, `Local` where its local writes are checked for global locks, and
+//! otherwise `Unchecked`.
 
 use super::{
     Session,
@@ -126,11 +132,15 @@ impl Session {
     async fn handle(&mut self, message: &Message) -> Result<(), End> {
         let tag = message.tag;
         let body = message.body();
+
+        // A new batch starts with a new retry state, unless it is the repetition of a failed one.
         if !self.link.batch.has_begun() && !self.link.replay.batch_begun(self.link.block.is_explicit()) {
             self.txn.binding.retry = Retry::new(true);
         }
         self.link.replay.message_received(message);
         self.txn.binding.show(Phase::Active);
+
+        // A queued write whose table was only predicted may have to run again, so nothing but its Sync may be queued behind it.
         if self.txn.targets.prediction().is_some() && tag != b'S' {
             self.confirm_prediction().await?;
         }
@@ -144,6 +154,8 @@ impl Session {
         let mut joined = Ok(false);
         if !link.skips() && !link.recovery.has_deferred() {
             joined = join_by_tag(link, txn, message, about).await;
+
+            // A transaction with a write that is not captured can no longer join a global one.
             if joined.is_ok() && writes_unchecked(link, txn, relay, about) {
                 txn.unchecked.sent(None, 0);
             }
@@ -164,6 +176,9 @@ impl Session {
     }
 
     /// Whether a message with this tag may make the session wait for the server. Most of an extended query is only queued.
+    ///
+    /// A Parse, Bind, Describe or Close waits only if statements are queued before it, the queue is full, an error is due, or DDL
+    /// has closed tables.
     fn may_run_queue(&self, tag: u8) -> bool {
         let link = &self.link;
         !matches!(tag, b'P' | b'B' | b'D' | b'C')
@@ -178,6 +193,9 @@ impl Session {
         let gate = Arc::new(InterruptGate::new(self.link.server.cancellable.interrupt()));
         let resource = self.link.resource.clone();
         let running = resource.monitor.begin(self.link.server.id, xid, gate.clone());
+
+        // The monitor cancels the statement through `gate` if it is a deadlock victim. `watch` looks for a wait on the row locks
+        // of a prepared XA branch.
         let wait = PreparedWait::new(&resource.backend, &gate);
         self.link.pipeline.open_gate((gate, self.txn.binding.write_log.clone()), wait.clone());
         let watch =
@@ -239,6 +257,7 @@ impl Session {
             (_, Subject::Parse(parsed)) => on_parse(link, txn, message, parsed).await?,
             (b'P', _) => return Err(link.violated(MALFORMED)),
             (b'B', _) => on_bind(link, txn, message)?,
+            // The unnamed portal's Bind is withheld, and its Describe is answered when it runs.
             (b'D', _) if body == b"P\0" && link.portals.is_withheld(b"") => {}
             (b'D', _) if body.starts_with(b"S") => on_describe_statement(link, message),
             (b'D', _) => link.pipeline.pass(&message.frame, Expected::DescribePortal),
@@ -264,7 +283,8 @@ impl Session {
         Ok(())
     }
 
-    /// Runs the waits and checks that precede a message.
+    /// Runs the waits and checks that precede a message: it waits for queued DDL, raises its fences, and follows the `atone`
+    /// settings.
     async fn admit(&mut self, message: &Message, about: &Subject) -> Result<(), Stop> {
         let Self { link, txn, fences, reads, .. } = self;
         let proceed = |link: &Link| if matches!(message.tag, b'S' | b'X') { Ok(()) } else { link.proceed() };
@@ -293,6 +313,8 @@ impl Session {
     async fn on_function_call(&mut self, message: &Message) -> Result<(), End> {
         let Self { link, txn, reads, .. } = self;
         let large_object_call = LargeObjectCall::of(message.body());
+
+        // At `read_committed`, a function that may read tables is refused, since its result cannot be checked.
         let is_isolated = large_object_call.is_none()
             && !txn.binding.is_bound()
             && reads.may_leak_by_call(link, txn, message).await?;

@@ -108,6 +108,7 @@ impl Session {
         };
         match end {
             End::Done => {}
+            // The session's server is no longer the primary.
             End::Stopping if self.txn.binding.is_stranded => {
                 self.link.reply.bytes.extend(error::fatal_response(&ClientError::not_primary()));
             }
@@ -151,11 +152,13 @@ impl Session {
             Box::pin(self.link.resource.backend.wake()).await;
         }
 
-        // Intercept if the next message needs it, and all bytes before it have been forwarded.
+        // Intercept if the next message needs it, and all bytes before it have been forwarded. `free` has the bytes that still
+        // wait to be forwarded in each direction.
         if self.scan_client()? && self.relay.free() == (0, 0) {
             self.drain_relay().await?;
             boxed(|| self.intercept(stop)).await?;
-            // Relayed statements are not counted.
+
+            // The baseline of the row counters does not outlast the interception, since relayed statements are not counted.
             self.txn.writes.counters.forget();
             return Ok(());
         }

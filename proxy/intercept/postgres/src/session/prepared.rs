@@ -98,13 +98,14 @@ pub(crate) fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message)
     Ok(())
 }
 
+/// Queues the Close of a portal (`P`) or statement (`S`).
 pub(crate) fn on_close(link: &mut Link, message: &Message) -> Result<(), End> {
     let mut reader = BodyReader(message.body());
     let (kind, name) = reader.byte().zip(reader.text()).ok_or_else(|| link.violated(MALFORMED))?;
     if kind == b'P' {
         link.portals.closed(name);
     } else {
-        // The server confirms the Close of a name that it does not know.
+        // The server does not know a handle's name, but confirms its Close all the same.
         remove_handle(link, name);
     }
     link.statements.close_sent((kind == b'S').then_some(name));
@@ -112,6 +113,7 @@ pub(crate) fn on_close(link: &mut Link, message: &Message) -> Result<(), End> {
     Ok(())
 }
 
+/// Queues the Describe of a statement, under the server's name for it.
 pub(crate) fn on_describe_statement(link: &mut Link, message: &Message) {
     let name = named(message.body());
     name.into_iter().for_each(|name| link.before_use_of(name));
@@ -161,13 +163,15 @@ fn share(link: &mut Link, parsed: &Parsed, comments: Comments) {
     link.pipeline.describe_statement(&name, ReplyAction::KeepDescription);
 }
 
+/// Forgets a handle, and closes its shared statement if no other handle uses that.
 fn remove_handle(link: &mut Link, name: &[u8]) {
     if let Some(shared) = link.statements.remove_handle(name) {
         link.pipeline.close(b'S', &shared);
     }
 }
 
-/// Gives the handles that SQL's EXECUTE or DEALLOCATE names statements of their own, under their names.
+/// SQL's EXECUTE and DEALLOCATE use the client's name on the server. So each handle that `naming` names gets a statement of its
+/// own under that name. For a DEALLOCATE an empty one suffices.
 pub(crate) fn unshare_named(link: &mut Link, naming: &Statement) {
     for named in &naming.plan.session.named_statements {
         let name = &named.name;

@@ -1,5 +1,9 @@
 //! Intercepts a simple Query. Each statement runs through the extended protocol, in one implicit transaction,
 //! and the replies are those of the simple protocol.
+//!
+//! A session's `Scope` is `Global` in a global transaction, `Local` where its local writes are checked for global locks, and
+//! otherwise `Unchecked`. A *control statement* is a call of an `atone` function, or a SET of the xid, which the proxy executes
+//! itself.
 
 use super::Session;
 use crate::{
@@ -54,6 +58,8 @@ impl Session {
             let ran = self.run_statements(&query.statements).await;
             self.conclude(ran).await?;
             let Self { link, txn, .. } = self;
+
+            // From PostgreSQL 18 on, a Query that follows an Execute outside a block does not end the implicit transaction.
             let is_plain =
                 matches!(&query.statements[..], [one] if !is_control(one) && !one.controls_block());
             if is_plain && link.batch.survives_query() && !link.block.is_explicit() {
@@ -83,6 +89,7 @@ impl Session {
             Scope::Global => return Err(error::unprotected("a statement that is not UTF-8").into()),
         }
         if let Some(error) = query.split_error(|name| link.settings.get(name).unwrap_or_default()) {
+            // It is relayed only if that can bypass no check.
             let may_hide_write =
                 scope == Scope::Local && *error == SplitError::Ambiguous && query.may_write();
             if scope != Scope::Global && !may_hide_write && !reads.are_isolated(link, txn).await? {
@@ -109,6 +116,9 @@ impl Session {
         let is_multi = query.statements.len() > 1;
         resolve_query_side_effects(link, txn, statements);
         let has_ddl = txn.targets.has_ddl();
+
+        // `is_isolated`: a statement needs the check of `read_committed`. After DDL in this transaction, or a change of the
+        // setting, that includes statements which seem to read no table.
         let is_isolated = self.reads.is_enabled()
             && statements.iter().any(|one| {
                 self.situation(one).isolates(one) && (has_ddl || self.reads.may_have_set())
@@ -159,7 +169,9 @@ impl Session {
         let needs_it = |one: &Arc<Statement>| match one.class() {
             Class::Counted(Counted::Execute(name)) => !link.statements.reads(name),
             Class::Write(_) | Class::Locking(_) | Class::Counted(_) => true,
+            // A read may lock rows through a view, a function or a cursor.
             Class::Read => self.situation(one).locks_opaquely(one),
+            // DDL, or a statement that the proxy cannot parse.
             Class::Unsupported(_) => {
                 one.plan.traits.is_counted
                     || one.plan.definition.takes_tables
@@ -167,6 +179,7 @@ impl Session {
                     || written && one.starts_with(&["PREPARE", "SAVEPOINT"])
             }
             Class::Empty | Class::Session | Class::Begin | Class::Control(_) => false,
+            // These end or divide a transaction, which matters only if it has written.
             Class::ResetAll | Class::DiscardAll | Class::Commit { .. } | Class::Rollback { .. } => written,
             Class::Savepoint(_) | Class::RollbackTo(_) | Class::Release(_) => written,
         };
@@ -194,6 +207,8 @@ impl Session {
                 }
             }
             self.link.proceed()?;
+
+            // The blocks need attention only at the start, and around a statement that controls the transaction.
             let continues = at > 0 && !statements[at - 1].controls_block() && !statement.controls_block();
             let step = match statements.len() == 1 || continues {
                 true => Step::Run,

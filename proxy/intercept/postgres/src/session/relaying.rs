@@ -2,6 +2,11 @@
 //!
 //! The proxy only scans the messages in its read buffers, and *releases* them for forwarding. It *follows* what they do to the
 //! session, such as to its transaction block and its prepared statements, so that it can take over at any message.
+//!
+//! A `tag` here is a message's type byte. The client sends `Q` (Query), `P` (Parse), `B` (Bind), `D` (Describe), `C` (Close), `S`
+//! (Sync), `F` (FunctionCall) and `X` (Terminate). The server sends `Z` (ReadyForQuery), `S` (ParameterStatus), `A`
+//! (notification), `E` (error), `1` (ParseComplete) and `3` (CloseComplete). `relay.pending` has the relayed messages that await
+//! a reply.
 
 use super::{Session, prepared::needs_translation};
 use crate::{
@@ -48,17 +53,22 @@ impl Session {
         while relay.client.advance(link.client.arrived().len()) {
             let start = relay.client.free();
             let arrived = &link.client.arrived()[start..];
+
+            // Everything is intercepted in a global transaction, and once the session may have changed `atone.isolation`.
             if txn.binding.is_bound() || reads.may_have_set() {
                 return Ok(!arrived.is_empty());
             }
             let Some(head) = header(arrived) else { break };
             let (tag, length) = head.map_err(invalid)?;
+
+            // After an error the server skips this message, so it has no effect to follow.
             if relay.pending.skipping() && !matches!(tag, b'S' | b'X') {
                 relay.client_sent(tag, length, false);
                 continue;
             }
 
-            // Some messages are intercepted by their type or size alone.
+            // Some messages are intercepted by their type or size alone: a FunctionCall, a large statement, and a Query that
+            // would continue an implicit transaction whose writes the proxy must follow.
             let has_sql = matches!(tag, b'Q' | b'P' | b'B');
             let is_followed = link.settings.checks_writes || txn.binding.is_local();
             if tag == b'F'
@@ -155,7 +165,8 @@ impl Session {
                 _ => {}
             }
 
-            // Release the message. After an error, take back the Parse and Close messages that the server will skip.
+            // Release the message. After an error, take back the Parse and Close messages that the server will skip. `naming`
+            // counts those that await a reply.
             let naming = if tag == b'E' { relay.pending.naming() } else { 0 };
             relay.server_sent(tag, length);
             if tag == b'E' {
@@ -214,6 +225,8 @@ impl Session {
             self.pump().await?;
         }
         self.link.block.relay_drained(self.link.batch.survives_query());
+
+        // After an error in the relayed messages, the server skips until a Sync.
         if self.relay.pending.give_up() {
             self.link.recovery.failed();
         }
@@ -293,6 +306,8 @@ fn admit_to_relay(
     {
         return false;
     }
+
+    // A tagged read by key is intercepted, so that a statement which stays prepared can run in its place (`crate::stand_in`).
     if matches!(about, Subject::Parse(parsed) if begins_read_by_key(link, parsed, rest)) {
         return false;
     }
@@ -309,6 +324,7 @@ fn admit_to_relay(
     };
     let admitted = match passage {
         Passage::Intercept => return false,
+        // The statement's xid tag may still follow later in its batch.
         _ if matches!(about, Subject::Bind(Some(bound)) if trailing_tag::is_possible(link, txn, bound, rest)) =>
         {
             return false;
@@ -316,6 +332,8 @@ fn admit_to_relay(
         Passage::Pass => None,
         Passage::Write(admitted) => Some(admitted),
     };
+
+    // A statement's xid tag may need the proxy too.
     let Relaying::Pass(xid) = relaying(link, txn, relay, about, body) else { return false };
     xid.into_iter().for_each(|xid| txn.binding.record_tag(xid));
     about.carried().into_iter().for_each(|carried| txn.binding.tag_history.text_arrived(carried));

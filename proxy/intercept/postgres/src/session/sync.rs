@@ -43,6 +43,8 @@ impl Session {
         }
         if commits(link) {
             count_what_is_deferred(link, txn).await;
+
+            // A transaction that should only have read needs only a query that fails if it has written.
             if queue_proof(link, txn) {
                 return self.sync().await;
             }
@@ -58,7 +60,7 @@ impl Session {
             }
         }
 
-        // Run the queue. If a write had to be queued again, start over.
+        // Run the queue. If a write's table was mispredicted, it has been queued again, so start over.
         if self.confirm_prediction().await? {
             return Box::pin(self.on_sync()).await;
         }
@@ -89,6 +91,7 @@ impl Session {
         let during = std::mem::replace(&mut link.reply.bytes, results);
         match committed {
             Committed::Yes { reply, .. } => link.reply.bytes.extend([during, reply].concat()),
+            // The client gets the error with its next message.
             Committed::No(_) if link.recovery.has_deferred() => link.reply.bytes.extend(during),
             Committed::No(FailedCommit { response, lost, by_database }) => {
                 let error = [during, response].concat();
@@ -104,6 +107,8 @@ impl Session {
                 if lost {
                     return Err(End::Done);
                 }
+
+                // Send the Close messages that `retract_results` has queued.
                 link.run_internal().await?;
             }
         }
@@ -118,6 +123,8 @@ impl Session {
         if link.block.is_internal() && !link.skips() {
             link.pipeline.command("COMMIT", ReplyAction::Commits);
         }
+
+        // PostgreSQL 18 treats a Sync after a Query differently, so an empty Query keeps the client's order.
         if link.batch.ends_in_query() && !link.skips() {
             link.pipeline.query_nothing();
         }
@@ -170,8 +177,10 @@ impl Session {
         link.flush_reply().await
     }
 
-    /// Queues a failed autocommit batch again: a late write at once, and after a lock conflict when the key is free. Returns false if
-    /// it is not to be retried.
+    /// Queues a failed autocommit batch again. Returns false if it is not to be retried.
+    ///
+    /// A *late write* carried the xid of a trace whose transaction has committed meanwhile. It runs again at once, as a local
+    /// write. After a lock conflict, the batch runs again when the key is free.
     async fn replay(&mut self, status: Option<u8>) -> Result<bool, End> {
         let Self { link, txn, .. } = self;
         let due = if txn.binding.has_refused_late_write().await {
@@ -210,6 +219,7 @@ impl Session {
 /// Drops the results from the reply, before the `error` of a failed commit. The messages before the first result stay, because
 /// clients remember a ParseComplete.
 fn retract_results(link: &mut Link, error: &[u8]) {
+    // These tags are ParseComplete, BindComplete, CloseComplete, the three descriptions, and asynchronous messages.
     let before = messages(&link.reply.bytes)
         .take_while(|(tag, _)| !link.batch.is_query() && b"123tTnNSA".contains(tag));
     let kept = before.map(|(_, frame)| frame.len()).sum();

@@ -18,6 +18,7 @@ const INTEGERS: [u32; 3] = [20, 21, 23];
 /// The OID of `numeric`.
 const NUMERIC: u32 = 1700;
 
+/// Whether this run is a counter update of the table `entry`. That may depend on the signs of its values.
 pub(crate) fn is_counter_update(backend: &Backend, entry: &Entry, execution: &Execution) -> bool {
     let sign_at = |marker| sign(execution.argument(marker)?);
     let assignments = || {
@@ -34,9 +35,11 @@ fn sign(Argument { kind, binary, value }: Argument<'_>) -> Option<Ordering> {
         _ if !binary => sign_of(&value),
         // A numeric without digits is as long as a bigint. These are NaN and the infinities.
         [0, 0, 0, 0, 0xc0..=0xff, 0, _, _] if kind == INFERRED => None,
+        // A binary integer has at most 8 bytes.
         [first, ..] if value.len() <= 8 && (kind == INFERRED || INTEGERS.contains(&kind)) => {
             Some(if first < 0x80 { Ordering::Greater } else { Ordering::Less })
         }
+        // A `numeric` starts with its digit count and weight, of two bytes each. Its sign is then 0x0000 or 0x4000.
         [_, _, _, _, 0, ..] if matches!(kind, INFERRED | NUMERIC) => Some(Ordering::Greater),
         [_, _, _, _, 0x40, ..] if matches!(kind, INFERRED | NUMERIC) => Some(Ordering::Less),
         _ => None,

@@ -48,6 +48,8 @@ impl Execution {
     }
 
     /// The value for a marker of its plan, from a literal or a parameter. `None` if it is NULL or cannot be read.
+    ///
+    /// A *marker* is a `$n` in the plan's template, counted from 0.
     pub(crate) fn argument(&self, marker: usize) -> Option<Argument<'_>> {
         let operand = self.statement.values().get(marker)?;
         let MarkerValue::Parameter(at) = operand else { return Argument::of_literal(operand) };
@@ -70,7 +72,7 @@ impl Execution {
         self.statement.types.get(at).copied().unwrap_or(0)
     }
 
-    /// 0 if a parameter is sent as text, and 1 if in binary format.
+    /// 0 if a parameter is sent as text, and 1 if in binary format. A single format code in a Bind applies to all parameters.
     pub(crate) fn format(&self, at: usize) -> u16 {
         self.bind.formats.get(at).or(self.bind.formats.first()).copied().unwrap_or(0)
     }
@@ -108,6 +110,7 @@ impl Param {
 
     /// A value of type `text`, whose binary form is the text itself.
     pub(crate) fn of_type_text(text: &str) -> Self {
+        // 25 is the OID of `text`.
         Self::binary(25, Some(text.into()))
     }
 

@@ -3,6 +3,8 @@
 //! A multi-statement text is split only if each part reads as it did in the whole. The server parses all of it under
 //! the initial `standard_conforming_strings` and `client_encoding`. Where a statement cares about the implicit block,
 //! the proxy adds its own `BEGIN`.
+//!
+//! A *tag* is the comment that carries an xid. A part of the xid is *secret*, and is masked in the text that the server gets.
 
 use super::{
     plan::{ENCODING, Plans, STRINGS, Strings, has_inner_semicolon},
@@ -79,7 +81,8 @@ impl Query {
             return Self { syntax, statements: vec![Arc::new(statement)], whole: None, error };
         }
 
-        // Error positions count from the start of the query, so blanks stand in for the text before each statement.
+        // Error positions count from the start of the query, so blanks stand in for the text before each statement. That grows
+        // with the square of the size, and is left out beyond a limit.
         let is_padded = parts.len() * text.len() <= PADDING_LIMIT;
         let mut carried = carrier::tags_of(&text, &lexed);
         let mut sent = masked(raw, &secret::in_comments(&text, &lexed, &carried.tags));
@@ -88,6 +91,8 @@ impl Query {
             let mut padded = vec![b' '; if is_padded { characters(&text[..part.start]) } else { 0 }];
             padded.extend_from_slice(&raw[part.clone()]);
             let statement = Statement::read(&padded, Vec::new(), syntax, plans);
+
+            // The statement has masked the xid in its `SET atone.xid`. Copy that into the whole text.
             if !statement.carried().settings.is_empty() {
                 sent[part.clone()].copy_from_slice(&statement.sent()[padded.len() - part.len()..]);
             }
@@ -129,6 +134,8 @@ impl Query {
         let Some(whole) = &self.whole else { return self.error.as_ref() };
         let changes = || self.statements.iter().map(|statement| &statement.plan.session);
         let text = self.syntax.legible(&whole.raw);
+
+        // A change of the settings matters only to a text with a backslash, or with characters beyond ASCII.
         let keeps_strings =
             !text.contains(&b'\\') || changes().all(|one| one.strings.keeps(current(STRINGS)));
         let keeps_encoding = text.is_ascii() || changes().all(|one| one.encoding.keeps(current(ENCODING)));

@@ -5,6 +5,14 @@
 //!
 //! A *local* statement is one outside a global transaction. The *row counters* are the server's counts of changed rows for each
 //! table (`transaction::counters`). A *fence* keeps global transactions out of whole tables.
+//!
+//! The route follows from the statement's `Class`. The less obvious ones:
+//!
+//! * `Control`: a call of an `atone` function, or a SET of the xid.
+//! * `Locking(None)`: a locking read whose rows cannot be identified.
+//! * `Counted`: writes that the text does not show row by row, such as `MERGE`, `COPY`, `CALL` and `EXECUTE`.
+//! * `Unsupported`: anything that may make changes which cannot be undone, such as DDL. `Unsupported::Control` is a misuse of an
+//!   `atone` function or of the xid.
 
 use super::text::Statement;
 use atone_sql::postgres::SessionObject;
@@ -59,8 +67,9 @@ pub(crate) enum Route<'a> {
     Write,
     /// The statement returns the rows that it locks. A local one runs unchanged if its tables do not allow that.
     LockingRead(Unchanged<'a>),
-    /// The next rows of one of those two.
+    /// The next rows of a `Write` or `LockingRead` that has already run.
     Resume,
+    /// The statement runs as the client has sent it.
     Unchanged(Unchanged<'a>),
     Command(Command<'a>),
     Refuse(Unsupported),
@@ -160,6 +169,7 @@ pub(crate) fn route(statement: &Statement, now: Situation) -> Route<'_> {
         Class::Counted(how) if is_local || !statement.locks_within() => {
             Route::Unchanged(unchanged(Watch::Counted(how)))
         }
+        // In a global transaction, rows that are locked but cannot be identified would get no global lock.
         Class::Locking(_) | Class::Counted(_) => Route::Refuse(Unsupported::new(UNCLEAR)),
         Class::Session => Route::Command(Command::Setting),
         Class::ResetAll => Route::Command(Command::ResetAll),
@@ -169,7 +179,7 @@ pub(crate) fn route(statement: &Statement, now: Situation) -> Route<'_> {
         Class::Savepoint(name) => Route::Command(Command::Savepoint(name)),
         Class::RollbackTo(name) => Route::Command(Command::RollbackTo(name)),
         Class::Release(name) => Route::Command(Command::Release(name)),
-        // The server would accept it, and nothing would be joined.
+        // The server would accept this SET of the xid, and nothing would be joined.
         Class::Unsupported(what @ Unsupported::Control(_)) if statement.starts_with(&["SET"]) => {
             Route::Refuse(what.clone())
         }

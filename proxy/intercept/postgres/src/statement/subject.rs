@@ -1,6 +1,9 @@
 //! The statements that one of the client's messages is about.
 //!
 //! The relay reads a message once to decide whether to intercept it. The intercepting loop then reuses that `Subject`.
+//!
+//! A part of each xid is *secret*, and is *masked* in the text that the server gets. `tag` as a parameter is the message's type
+//! byte: `Q` for Query, or `P` for Parse.
 
 use super::{
     plan::{BlockRole, Plans},
@@ -79,7 +82,9 @@ impl Subject {
         let Some(((_, sent), carried)) = self.sent().zip(self.carried()) else { return false };
         let tags = carried.tags.iter();
         let secrets = tags.flat_map(|xid| secret::within(text, 0..text.len(), xid)).collect::<Secrets>();
-        // A text that has its xid as data too is simply read again.
+
+        // Mask each occurrence of the xid, and compare. If the text has its xid as data too, that differs, and the text is read
+        // again.
         if secrets.is_empty() {
             sent == text && carried.tags.is_empty()
         } else {

@@ -3,6 +3,9 @@
 //! A *tag* is the comment that carries an xid. The *plan* is the analysis that all statements with the same template share
 //! (`super::plan`). A *template* is the text with a *marker*, such as `$1`, in place of each literal. The *values* are what this
 //! statement has at those markers.
+//!
+//! A *control statement* is a call of an `atone` function, or a SET of the xid. *Hidden* side effects are writes or row locks
+//! that come from a view or function, and that the text does not show.
 
 use super::plan::{Plan, Plans, Strings, names_followed_setting};
 use atone_protocol::activity::truncate;
@@ -180,11 +183,14 @@ impl Statement {
     /// Whether the statement may have a string literal. The server evaluates some, such as `'now'`, when it parses the statement.
     pub(crate) fn may_have_string(&self) -> bool {
         let body = self.body().as_bytes();
+
+        // A quote starts a string, and so does a `$` unless a digit follows.
         let is_parameter = |at: usize| body[at] == b'$' && body.get(at + 1).is_some_and(u8::is_ascii_digit);
         !memchr::memchr2_iter(b'\'', b'$', body).all(is_parameter)
     }
 
     /// Whether a statement that was prepared earlier for the same body may mean the same, and the body is likely to come again.
+    /// That needs parameters, and excludes a string, which may be `'now'`, and a planner hint, which is not part of the body.
     pub(crate) fn has_reusable_body(&self) -> bool {
         const MAX_LENGTH: usize = 4 << 10;
         self.parameter_count() > 0
@@ -216,6 +222,8 @@ impl Statement {
     /// Whether [`Self::without_tag`] leaves no tag behind.
     pub(crate) fn has_removable_tag(&self) -> bool {
         let body = &self.lexed.body;
+
+        // The comments before the body cannot be blanked if one of them is a planner hint.
         let is_blocked = self.has_leading_hint() && may_carry_xid(self.text[..body.start].as_bytes());
         let is_whole = self.lexed.error.is_none() && !body.is_empty() && self.is_utf8();
         !self.carried.tags.is_empty() && is_whole && !is_blocked && !may_carry_xid(self.body().as_bytes())
@@ -382,7 +390,9 @@ impl Statement {
         static LOCKS: Class = Class::Locking(None);
         static WRITES: Class = Class::Counted(Counted::Plain);
         match self.control.as_deref().unwrap_or(&self.plan.class) {
+            // A write that also locks other rows is found by the row counters instead of being captured.
             Class::Write(_) if self.locks_within() => &WRITES,
+            // The rows that a view or function locks cannot be identified.
             Class::Read | Class::Locking(_) | Class::Counted(Counted::Plain) if self.locks_in_routine() => {
                 &LOCKS
             }

@@ -2,6 +2,9 @@
 //!
 //! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). A change is *uncaptured*
 //! if no statement has returned its row. The commit then searches the table for it.
+//!
+//! A table whose counters show such changes is first `unexplained`. If cascades do not explain them, the commit adds it to
+//! `uncaptured`.
 
 use super::counted_writes::{LargeObjectWrites, RowVersions};
 use atone_protocol::LockKey;
@@ -138,6 +141,7 @@ pub(crate) fn add_returned_rows(branch: &mut Branch, table: usize, rows: Vec<Row
         let linked = match &old {
             _ if adds_or_removes => has_foreign_keys,
             Before::Row(old) => old.references != now.references,
+            // The upsert has inserted the row.
             Before::Absent => has_foreign_keys,
             Before::Unknown => may_change_references,
         };

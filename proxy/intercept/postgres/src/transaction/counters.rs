@@ -11,6 +11,13 @@
 //!
 //! The *baseline* is a reading of the counts from before the writes. Each later reading is compared with it and with the rows
 //! that statements have returned. A difference is an *uncaptured change*, such as a trigger's.
+//!
+//! For example, the baseline has 10 changed rows for `orders` and none for `audit`. An `UPDATE` returns 2 orders, and the next
+//! reading has 12 and 2. The orders are accounted for, and `audit` has 2 uncaptured changes. That reading becomes the new
+//! baseline.
+//!
+//! An insert creates a *row version*, a delete removes one, and an update does both. The commit's search uses their numbers to
+//! tell when it has found all changes (`commit::evidence`).
 
 use super::counted_writes::RowVersions;
 use crate::catalog::FIRST_USER_OID;
@@ -53,6 +60,8 @@ macro_rules! counts_as_text {
 }
 
 /// The counts before the first statement. It also stores them in a transaction-local setting.
+///
+/// Its first column is a list of `oid:rows:updated:deleted`. The setting `atone.counts` lets `PROOF` compare on the server.
 pub(crate) const BASELINE: &str = concat!(
     "SELECT pg_catalog.set_config('atone.counts', ',' || coalesce((SELECT \
      pg_catalog.string_agg(oid || ':' || ",
@@ -63,7 +72,8 @@ pub(crate) const BASELINE: &str = concat!(
      pg_catalog.current_setting('atone.lock_wait', true)"
 );
 
-/// The columns of the current counts.
+/// The columns of the current counts: the OID, the name, the counts, `track_counts`, the transaction's id if it has one, and
+/// `atone.lock_wait`.
 macro_rules! counts_from {
     () => {
         concat!(
@@ -202,10 +212,15 @@ pub(crate) struct BaselineRequest {
     pub earlier_writes: usize,
     /// The tables that had a baseline before it. They keep that one.
     pub counted_before: CountedTables,
+    /// The tables that it covers.
     pub tables: CountedTables,
 }
 
 /// The counters of the current local transaction.
+///
+/// A baseline is first `requested`, and `begin` stores it when its reply arrives. `captured` adds each write's returned rows.
+/// `check` compares a later reading with both, and makes it the new baseline. `forget` resets all at the end of a transaction.
+/// `forget_within` drops the baseline but keeps `versions`, as after `ROLLBACK TO`.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     /// The baseline queries in the pipeline. Each covers more tables than the one before it.
@@ -321,8 +336,8 @@ impl Counters {
         std::mem::take(&mut self.versions)
     }
 
-    /// The rows captured so far were written while only the `counted` tables had a baseline. Those of other tables are
-    /// included in a later one.
+    /// Call it when a new baseline has been read. Only the captured rows of the `counted` tables stay to be compared, since those
+    /// tables keep an older baseline. The new one includes the rows of all others, so only their versions are kept.
     pub(crate) fn keep_captured_of(&mut self, counted: &CountedTables) {
         self.captured.retain(|oid, captured| {
             if !counted.contains(*oid) {
@@ -389,6 +404,8 @@ impl Counters {
     /// Returns the tables with uncaptured changes, and makes `counts` the new baseline. `written`: the transaction has an id.
     pub(crate) fn check(&mut self, counts: Counts, written: bool) -> Vec<UncapturedChange> {
         let mut uncaptured = Vec::new();
+
+        // Without a queried baseline, the counts of a transaction that has not written must all be from earlier ones.
         if let Some(before) = self.baseline.as_ref().filter(|_| written || !self.old) {
             // A table with captured rows but no count was dropped, or never existed.
             let dropped =

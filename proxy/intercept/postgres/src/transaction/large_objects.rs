@@ -72,6 +72,8 @@ fn two_integers(after_function: &[u8]) -> Option<[u32; 2]> {
     let (count, rest) = after_function.split_first_chunk::<2>()?;
     let (formats, rest) = rest.split_at_checked(2 * usize::from(u16::from_be_bytes(*count)))?;
     let is_binary = !formats.is_empty() && formats.chunks(2).all(|format| format == [0, 1]);
+
+    // There must be 2 arguments, each of length 4.
     let (first, rest) = rest.strip_prefix(&[0, 2, 0, 0, 0, 4])?.split_first_chunk::<4>()?;
     let second = rest.strip_prefix(&[0, 0, 0, 4])?.first_chunk::<4>()?;
     is_binary.then(|| [u32::from_be_bytes(*first), u32::from_be_bytes(*second)])

@@ -14,7 +14,8 @@ use atone_sql::postgres::{Class, Verb};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 
-/// The tables with written rows. The counts include earlier transactions.
+/// The tables with written rows, from the server's row counters: one row for each table and kind of mark. The counts include
+/// earlier transactions.
 macro_rules! counts {
     () => {
         "(SELECT oid, mark, oid || ':' || mark || ':' || n || ',' AS entry FROM pg_catalog.pg_class, LATERAL (VALUES \
@@ -23,14 +24,18 @@ macro_rules! counts {
     };
 }
 
-/// Stores the counts from before the transaction.
+/// Stores the counts from before the transaction in the setting `atone.written`, unless it has them already.
 pub(crate) const MARK_BASELINE: &str = concat!(
     "SELECT pg_catalog.set_config('atone.written', ',' || coalesce((SELECT pg_catalog.string_agg(entry, '') FROM ",
     counts!(),
     "), ''), true) WHERE coalesce(pg_catalog.current_setting('atone.written', true), '') = ''"
 );
 
-/// Marks the tables whose counts have grown since, and those in [`Marks`].
+/// Marks the tables whose counts have grown since `MARK_BASELINE`, and those in [`Marks`].
+///
+/// `$1` is the hash of the xid. `$2`, `$3` and `$5` are the tables with inserts, updates and deletes. `$4` has the names of the
+/// assigned columns, or is NULL if any may have been assigned. An updated table also gets a mark for each column of a unique key
+/// that is assigned or generated.
 pub(crate) const MARK: &str = concat!(
     "SELECT pg_catalog.pg_advisory_xact_lock_shared($1::pg_catalog.int4 # m, root::pg_catalog.int4) FROM \
      (SELECT coalesce(pg_catalog.pg_partition_root(oid)::pg_catalog.oid, oid) AS root, mark FROM (SELECT oid, mark FROM ",
@@ -82,6 +87,7 @@ impl Marks {
         }
     }
 
+    /// Notes the table of a captured write.
     pub(crate) fn note_captured(&mut self, verb: Verb, table: u32) {
         match verb {
             Verb::Insert => self.inserted.insert(table),

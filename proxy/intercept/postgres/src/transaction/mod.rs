@@ -76,12 +76,14 @@ pub(crate) struct Transaction {
     pub targets: Targets,
     /// Its writes that have run without a lock check.
     pub unchecked: UncheckedWrites,
+    /// The session's `atone.isolation`, and whether its transactions may keep a snapshot or it may hold advisory locks.
     pub reads: ReadSettings,
     /// The moment before the snapshot of the client's block. It matters at REPEATABLE READ and SERIALIZABLE.
     pub snapshot_mark: Moment,
 }
 
 impl Transaction {
+    /// Whether the session's writes belong to a global transaction, are checked for global locks, or neither.
     pub(crate) fn scope(&self, link: &Link) -> Scope {
         match (self.binding.is_bound(), link.settings.checks_writes) {
             (true, _) => Scope::Global,
@@ -134,7 +136,8 @@ impl Transaction {
         }
     }
 
-    /// Makes a global commit wait for the local transaction, if that `writes` next or has queued a write.
+    /// Makes a global commit wait for this local transaction, if it has written or has queued a write. `writes`: it is about to
+    /// write.
     pub(crate) fn announce_branch(&mut self, client: &mut Packets, writes: bool) {
         if let Some(xid) = self.binding.xid()
             && (writes || self.binding.open_branch.has_written || self.writes.may_have_changed_rows())
@@ -240,7 +243,8 @@ impl Transaction {
         link.batch.is_first() && !self.writes.may_have_written() && link.binds().is_some()
     }
 
-    /// Takes the last statement back. A part of that is only queued.
+    /// Takes the last statement back, which frees its row locks. The rollback to a savepoint, and the Binds after the rollback of
+    /// a transaction, are only queued.
     pub(crate) async fn take_back(&mut self, link: &mut Link, rewind: Rewind) -> Result<(), End> {
         rewind.roll_back(&mut link.pipeline);
         if rewind == Rewind::Transaction {
@@ -311,6 +315,8 @@ impl Transaction {
             self.writes.row_locks_freed();
             return reservations.release();
         }
+
+        // True: these keys add to those that are still reserved. False: they are all keys of the branch.
         match self.writes.newly_locked() {
             Some((locks, true)) => reservations.keep(xid, locks),
             Some((locks, false)) => reservations.keep_only(xid, locks),

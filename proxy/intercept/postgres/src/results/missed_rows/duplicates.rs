@@ -11,14 +11,14 @@ use atone_proxy_io::wire::postgres::Fault;
 use atone_proxy_isolation::duplicates::Duplicate;
 use atone_proxy_isolation::missing_parents::MissingParent;
 
-/// unique_violation and exclusion_violation
+/// The SQLSTATEs `unique_violation` and `exclusion_violation`.
 const DUPLICATES: [&str; 2] = ["23505", "23P01"];
 
-/// foreign_key_violation
+/// The SQLSTATE `foreign_key_violation`.
 const NO_PARENT: &str = "23503";
 
 /// Waits for the holder of the row that has caused this error. `Err`: the error does not stand, and the client gets this one.
-/// `since` is a mark from before the statement.
+/// `since` is a moment from before the statement, which shows whether a branch was undone meanwhile.
 pub(crate) async fn check_key_error(
     link: &mut Link,
     txn: &mut Transaction,
@@ -35,7 +35,8 @@ pub(crate) async fn check_key_error(
     let Some(entry) = entry.filter(|entry| lacks_parent || !entry.is_unprotected(&resource.rules)) else {
         return Ok(());
     };
-    // Without the right to read the key, the client gets no detail.
+
+    // The detail has the key, as in `Key (id)=(7) already exists`. Without the right to read the key, the client gets no detail.
     let value = Some(fault.detail.as_str()).filter(|detail| detail.contains(")=("));
     let xid = txn.binding.xid();
     let finding = if lacks_parent {

@@ -3,6 +3,10 @@
 //!
 //! A prepared XA branch holds advisory locks, its *marks*, that say which tables it has written (`transaction::marks`). The check
 //! looks for those tables' names in the statement's text and in the source of the code that it may have run.
+//!
+//! A mark is an advisory lock on (hash of the xid XOR kind, table OID), so `classid # hash` gives its kind back: 0 for inserts,
+//! -1 for updates, -2 for deletes, and a column's number for an assigned key column. The locks of a prepared transaction have no
+//! `pid`.
 
 use super::queries;
 use crate::{
@@ -15,7 +19,8 @@ use atone_proxy_branch::ClientError;
 use atone_proxy_io::wire::postgres::text_at;
 use atone_sql::postgres::{Class, may_search};
 
-/// The OID of the statement's table, and the names of the marked tables with their partitions and ancestors.
+/// Returns the OID of the statement's table `$2`, and the names of the marked tables with their partitions and ancestors. `$1` is
+/// the hash of the xid.
 const MARKED: &str = "WITH RECURSIVE marked(id) AS (SELECT objid FROM pg_catalog.pg_locks WHERE pid IS NULL \
     AND locktype = 'advisory' AND objsubid = 2 AND (classid::pg_catalog.int4 # $1::pg_catalog.int4) BETWEEN -2 AND 0 \
     AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()) \
@@ -42,7 +47,7 @@ const SOURCES: &str = "WITH RECURSIVE used AS (SELECT relation, mode = 'RowExclu
 pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &Statement) -> Result<(), Stop> {
     let Some(xid) = txn.binding.xid() else { return Ok(()) };
 
-    // A self-contained write to a table without code has searched no other table.
+    // A write that reaches only its own table, and whose table has no code, has searched no other table.
     let write = if let Class::Write(write) = statement.class() { Some(write) } else { None };
     let name = write.map_or("", |_| &statement.tables()[0]);
     let known = txn.targets.written.get(name).copied();
@@ -50,7 +55,7 @@ pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &St
         return Ok(());
     }
 
-    // Find the marked tables. If this write may have run code, its own marks cannot say exactly what it has written.
+    // Find the marked tables. If this write may have run code, its own marks must say that it may have assigned any column.
     let rows = queries::run(link, MARKED, &[mark_class(xid), Param::text(name)]).await?;
     let oid = rows.first().and_then(|row| text_at(row, 0)?.parse().ok());
     match (oid, runs_code(link, statement, oid).await?) {

@@ -38,6 +38,8 @@ pub(crate) async fn note(
     hidden: impl Iterator<Item = MissCheck>,
 ) {
     let statement = &execution.statement;
+
+    // `matches_rows`: it chooses existing rows by a condition. A counted statement, such as `MERGE` or `CALL`, may do both.
     let (matches_rows, may_insert) = match statement.class() {
         Class::Write(write) => (write.verb != Verb::Insert, write.verb == Verb::Insert),
         Class::Counted(_) => (statement.plan.traits.may_change_existing_rows, true),
@@ -47,16 +49,20 @@ pub(crate) async fn note(
     if link.skips() {
         return;
     } else if (matches_rows || may_insert) && !link.block.has_failed() && txn.captures(link) {
+        // The check of a duplicate-key error needs the moment before the statement.
         txn.writes.before_queue.get_or_insert_with(|| link.resource.undecided.mark());
         if txn.binding.is_bound() && link.resource.backend.mode().may_prepare() {
             txn.writes.marks.note_statement(statement.class());
-            // Without an answer from the coordinator, the marks in the database decide.
+
+            // `Ok(None)`: the global transaction has no prepared branch whose writes could be missed. Without an answer from the
+            // coordinator, the marks in the database decide.
             if !matches!(txn.binding.prepared_writes().await, Ok(None)) {
                 checks.extend(matches_rows.then_some(MissedRows::Prepared));
                 checks.push(MissedRows::IndirectReads);
             } else if txn.writes.counters.are_expected()
                 && indirect_reads::may_run_code(link, statement).await
             {
+                // If this branch is prepared, its marks must say that any column may have been assigned.
                 txn.writes.marks.note_opaque();
             }
         }
@@ -99,11 +105,13 @@ pub(crate) async fn check(
                 .await
             }
             MissedRows::Hidden(check) => hidden_rows::check(link, txn, &execution, &check).await,
+            // A local write that could not return its keys. The commit compares its row count with the row counters.
             MissedRows::Named(rows, verb) => {
                 txn.writes.named.add(*rows, verb, completion.rows.unwrap_or(0));
                 Ok(())
             }
             MissedRows::IndirectReads => indirect_reads::check(link, txn, &execution.statement).await,
+            // A write without rows, which has therefore not confirmed its predicted table.
             MissedRows::Unconfirmed(table) => {
                 confirm_afterwards(link, txn, &execution.statement, table).await
             }
@@ -127,6 +135,7 @@ pub(super) async fn fail_check(
         Stop::Skipped => Ok(()),
         Stop::End(end) => Err(end),
         Stop::Refused(error) => txn.fail_at(link, offset, &link.error_response(&error)).await,
+        // A query with a Sync has left the server ready, so `fail_at` must make it skip again. Without one it skips already.
         Stop::Server(error) if queries::syncs(link) => txn.fail_at(link, offset, &error).await,
         Stop::Server(error) => {
             link.reply.bytes.truncate(offset);

@@ -1,5 +1,15 @@
-//! An UPDATE or DELETE neither sees nor waits for a row that matches only as a prepared XA branch has written it. It fails if it may
-//! have missed such a row of its own global transaction. The branch's marks (`transaction::marks`) say which tables those can be in.
+//! Fails an UPDATE or DELETE that may have missed a row which a prepared XA branch of its own global transaction has written.
+//!
+//! A prepared branch's changes are invisible until the decision. A statement neither sees nor waits for a row that matches only
+//! in that version. For example, one branch inserts an order and is prepared. `UPDATE orders … WHERE customer = 7` in the next
+//! branch would then silently change nothing.
+//!
+//! The branch's *marks* (`transaction::marks`) say which tables such rows can be in. A mark is an advisory lock on (hash of the
+//! xid XOR kind, table OID), so `classid # hash` gives its kind back: 0 for inserts, -1 for updates, -2 for deletes, and a
+//! column's number for an assigned key column. The locks of a prepared transaction have no `pid`.
+//!
+//! A prepared insert always fails the statement, unless that has found every row that it names by key. For a prepared update, the
+//! check looks whether the branch has replaced a row that could match.
 
 use super::queries;
 use crate::{
@@ -13,9 +23,13 @@ use atone_proxy_branch::ClientError;
 use atone_proxy_io::wire::postgres::text_at;
 use atone_sql::postgres::{Class, Filled};
 
-/// The table's OID, whether it has prepared inserts, and the server's ids of the branches that have updated it. There is
-/// one row for each key column that they have left unchanged, if the role may read row versions. The last column says
-/// whether it is a view or an inheritance parent, whose rows are in other tables.
+/// Reads the marks of the table `$1`, for the xid with the hash `$2`. Its columns:
+///
+/// 0. The table's OID.
+/// 1. Whether it has prepared inserts.
+/// 2. The server's ids of the branches that have updated it.
+/// 3. A key column that they have left unchanged. There is one row for each, if the role may read row versions.
+/// 4. Whether it is a view or an inheritance parent, whose rows are in other tables.
 const READ_MARKS: &str = "WITH locks AS (SELECT * FROM pg_catalog.pg_locks WHERE pid IS NULL), \
     target AS (SELECT t::pg_catalog.oid, coalesce(pg_catalog.pg_partition_root(t), t)::pg_catalog.oid AS root \
     FROM pg_catalog.to_regclass($1) t), \
@@ -29,9 +43,12 @@ const READ_MARKS: &str = "WITH locks AS (SELECT * FROM pg_catalog.pg_locks WHERE
     AND attnum = ANY (indkey) WHERE indrelid = root AND indisunique AND attnum NOT IN (SELECT mark FROM marks) \
     AND pg_catalog.has_table_privilege(t, 'SELECT')) unchanged ON true";
 
-/// Whether one of the `branches` may have replaced one of the row `versions`. SQL cannot tell whether an `xmax` is a
-/// multixact, so both readings are tried. Nor can it name the parent of a released subtransaction, which is in progress
-/// but has no lock. Each CASE keeps a function from an id that it would reject.
+/// The end of a query that returns a row if one of the `branches` may have replaced one of the row `versions`, whose `xmax` is
+/// `replacer`.
+///
+/// SQL cannot tell whether an `xmax` is a multixact, so both readings are tried. Nor can it name the parent of a released
+/// subtransaction. So any later transaction that is in progress but has no lock counts too. Each CASE keeps a function from an id
+/// that it would reject.
 const IS_REPLACED: &str = "SELECT FROM versions, branches, LATERAL (SELECT replacer UNION ALL SELECT xid FROM \
     pg_catalog.pg_get_multixact_members(CASE WHEN pg_catalog.mxid_age(replacer) BETWEEN 1 AND (SELECT \
     pg_catalog.mxid_age(datminmxid) FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()) \
@@ -81,7 +98,8 @@ pub(crate) async fn check(
         && let Some(Filled { sql: condition, params: used }) =
             statement.plan.comparisons().condition_on(statement.values(), &unchanged)
     {
-        // This condition holds for the visible version of any row whose prepared version would match.
+        // `condition` has only the statement's comparisons on unchanged key columns. So it holds for the visible version of any
+        // row whose prepared version would match.
         let mut params = execution.params(&used);
         params.push(Param::text(branches));
         let sql = format!(

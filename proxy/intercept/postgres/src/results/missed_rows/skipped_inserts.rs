@@ -1,13 +1,16 @@
 //! An insert that `ON CONFLICT` skipped relies on the existing row, so it waits for that row's holder.
 //!
-//! `DO NOTHING` takes no row lock, so the row may also be undone before the check. Undo marks reveal that. The check
-//! tries three things in turn:
+//! `DO NOTHING` takes no row lock, so the row may also be undone before the check. A mark from before the statement reveals that.
+//! The check tries three things in turn:
 //! 1. The table has no holder, and no undo since the statement began.
 //! 2. Each proposed row has a conflicting row, and those have no holder.
 //! 3. The holders of the table commit. `DO UPDATE` locks the rows that it skips, so only the holders of locked rows count.
 //!
 //! A *holder* is an undecided global transaction with a global lock on a row. A *mark* is a moment in the history of undecided
 //! branches. The one from before the statement shows whether a branch was undone since.
+//!
+//! For example, an undecided branch has inserted key 7, and `INSERT … VALUES (7) ON CONFLICT DO NOTHING` skips its row. If the
+//! branch is undone, neither row exists, although the client believes that one does.
 
 use super::queries;
 use crate::{
@@ -43,7 +46,7 @@ const RESOLVE: &str = concat!(
 );
 
 /// The mark for a statement that is being queued. It must be current: with an older one, an undo from before the statement could
-/// fail it.
+/// fail it. Only an insert into an excluded table does not wait for the first leader.
 pub(crate) async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Moment {
     if let Some([insert]) = statement.plan.skipping_inserts()
         && let Ok(Some(entry)) = entry_of(&link.resource, txn.targets.number(&insert.table)).await
@@ -109,6 +112,7 @@ fn reads_its_table(statement: &Statement) -> bool {
 
 /// The table's OID, and whether the client can read its rows in UTF-8.
 async fn resolve(link: &mut Link, txn: &Transaction, name: &str) -> Result<(Option<u32>, bool), Stop> {
+    // `Some(true)`: the session knows that the name means a plain table.
     if txn.targets.get(name) == Some(true) && !txn.targets.sets_lock_wait() {
         return Ok((txn.targets.number(name), may_be_plain(link, name)));
     }
@@ -134,6 +138,7 @@ struct Check<'a> {
     txn: &'a mut Transaction,
     insert: &'a SkippingInsert,
     entry: &'a Entry,
+    /// All rows of the insert's table.
     table: TableUses,
 }
 
@@ -164,10 +169,13 @@ impl Check<'_> {
     /// Step 2: reads the conflicting rows, and waits for their holders. Returns false if those rows cannot be found, or cannot be
     /// shown to have outlasted an undo.
     async fn by_row(&mut self, sql: &str, params: &[Param], mut mark: Moment) -> Result<bool, Stop> {
+        // Each result row has the conflicting row and its version. After an undo in the table, the query is repeated. `checked`
+        // has the rows that were found free in the previous round.
         let mut checked = None;
         for _ in 0..MAX_REPEATS {
             let rows: BTreeSet<Row> = queries::run(self.link, sql, params).await?.into_iter().collect();
             match checked {
+                // A version is NULL if the snapshot may be too old to show a change.
                 Some(_) if rows.iter().any(|row| text_at(row, 1).is_none()) => break,
                 // These versions existed before and after a moment in which they had no holder.
                 Some(checked) if checked == rows => return Ok(true),
@@ -177,6 +185,8 @@ impl Check<'_> {
             let wait = self.link.lock_wait();
             let free = self.txn.lock_check(self.link).await_free(wanted, wait).await;
             free.map_err(|error| self.txn.retryable_lock_error(&error))?;
+
+            // `DO UPDATE` has locked these rows, so no undo can have changed them.
             if self.insert.locks {
                 return Ok(true);
             }
@@ -206,6 +216,8 @@ impl Check<'_> {
     }
 
     /// The transactions with an undecided row in the table that another session cannot lock.
+    ///
+    /// The service account tries to lock each branch's rows. If it gets them all, this insert has locked none of them.
     async fn holders_of_locked_rows(&mut self) -> Finding {
         let resource = &self.link.resource;
         let all = Finding::of_holders(&resource.undecided, &self.table, self.txn.binding.xid()).await;

@@ -1,4 +1,6 @@
 //! Whether a statement names one row by a unique key. Its best plan then does not depend on its values.
+//!
+//! Such a statement can stay prepared on the server for all its tags (`crate::stand_in`).
 
 use atone_proxy_database::Postgres;
 use atone_proxy_io::tasks;

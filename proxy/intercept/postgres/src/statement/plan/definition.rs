@@ -1,6 +1,8 @@
 //! The part of a plan for DDL, and for the other statements that a check at commit would reach too late.
 //!
 //! A *fence* keeps global transactions out of whole tables.
+//!
+//! `starts_with(text, "A B")` and `is(at, &[…])` accept any one of the given words.
 
 use super::fences::{Need, fences_needed, naming};
 use crate::statement::first_word::starts_with;
@@ -34,12 +36,16 @@ pub(crate) struct Definition {
     pub(crate) fenced_names: String,
 }
 
-/// DDL on tables or indexes. [`Ddl`] explains the fields.
+/// DDL on tables or indexes. It is an owned form of [`Ddl`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct TableDdl {
+    /// The tables and indexes that it names, as written.
     pub(crate) relations: Vec<String>,
+    /// The table that it alters, or gives a trigger or an index.
     pub(crate) altered: Option<String>,
+    /// What it adds to that table. `None` if undo records from before it certainly no longer apply.
     pub(crate) extension: Option<Extension>,
+    /// It drops something or cascades, and so may also lock tables that it does not name.
     pub(crate) reaches_further: bool,
     /// The statement has CONCURRENTLY, and so lets others keep writing.
     pub(crate) is_concurrent: bool,
@@ -55,6 +61,8 @@ fn names_object_with_code(text: &[u8]) -> bool {
 impl Definition {
     pub(super) fn of(sql: &str, class: &Class) -> Self {
         let text = sql.as_bytes();
+
+        // DDL has the class `Unsupported`, since a global transaction refuses it.
         if !matches!(class, Class::Unsupported(_) | Class::Counted(Counted::Procedure)) {
             return Self::default();
         }
@@ -88,6 +96,8 @@ impl Definition {
 /// Whether the statement may truncate, drop or alter tables. CONCURRENTLY is excluded, since it commits internally.
 fn takes_tables(text: &str) -> bool {
     let sql = text.as_bytes();
+
+    // The text is lexed with `standard_conforming_strings` on, or else off.
     let Ok(tokens) = tokens(sql, true).or_else(|_| tokens(sql, false)) else { return false };
     let is = |at: usize, words: &[&str]| {
         tokens.get(at).is_some_and(|token| words.iter().any(|word| token.is_word(sql, word)))

@@ -4,6 +4,9 @@
 //! they came from, so a prepared statement notices a view that was replaced after its Parse.
 //!
 //! A *search* is one place where a statement, or stored code that it may run, finds a table's rows by a condition.
+//!
+//! `Searches::Everywhere` means that they cannot be listed, as with dynamic SQL. `stored_code.reach` and `stored_code.reads`
+//! follow a statement through that code, and call a closure with the schema and name of each definition that they enter.
 
 use super::Plan;
 use atone_proxy_database::Postgres;
@@ -110,7 +113,9 @@ impl Plan {
                 true
             };
             let searches = catalog.stored_code.reach(&self.own_code(), own, &note, None);
-            // The first definition with dynamic SQL ends the search, whatever its schema.
+
+            // The first definition with dynamic SQL ends the search, whatever its schema. Others may have gone unseen, so one
+            // schema then counts as several.
             let least = if searches == Searches::Everywhere { 1 } else { 2 };
             let schemas = schemas.into_inner().len();
             Arc::new(FoundSearches {
@@ -134,6 +139,7 @@ impl Plan {
         true
     }
 
+    /// Whether [`Self::confirm_code`] has succeeded under the current snapshot.
     pub(crate) fn is_code_confirmed(&self, backend: &Postgres) -> bool {
         self.effects(&backend.side_effects()).is_confirmed.load(Ordering::Relaxed)
     }
@@ -149,6 +155,8 @@ impl Plan {
                 true
             };
             let mut reads = catalog.stored_code.reads(&self.own_code(), &note, None);
+
+            // The text of an `EXECUTE` or `FETCH` does not show what it reads.
             let reads_unnamed = effects.reached.reads_unnamed || self.starts_with(&["EXECUTE", "FETCH"]);
             if reads_unnamed {
                 reads = Reads { searches: Searches::Everywhere, has_later_snapshots: true };
@@ -205,7 +213,8 @@ impl Plan {
             unreached.borrow_mut().remove(name);
             true
         };
-        // With an unlimited result the search has ended early, and nothing is left to miss.
+
+        // With `Everywhere` the search has ended early, and no table is left to miss.
         let reads = catalog.stored_code.reads(&self.own_code(), &note, Some(path));
         reads.searches != Searches::Everywhere && !unreached.into_inner().is_empty()
     }

@@ -2,6 +2,9 @@
 //!
 //! A *fence* keeps global transactions out of whole tables. A statement needs one if a lock check at its commit would come too
 //! late or miss tables, as with a procedure that commits or `DROP SCHEMA … CASCADE`.
+//!
+//! `starts_with(text, "A B")` and `says("A B")` accept any one of the words. A text is lexed with `standard_conforming_strings`
+//! on (`true`), or else off.
 
 use crate::statement::first_word::starts_with;
 use atone_proxy_database::Follow;
@@ -14,9 +17,10 @@ use atone_sql::{
 /// The protection that a statement needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// A fence on the tables that its names lead to in this way.
+    /// A fence on the tables that its names lead to: those that running it may write (`Writes`), those that have a named index or
+    /// type (`Parts`), or those in a named schema (`Schemas`).
     Fence(Follow),
-    /// A fence, whether or not it commits.
+    /// A function that is called by a FunctionCall message. It gets a fence whether or not it commits.
     Call,
     /// A fence if it is known to write. The query of a cursor WITH HOLD runs inside the COMMIT.
     Cursor,
@@ -45,6 +49,8 @@ fn within_block(sql: &[u8]) -> Vec<Need> {
     if !starts_with(sql, "DO") {
         return Vec::new();
     }
+
+    // A statement ends at the next semicolon. The quotes of the block's body are blanked, so that the rest can be lexed.
     let altering = |at: usize| {
         let statement = sql[at..].iter().take_while(|byte| **byte != b';');
         need(&statement.map(|byte| if b"'$".contains(byte) { b' ' } else { *byte }).collect::<Vec<_>>())

@@ -177,6 +177,7 @@ impl Plan {
         let standard_strings = strings != Strings::Escaped;
         let outline = outline(Arc::<[u8]>::from(sql.clone()), standard_strings).map(Arc::new);
         let class = match &outline {
+            // A backslash may or may not escape, so both readings count.
             _ if strings == Strings::Unknown && text.contains(&b'\\') => classify_either_way(text),
             Ok(outline) => Class::of(outline, standard_strings),
             Err(error) => Class::Unsupported(Unsupported::new(error.to_string())),
@@ -272,6 +273,9 @@ impl Plan {
                 return false;
             };
             let all = outline.cursor();
+
+            // A qualified name is plain only if it starts with the table's alias or `EXCLUDED`. Any other may start with a
+            // schema.
             let names_row =
                 |at| all.spelling(at) == self.sql[reference.clone()].as_bytes() || all.is(at, "EXCLUDED");
             let is_plain = |at| {
@@ -376,6 +380,8 @@ impl Plan {
     }
 
     /// How a write or locking read comes to return its whole rows. `None` for any other statement.
+    ///
+    /// `columns` says whether the added columns also have the old rows, and the stamp (`results::prediction`).
     pub(crate) fn rewrite(&self, columns: Columns) -> Option<&Arc<Rewrite>> {
         let made = &self.on_demand.rewrites[usize::from(columns.old_rows)][usize::from(columns.stamp)];
         made.get_or_init(|| self.make_rewrite(columns, &[])).as_ref()

@@ -1,4 +1,7 @@
 //! What the tokens of a read say about its rows and its cursor.
+//!
+//! `starts_with(text, "A B")` and `has("A B")` accept any one of the words. `outline.cursor()` is a view of the tokens, and no
+//! SQL cursor.
 
 use crate::statement::first_word::starts_with;
 use atone_sql::outline::{Outline, StatementKind};
@@ -27,6 +30,7 @@ pub(crate) struct Cursor {
 pub(crate) fn cursor_of(outline: &Outline<'_>) -> Option<Cursor> {
     let all = outline.cursor().without_semicolons();
     if all.is(0, "DECLARE") {
+        // `BINARY` is among the up to three options after the name.
         Some(Cursor { name: all.name(1)?, is_binary: all.part(2..5).has("BINARY") })
     } else if all.is(0, "FETCH") {
         Some(Cursor { name: all.last_name()?, is_binary: false })

@@ -1,5 +1,8 @@
 //! The part of a plan that says what its statement changes in the session: the settings on which the proxy depends, the meaning of
 //! names, and the statements that are prepared in SQL.
+//!
+//! `starts_with(text, "A B")` accepts any one of the words. `mentions` is a search for bytes, which also finds them in strings
+//! and comments.
 
 use crate::statement::first_word::{skip_comments, starts_with};
 use atone_proxy_config::Isolation;
@@ -52,6 +55,7 @@ pub(crate) enum Prepares {
     Anything,
 }
 
+/// A prepared statement that SQL's EXECUTE or DEALLOCATE names.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NamedStatement {
     pub name: Vec<u8>,
@@ -125,6 +129,7 @@ fn plain(text: &[u8]) -> Vec<u8> {
 fn assigned(text: &[u8], setting: &str) -> Assigned {
     let all = match tokens(text, true).or_else(|_| tokens(text, false)) {
         Ok(all) => all,
+        // The text is too large to lex, so it may assign any value.
         Err(error) if error.is_limit() => return Assigned(vec![Vec::new()]),
         // The server does not run it.
         Err(_) => return Assigned::default(),
@@ -182,6 +187,8 @@ fn named_statements(text: &[u8]) -> Vec<NamedStatement> {
 fn assigned_lock_wait(text: &[u8]) -> Option<Result<Option<Duration>, String>> {
     let all = tokens(text, true).ok()?;
     let word = |at: usize, word: &str| all.get(at).is_some_and(|t| t.is_word(text, word));
+
+    // From `at` on, the tokens are `atone`, `.`, the setting, `=` or `TO`, and the value.
     let at = 1 + usize::from(word(1, "LOCAL") || word(1, "SESSION"));
     if !(word(0, "SET") || word(0, "RESET")) || !word(at, "atone") {
         return None;
@@ -198,7 +205,12 @@ fn assigned_lock_wait(text: &[u8]) -> Option<Result<Option<Duration>, String>> {
 /// Whether the statement is a SET or RESET that cannot affect name resolution.
 fn keeps_names(text: &[u8]) -> bool {
     let says = |word: &str| mentions(text, word.as_bytes());
+
+    // The text must be one statement.
     let one = !text.trim_ascii_end().strip_suffix(b";").unwrap_or(text).contains(&b';');
+
+    // These parts occur in the settings that affect names or rights, such as `search_path` and `ROLE`, in `RESET ALL`, or in a
+    // text that could hide one. An application's custom setting is harmless whatever its value.
     let names = ["path", "role", "auth", "schema", "security", "atone", "all", "(", "\"", "\\"];
     let leading =
         skip_comments(text).split(|b| b.is_ascii_whitespace() || *b == b'=').filter(|word| !word.is_empty());

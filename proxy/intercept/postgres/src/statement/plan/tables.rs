@@ -163,6 +163,8 @@ fn key_parts(entry: &Entry, written: bool) -> KeyParts<'_> {
     layout.key_parts(table, written.then_some(&entry.as_postgres().index_values))
 }
 
+/// Whether RETURNING shows all that this write changes: its table has no triggers or cascades, no key changes, and each name in
+/// its text is a column of the table rather than, say, a function.
 fn returns_all_changes(write: &Write, entry: &Entry) -> bool {
     let (Ok(table), Some(names)) = (entry.restorable(), &write.contained) else { return false };
     // The row that a write replaces is found by its key, so the key must stay.

@@ -1,6 +1,10 @@
 //! The plain yes-or-no answers that a plan gives about its statement.
 //!
 //! Several rest on words that occur anywhere in the template. A false yes only makes the proxy more careful.
+//!
+//! `says("A B")`, `starts_with(text, "A B")` and `is(token, "A B")` accept any one of the words. `says` searches for bytes, so it
+//! also finds a part of a word: `ANALY` matches both `ANALYZE` and `ANALYSE`. A statement is *unparsed* here if its class is
+//! `Counted` or `Unsupported`, so that its tables are not known.
 
 use super::reads::returns_table_rows;
 use crate::statement::first_word::{moves_block, skip_comments, starts_with};
@@ -131,6 +135,8 @@ impl Traits {
         let names_table = says("FROM TABLE") || starts_with(text, "COPY");
         let is_plain_read = is_query && (returns_table_rows || starts_with(text, "DECLARE")) && names_table;
         let is_only_planned = starts_with(text, "EXPLAIN") && !says("ANALY");
+
+        // `runs`: the statement may execute a query or write. `has_second_table`: it may use another table than a write's own.
         let is_counted = is_counted(sql);
         let runs =
             is_counted || starts_with(text, "TABLE") || starts_with(text, "COPY") && says("SELECT RETURNING");
@@ -192,7 +198,7 @@ fn returned_column(outline: &Outline<'_>, write: &Block) -> Option<String> {
     Some(outline.part(result)).filter(|result| result.is_dotted_name())?.last_name()
 }
 
-/// Whether a write contains a SELECT with a locking clause, and is not just explained.
+/// Whether a write contains a SELECT with a locking clause, and is not only planned by an `EXPLAIN` without `ANALYZE`.
 fn says_lock(text: &str) -> bool {
     let says = |word: &[u8]| mentions(text.as_bytes(), word);
     // ANALYZE or ANALYSE.
@@ -200,6 +206,7 @@ fn says_lock(text: &str) -> bool {
     !only_planned && says(b"FOR") && says(b"SELECT") && locks_beside_write(text)
 }
 
+/// Whether the text has a word by which it may update or delete rows, itself or through code.
 fn may_change_existing_rows(sql: &str) -> bool {
     // BEGIN opens the body of a DO.
     const VERBS: [&str; 6] = ["UPDATE", "DELETE", "MERGE", "CALL", "EXECUTE", "BEGIN"];
@@ -207,7 +214,7 @@ fn may_change_existing_rows(sql: &str) -> bool {
         .any(|word| VERBS.iter().any(|verb| word.eq_ignore_ascii_case(verb)))
 }
 
-/// A quick test for a locking clause, with false positives.
+/// A quick test for a locking clause, with false positives. A comment after `FOR` counts, since it may hide the next word.
 fn may_lock(text: &[u8]) -> bool {
     let follows = |rest: &[u8]| {
         let rest = rest.trim_ascii_start();
@@ -234,7 +241,11 @@ fn fills_table(sql: &[u8]) -> bool {
         Err(error) => return error.is_limit(),
     };
     let is = |token: &Token, words: &str| words.split(' ').any(|word| token.is_word(sql, word));
+
+    // A query starts with one of these words, except in a partition's `FOR VALUES`.
     let runs = |two: &[Token]| is(&two[1], "SELECT RETURNING EXECUTE TABLE VALUES") && !is(&two[0], "FOR");
+
+    // The kind of object is among the first four words, as in `CREATE GLOBAL TEMPORARY TABLE`.
     let made = all.iter().take(4).position(|token| is(token, "TABLE MATERIALIZED"));
     let bounds =
         all.iter().skip_while(|token| !is(token, "VALUES")).take_while(|token| !is(token, "PARTITION"));
