@@ -1,4 +1,7 @@
 //! What each client session is doing, for operators: `atone sessions` and the details of branches.
+//!
+//! Each session has an `Activity`, and the proxy's `Registry` lists them all. An `Origin` describes a session to the coordinator:
+//! its account, client address and connection id, and the trace and statements of its current local transaction.
 
 use atone_protocol::{
     BranchId, WhenWoken, Xid,
@@ -73,7 +76,7 @@ struct State {
     started: Option<Instant>,
     /// When it last left `Phase::Idle`. It is `None` while the session is idle.
     busy_since: Option<Instant>,
-    /// Its last statement has announced an owner.
+    /// Its last statement was `atone_own`, by which a process announces itself as the *owner* that will decide its transactions.
     has_announced: bool,
 }
 
@@ -111,7 +114,7 @@ impl Activity {
         self.state().origin.account.clone()
     }
 
-    /// The running statement is `atone_own`.
+    /// Records that the running statement is `atone_own`.
     pub fn note_announcement(&self) {
         self.state().has_announced = true;
     }
@@ -197,7 +200,7 @@ impl Activity {
         }
     }
 
-    /// Whether it has a statement or a transaction in progress.
+    /// Whether the session has a statement or a transaction in progress.
     pub fn phase(&self) -> Phase {
         self.state().phase
     }
@@ -244,6 +247,7 @@ impl Registry {
         self.listed().sessions.values().filter(|session| session.state().has_announced).count() as u64
     }
 
+    /// Lists a session, and records the address of its client.
     pub fn add(&self, activity: Arc<Activity>, client: SocketAddr) -> Listing<'_> {
         activity.state().origin.client =
             SocketAddr::new(client.ip().to_canonical(), client.port()).to_string();
@@ -254,7 +258,8 @@ impl Registry {
         Listing(self, number)
     }
 
-    /// Answers the coordinator of a tenant. It sees only the databases that it `serves`.
+    /// Answers a coordinator's request to list the sessions, or to kill one and describe it. The coordinator may belong to a
+    /// single tenant, so it sees only the sessions of the databases that it `serves`.
     pub fn answer(&self, request: &SessionRequest, serves: impl Fn(&str) -> bool) -> Vec<SessionInfo> {
         let mut sessions: Vec<_> = self.listed().sessions.values().cloned().collect();
         sessions.retain(|session| serves(&session.resource));

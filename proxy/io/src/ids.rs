@@ -9,7 +9,7 @@ pub fn message() -> Xid {
     Xid::new(now.as_millis() as u64, rand::random())
 }
 
-/// A new database identity.
+/// A new *lineage*: the random identity of a database, which its replicas and backups inherit. It is never zero.
 pub fn lineage() -> Lineage {
     loop {
         if let Some(lineage) = Lineage::new(rand::random()) {

@@ -4,6 +4,9 @@
 //! has no room, the caches shrink first. If that is not enough, the charge is refused, and its statement fails.
 //!
 //! A charge counts in whole MiB, rounded down. So a small statement is never refused, and does not even touch a shared counter.
+//!
+//! An undo must never be refused. It waits for its *turn* among the other large undos instead (`undo_turn`), and then *forces*
+//! its charge, which may take the total above the limit (`undo_charge`).
 
 use atone_protocol::metrics::Counter;
 use std::sync::{
@@ -28,7 +31,8 @@ const BYTES_PER_ROW: usize = 1 << 10;
 /// The budget of this process.
 pub static BUDGET: LazyLock<Budget> = LazyLock::new(|| Budget::new(usize::MAX));
 
-/// The undos that run at once share this many equal parts of the budget.
+/// The undos that run at once share this many equal parts of the budget. With a budget of 1,024 MiB a part is 1 MiB, so the undo
+/// of a record of 10 MiB takes 60 parts.
 const UNDO_SHARES: usize = 1 << 10;
 /// How long an undo waits for the memory of running statements.
 const STATEMENTS_END_WITHIN: Duration = Duration::from_secs(2);
@@ -45,7 +49,8 @@ pub async fn undo_turn(record_bytes: usize) -> Option<SemaphorePermit<'static>> 
     FREE_UNDO_SHARES.acquire_many(shares as u32).await.ok()
 }
 
-/// Charges an undo that has its turn. That may refuse further large statements, and those under way get a moment to end.
+/// Charges an undo that has its turn. The total may then exceed the limit, so that further large statements are refused. In that
+/// case this waits a moment for the statements under way to end.
 pub async fn undo_charge(record_bytes: usize) -> Charge {
     let charge = Charge::forced(record_bytes.saturating_mul(COPIES_OF_RECORD).min(BUDGET.limit()));
     let began = Instant::now();
@@ -220,7 +225,7 @@ impl Charge {
         self.was_refused
     }
 
-    /// The data is gone.
+    /// Gives the whole charge back, because its data is gone.
     #[inline]
     pub fn release(&mut self) {
         self.was_refused = false;

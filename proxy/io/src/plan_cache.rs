@@ -42,7 +42,7 @@ pub struct PlanMetrics {
     pub(crate) uncached: Counter,
     /// Parts of plans that were built from the catalog.
     pub(crate) table_plans: Counter,
-    /// Plans whose query or write has a part that the outline cannot read.
+    /// Plans whose query or write has a part that the *outline*, the proxy's own parse of a statement, cannot read.
     pub(crate) unknown: Counter,
     /// The estimated size of the cached plans.
     pub bytes: AtomicU64,
@@ -53,7 +53,8 @@ impl PlanMetrics {
     pub fn note_outline(&self, outline: &Outline<'_>) {
         if let Some(unknown) = outline.unknown_in_query() {
             self.unknown.inc();
-            // The word at which it begins may be a client's value.
+
+            // The log omits the word at which that part begins, because it may be a client's value.
             tracing::debug!(what = unknown.what, "a statement has a part that the proxy cannot read");
         }
     }
@@ -71,6 +72,7 @@ impl<S: Clone + Eq + Hash + Send + Sync, P: Send + Sync> memory::Cache for PlanC
     }
 
     fn shrink_to(&self, bytes: usize) {
+        // Lowering the capacity evicts plans. It is restored at once, so that the cache can grow again.
         self.plans.set_capacity(bytes as u64);
         self.plans.set_capacity(CAPACITY);
         self.metrics.bytes.store(self.plans.weight(), Relaxed);

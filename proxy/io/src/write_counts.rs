@@ -41,6 +41,8 @@ pub struct WriteCounts {
 }
 
 impl WriteCounts {
+    /// Counts one write. If its statement is new and `MAX_STATEMENTS` is reached, it goes into its table's entry without a text.
+    /// If that is new too and `MAX_ENTRIES` is reached, it is not counted.
     pub fn count(&self, account: &str, shape: &Shape, how: Counted) {
         // The text's own hash stands for the text, which may be long.
         let id = |statement: &str| {
@@ -74,7 +76,7 @@ impl WriteCounts {
         *self.enlisted.lock().unwrap_or_else(PoisonError::into_inner) = Some((tables, Instant::now()));
     }
 
-    /// Whether a table was in that list. `None` if there is no recent one.
+    /// Whether a table was in the list from `enlisted_tables_read`. `None` if there is no recent list.
     pub fn was_enlisted(&self, table: &str) -> Option<bool> {
         let enlisted = self.enlisted.lock().unwrap_or_else(PoisonError::into_inner);
         let (tables, _) = enlisted.as_ref().filter(|(_, read)| read.elapsed() < ENLISTED_TTL)?;

@@ -2,6 +2,12 @@
 //!
 //! Such DDL can run while global transactions are undecided. Examples are a new column that an INSERT may omit, an index that is
 //! not unique, and a change from `VARCHAR(20)` to `VARCHAR(40)`.
+//!
+//! The text alone cannot decide that. So `additive` returns an `Extension`, which the caller compares with the
+//! table's definition.
+//!
+//! A list of words, such as `CONSTRAINING` or the argument of `has`, means any one of those words. `has_phrase` and `is_phrase`
+//! mean all of them in a row.
 
 use crate::{
     table::{ColumnKind, Conversion, Storage},
@@ -18,7 +24,8 @@ const IN_DEFAULTS: &str = "NULL TRUE FALSE NOW CURRENT_TIMESTAMP CURRENT_DATE LO
 /// Words with which a new definition may change the stored bytes.
 const CONVERTING: &str = "SET CHARSET COLLATE BINARY ASCII UNICODE BYTE ZEROFILL USING ARRAY [";
 
-/// DDL that is additive if its table agrees: with `changes_columns` that needs a key, and each redefinition must widen its column.
+/// DDL that is additive if its table allows it. With `changes_columns` the table must have a key, and each
+/// redefinition must widen its column.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Extension {
     /// It does more than add indexes.
@@ -57,7 +64,8 @@ pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Extension> {
         let all = words(sql, rest.tokens());
         let verb = clause.lower_name(0)?;
 
-        // An option, an index or a new column is done with here. MODIFY, ALTER … TYPE and CHANGE redefine a column.
+        // An option, an index or a new column needs nothing more. MODIFY, ALTER … TYPE and CHANGE redefine a column, but CHANGE
+        // only if it keeps the name. `all` has the words after the verb.
         let (column, definition) = match (&*verb, &Vec::from_iter(all.iter().map(String::as_str))[..]) {
             ("algorithm" | "lock", rest) if rest.len() <= 2 => continue,
             ("add", ["INDEX" | "KEY" | "FULLTEXT", ..]) if indexes_columns(rest) => continue,
@@ -109,6 +117,9 @@ impl Redefinition {
                 && Conversion::between(&old.kind(is_postgres), &new.kind(is_postgres), Storage::Plain)
                     .is_some()
         });
+
+        // The new definition must also add no constraint and no conversion, keep the sign, and still allow NULL if the old one
+        // did. The old one must not have a character set of its own, or be zero-filled, generated or an array.
         is_wider
             && !has_any(&new, CONSTRAINING)
             && !has_any(&new, CONVERTING)
@@ -130,13 +141,15 @@ enum Family {
 /// Which values a type can hold.
 struct Capacity {
     family: Family,
-    /// An integer's bytes, a text's length or a decimal's digits. Texts without a length rank above all others.
+    /// An integer's bytes, a text's length or a decimal's digits. Texts without a length have the three highest numbers, in the
+    /// order TEXT, MEDIUMTEXT, LONGTEXT.
     size: u64,
     /// Its name in PostgreSQL's catalog. It is empty for a type that only MySQL has.
     name: &'static str,
 }
 
 impl Capacity {
+    /// The capacity of the type at the start of a definition. `None` for any type that is not listed here.
     fn of(definition: &[&str]) -> Option<Self> {
         let (family, size, name) = match definition.strip_prefix(&["CHARACTER"]).unwrap_or(definition) {
             ["TINYINT", ..] => (Family::Integer, 1, ""),
@@ -168,9 +181,11 @@ impl Capacity {
     }
 }
 
-/// Whether an INSERT may omit a column with this definition, and its default depends on no row.
+/// Whether an INSERT may omit a column with this definition, and its default depends on no row. The undo of a DELETE does not
+/// know the new column, and inserts its row without it.
 fn may_be_omitted(definition: Cursor<'_>) -> bool {
     let is_constant = |default: Cursor<'_>| {
+        // Further options may follow the default. So only its first item is looked at, and each function call after that.
         let is_evaluated = |at: &usize| *at < default.next(0) || default.is_call(*at);
         default
             .indexes()
@@ -187,6 +202,8 @@ fn may_be_omitted(definition: Cursor<'_>) -> bool {
 /// Whether an index has only columns and their prefixes. An expression or a condition may fail on a before image.
 fn indexes_columns(definition: Cursor<'_>) -> bool {
     let Some(parts) = definition.top_level().find_map(|at| definition.inside(at)) else { return false };
+
+    // The only parentheses allowed are those of a prefix length, as in `name(10)`.
     let is_prefix =
         |at: usize| at > 0 && parts.is_call(at - 1) && parts.one(at + 1).text().parse::<u32>().is_ok();
     !definition.has("WHERE PARTITION PARTITIONING")

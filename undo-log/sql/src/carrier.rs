@@ -6,6 +6,9 @@
 //!
 //! A *tag* is an xid in a comment, such as `/*atone_xid='…'*/`. It may also be a member of the `tracestate` or `baggage` that a
 //! tracing library writes there. A *carrier* is any of these places.
+//!
+//! A statement's *template* is its text with a *marker* in place of each value. A list of words, as in `is(0, "NULL DEFAULT")`,
+//! means any one of those words.
 
 use crate::{
     control::Argument,
@@ -53,7 +56,8 @@ pub struct Setting {
 }
 
 impl Setting {
-    /// The assignment that one statement makes, given this one in its template. `None` if it names another setting.
+    /// Fills the values of one statement into this assignment, which was read from its template. `None` if it then
+    /// names another setting.
     pub fn with_values(&self, values: Values<'_>) -> Option<Self> {
         let filled = |argument: &Argument| {
             let Argument::Param(marker) = argument else { return Some(argument.clone()) };
@@ -78,7 +82,8 @@ impl Setting {
         if let Some(Argument::Param(index)) = self.value { Some(index) } else { None }
     }
 
-    /// The xid that it assigns, if any. `parameter` returns the statement's parameters as text.
+    /// The xid that it assigns. `None` if it is another setting, or clears the xid. `Err` has the message for an assignment that
+    /// is refused. `parameter` returns the statement's parameters as text.
     pub fn xid(&self, parameter: impl Fn(usize) -> Option<String>) -> Result<Option<String>, &'static str> {
         let text = |argument: &Argument| match argument {
             Argument::Text(text) => Some(text.clone()),
@@ -205,12 +210,16 @@ fn push_xids(name: &[u8], value: &[u8], xids: &mut impl Extend<String>) {
 /// Reads the tags in the gaps between the tokens, where only whitespace and comments can lie.
 fn in_comments(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>) -> Carried {
     let (mut carried, mut end) = (Carried::default(), 0);
+
+    // No token after the last `atone` in the text needs to be searched for that word.
     let last = places(sql, b"atone").last().unwrap_or_default();
     for token in tokens {
         let Ok(token) = token else {
             read_last_comment(sql, &mut carried);
             return Carried { names_atone: true, ..carried };
         };
+
+        // A gap of one byte cannot hold a comment.
         if token.start > end + 1 {
             read_pairs(&sql[end..token.start], &mut carried);
         }
@@ -235,6 +244,8 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
         at += start;
         let length = comments[at..].iter().position(|byte| !in_key(byte)).unwrap_or(comments.len() - at);
         let (key, rest) = comments[at..].split_at(length);
+
+        // A key counts only at the start, or after whitespace or a separator.
         let separated =
             comments[..at].last().is_none_or(|byte| byte.is_ascii_whitespace() || SEPARATORS.contains(byte));
         at += length;
@@ -270,7 +281,8 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
         } else if named {
             carried.tags.push(lossy_text(key).into_owned());
         }
-        // A quoted value may be a user's text, such as a URL.
+
+        // Skip a quoted value and its two quotes. It may be a user's text, such as a URL, which must not be searched for keys.
         if let Some((assigned, quoted)) = assigned.zip(quoted) {
             at = comments.len() - assigned.len() + quoted.len() + 2;
         }
@@ -294,7 +306,8 @@ fn names_member(list: &[u8], member: &str) -> bool {
     })
 }
 
-/// The contents of the quotes at the start of `text`, if they close within their comment and line.
+/// The contents of the quotes at the start of `text`, if they close within their comment and line. A quote that a word follows
+/// directly does not count as closing, since it more likely opens another value.
 fn quoted(text: &[u8]) -> Option<&[u8]> {
     let [quote @ (b'\'' | b'"'), rest @ ..] = text else { return None };
     let mut at = 0;
@@ -417,6 +430,7 @@ fn argument(tokens: Cursor<'_>) -> Option<Argument> {
     let in_cast = |at: usize| tokens.kind(at) == Some(Kind::Word) || tokens.is_any_punct(at, b":.");
     let text = tokens.one(0).text();
     match tokens.kind(0)? {
+        // Only a cast, such as `::text`, may follow the value.
         _ if tokens.len() > 1 && !(tokens.is_punct(1, b':') && (2..tokens.len()).all(in_cast)) => None,
         Kind::String => Some(Argument::Text(text.strip_prefix('\'')?.strip_suffix('\'')?.to_owned())),
         Kind::Param => parameter_index(text.as_bytes()).map(Argument::Param),

@@ -21,6 +21,7 @@ pub enum BranchOutcome {
     /// A global lock was not released in time.
     LockWait,
     Deadlock,
+    /// The global transaction that holds one of its locks is rolling back.
     HolderRollingBack,
     /// The global transaction was already decided.
     Decided,
@@ -100,6 +101,7 @@ impl UndoTableStats {
     pub const MAX_COUNTED: u64 = 10_000;
 }
 
+/// The metrics of one database.
 #[derive(Debug, Default)]
 pub struct DatabaseMetrics {
     /// Time until the branch is registered, including the lock wait.
@@ -110,7 +112,7 @@ pub struct DatabaseMetrics {
     pub whole: Latency,
     /// Writes that ran as local ones, because their trace named a committed transaction.
     pub late_writes: Counter,
-    /// Writes outside global transactions to enlisted tables.
+    /// Writes outside global transactions to *enlisted* tables, which a global transaction has used lately.
     pub untagged_writes: Counter,
     pub refused_statements: Counter,
     /// Reads at `read_committed` that no undecided change has concerned.
@@ -129,12 +131,14 @@ pub struct DatabaseMetrics {
     pub plans: Arc<PlanMetrics>,
     /// The local commits, by `BranchOutcome`.
     ended: [Counter; OUTCOMES.len()],
+    /// The durations of completed phase-two tasks, in the order of `KINDS`.
     tasks: [Latency; KINDS.len()],
     /// The phase-two tasks that must be retried, by `RetryReason`.
     again: [Counter; RETRY_REASONS.len()],
     undo: Mutex<Option<UndoTableStats>>,
+    /// The undelivered messages in the outbox, by target and state.
     backlog: Mutex<Vec<Backlog>>,
-    /// The last probe failed.
+    /// The service account's last probe of the database has failed.
     unreachable: AtomicBool,
 }
 
@@ -312,7 +316,8 @@ fn render_backlog(scrape: &mut Scrape, all: &[(&str, &DatabaseMetrics)]) {
     let series = |value: fn(&Backlog) -> u64| {
         all.iter().flat_map(move |(database, metrics)| {
             let backlog = metrics.backlog.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            // Applications can write these labels.
+
+            // Applications can write the target and the state into the outbox, so only plain words become labels.
             let plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
             backlog.into_iter().filter(move |one| plain(&one.target) && plain(&one.state)).map(move |one| {
                 (

@@ -6,13 +6,21 @@ use std::{net::SocketAddr, sync::Arc};
 /// What became of a request.
 #[derive(Debug, Clone, Copy)]
 pub enum Outcome {
+    /// It was forwarded without a transaction.
     Forwarded,
+    /// It was forwarded in its caller's transaction, which the caller decides.
     Joined,
+    /// The gateway has committed its transaction.
     Committed,
+    /// The application's response reported a failure, so the gateway has rolled back.
     RolledBack,
+    /// The application's response did not arrive in time, or could not be read.
     UpstreamFailed,
+    /// The application reported success, but its transaction could not be committed.
     CommitRefused,
+    /// It was not forwarded.
     NotBegun,
+    /// The coordinator did not confirm the commit.
     Unknown,
 }
 

@@ -3,6 +3,9 @@
 //! A handshake occupies a server connection before the client has proved anything, so only a few run at once. Other
 //! clients wait without one, which lets a whole pool connect in a burst. The newest waiter goes first, and a silent
 //! client gives way to waiters, so that idle sockets delay a real client by seconds at most.
+//!
+//! Each connection has a `Ticket`, which passes through the stages arrived, waiting, handshake and session. A connection counts
+//! as *unauthenticated* in the first three.
 
 use atone_protocol::dyn_future;
 use std::{
@@ -51,7 +54,8 @@ struct State {
     sessions: usize,
     all: Counts,
     by_address: HashMap<IpAddr, Counts>,
-    /// The oldest first.
+    /// The clients that wait for their handshake, the oldest first. Each has its address, and the channel that lets
+    /// it in or refuses it.
     waiting: Vec<(IpAddr, oneshot::Sender<Result<(), Full>>)>,
 }
 
@@ -81,6 +85,7 @@ impl State {
         self.by_address.get(&address).copied().unwrap_or_default()
     }
 
+    /// Applies a change both to the listener's counts and to those of one address.
     fn count(&mut self, address: IpAddr, change: impl Fn(&mut Counts)) {
         change(&mut self.all);
         change(self.by_address.entry(address).or_default());
@@ -173,6 +178,7 @@ impl Ticket {
         }
     }
 
+    /// Whether a waiting client could use this place: the listener has no room, or the waiter has the same address.
     fn is_contended(&self) -> bool {
         let state = self.admission.state();
         let full = !state.has_room(self.admission.limits());
@@ -184,7 +190,8 @@ impl Ticket {
         self.advance(Stage::Session);
     }
 
-    /// Takes the current stage out of the counts. `next` is a session, or anything else for the end.
+    /// Takes the current stage out of the counts. `next` is `Session` after authentication. Any other stage means
+    /// that the connection ends.
     fn advance(&mut self, next: Stage) {
         let mut state = self.admission.state();
         state.sessions += usize::from(matches!(next, Stage::Session));

@@ -33,6 +33,7 @@ pub struct ClientTls {
     current: RwLock<Arc<Acceptors>>,
 }
 
+/// One certificate, and the TLS configuration of each protocol that uses it.
 struct Acceptors {
     certificate: CertificateDer<'static>,
     mysql: TlsAcceptor,
@@ -124,7 +125,8 @@ fn acceptors(
     }))
 }
 
-/// A proxy with external coordinators may have no writable directory. Its certificate then lasts for one run.
+/// Reads the generated certificate, which it creates first if there is none. A proxy with external coordinators may have no
+/// writable directory. Its certificate then lasts for one run.
 fn generated(directory: &Path) -> Result<Arc<Acceptors>, String> {
     let file = directory.join(KEY_FILE);
     if fs::File::open(&file).is_err() {
@@ -141,6 +143,7 @@ fn generated(directory: &Path) -> Result<Arc<Acceptors>, String> {
     read(&file, &file).map_err(|error| format!("{error}; delete the file to generate a new certificate"))
 }
 
+/// Writes the files of a generated certificate. If another proxy has been faster, its files stay.
 fn store(directory: &Path, certificate: &str, key: &str) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let draft = directory.join(format!("{KEY_FILE}.{:08x}", rand::random::<u32>()));

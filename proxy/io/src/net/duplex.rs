@@ -1,5 +1,8 @@
 //! Full-duplex relay. A side that is slow to read must not stop the other direction, because each side may be
 //! waiting for the other to read.
+//!
+//! `duplex` takes one step and reports it as an `Event`. Between the steps, the caller inspects the bytes that have arrived, and
+//! decides how many of them are *free* to be forwarded.
 
 use super::Packets;
 use std::{
@@ -73,6 +76,7 @@ fn pass(cx: &mut Context<'_>, from: &mut Packets, to: &mut Packets, free: usize)
 
 /// Reads more unless the buffer is full. Returns false at the end of the stream.
 fn read(cx: &mut Context<'_>, from: &mut Packets) -> Poll<io::Result<bool>> {
+    // The buffer may exceed `HELD` if the caller needs a larger message in one piece (`Packets::want`).
     if from.buffer.len() >= HELD.max(from.wanted) {
         return Poll::Pending;
     }

@@ -7,6 +7,9 @@
 //! * A *hook* runs pending work before each write.
 //!
 //! A `Charge` is a share of the proxy's memory budget (`crate::memory`).
+//!
+//! The first `impl` of `Packets` has the common methods and those for MySQL, where a *frame* is a header and up to 16 MiB of a
+//! *payload*. The second one reads PostgreSQL's messages.
 
 use super::{Stream, transport::Transport};
 use crate::memory::{Charge, Overflow, for_text, reserve};
@@ -51,14 +54,14 @@ pub struct Packets {
     pub(super) buffer: BytesMut,
     /// The stream has unflushed bytes.
     pub(super) unflushed: bool,
-    /// The number of bytes needed to make progress.
+    /// The number of bytes needed to make progress. `duplex` buffers this many even if that exceeds its own limit.
     pub(super) wanted: usize,
-    /// A stack of capture buffers. If it is not empty, writes go to the last one instead of the stream.
+    /// The open holds, the innermost last. If there is one, writes go to the innermost instead of the stream.
     held: Vec<Held>,
-    /// The next write waits for these.
+    /// The gates for which the next write waits. `Err` has the last bytes that the peer gets before the stream is closed.
     gates: VecDeque<oneshot::Receiver<Result<(), Vec<u8>>>>,
     hook: Option<Arc<dyn WriteHook>>,
-    /// Counts all that was sent, in any way.
+    /// Incremented whenever the peer is sent something, by any method.
     pub(super) sends: u64,
     /// The read buffer's allocation is larger than [`KEEP_SIZE`]. Its capacity does not show the part that has been consumed.
     is_buffer_large: bool,
@@ -70,6 +73,7 @@ pub struct Packets {
 
 /// Work that must be done before the peer gets any further bytes.
 pub trait WriteHook: Send + Sync {
+    /// Takes the work that is due, if there is any.
     fn take_pending(&self) -> Option<BoxFuture<'static, ()>>;
 }
 
@@ -94,6 +98,7 @@ struct Held {
 }
 
 impl Held {
+    /// Appends bytes. If they exceed the limit or the budget, it drops all held bytes, and ignores further ones.
     fn add(&mut self, bytes: &[u8], charge: &mut Charge) {
         if self.overflow.is_some() {
             return;
@@ -225,7 +230,7 @@ impl Packets {
         }
     }
 
-    /// Sets the number of bytes needed to make progress.
+    /// Sets the number of bytes that must be buffered before the caller can go on.
     pub fn want(&mut self, bytes: usize) {
         self.wanted = bytes;
     }
@@ -265,7 +270,8 @@ impl Packets {
         cut
     }
 
-    /// Reads exactly one frame. A client that requests TLS may send the start of the handshake with it.
+    /// Reads one frame and no byte more. A client that requests TLS may send the start of the handshake with it, which must stay
+    /// in the socket for the TLS layer.
     pub async fn lone_packet(&mut self, limit: usize) -> io::Result<Packet> {
         self.fill_exactly(HEADER).await?;
         super::proxy_protocol::refuse_header(&self.buffer)?;
@@ -277,6 +283,7 @@ impl Packets {
         self.packet(limit).await
     }
 
+    /// Like `fill_to`, but reads no byte beyond `length`.
     async fn fill_exactly(&mut self, length: usize) -> io::Result<()> {
         while self.buffer.len() < length {
             let missing = (length - self.buffer.len()) as u64;
@@ -410,6 +417,7 @@ impl Packets {
         sender
     }
 
+    /// Waits for the oldest gate. If its sender has been dropped, the stream is closed.
     async fn pass_gate(&mut self) -> io::Result<()> {
         let Some(gate) = self.gates.front_mut() else { return Ok(()) };
         let passed = gate.await.unwrap_or(Err(Vec::new()));
@@ -458,12 +466,12 @@ impl Packets {
         (self.release_whole(), filter.and_then(|filter| (filter as Box<dyn Any>).downcast().ok()))
     }
 
-    /// Returns the writes held since the last [`Self::hold`].
+    /// Ends the innermost hold, and returns its bytes. The peer gets them only if the caller writes them again.
     pub fn release(&mut self) -> Vec<u8> {
         self.held.pop().map_or_else(Vec::new, |held| held.bytes)
     }
 
-    /// Like [`Self::release`], for a hold that may have dropped them.
+    /// Like [`Self::release`], for a hold with a limit. `Err` says why the hold has dropped its bytes.
     pub fn release_whole(&mut self) -> Result<Vec<u8>, Overflow> {
         self.held.pop().map_or(Ok(Vec::new()), |held| held.overflow.map_or(Ok(held.bytes), Err))
     }

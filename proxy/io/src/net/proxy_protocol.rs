@@ -15,6 +15,7 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
         return Err(io::Error::other("it sent something else"));
     }
     if v2::PROTOCOL_PREFIX.starts_with(&header) {
+        // Version 2 has 16 fixed bytes, of which the last two give the length of the rest.
         header.resize(16, 0);
         stream.read_exact(&mut header[4..]).await?;
         header.resize(16 + usize::from(u16::from_be_bytes([header[14], header[15]])), 0);
@@ -30,6 +31,8 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
             _ => None,
         });
     }
+
+    // Version 1 is a line of text. It is read byte by byte, so that none of the client's own bytes are consumed.
     while header.len() < MAX_LINE && !header.ends_with(b"\n") {
         header.push(stream.read_u8().await?);
     }

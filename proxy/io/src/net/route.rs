@@ -51,7 +51,9 @@ impl Origin {
     }
 }
 
-/// The ways in which the server sees a session as better than its client is. Each needs a check by the proxy.
+/// The ways in which the server sees a session as more trustworthy than its client is, because it sees only the proxy's
+/// connection. For example, an account that is limited to localhost would admit a remote client of a proxy on the server's host.
+/// Each way needs a check by the proxy.
 #[derive(Debug, Clone, Copy)]
 pub struct Masking {
     pub origin: Origin,
@@ -97,18 +99,22 @@ impl Route {
         Self { access: config.access(), admission, client_tls, server }
     }
 
-    /// Where a new connection comes from. `None`: it must be closed.
+    /// Where a new connection comes from, and the client's address with its port. For a load balancer in `proxy_protocol_from`,
+    /// that is the client which its PROXY header names. `None`: the connection must be closed.
     #[dyn_future]
     pub async fn origin(&self, client: &mut TcpStream) -> Option<(Origin, SocketAddr)> {
         let peer = client.peer_addr().ok()?;
         if !self.access.proxy_protocol_from.contains(peer.ip()) {
             return Some((Origin::of(peer), peer));
         }
+
+        // While the header is awaited, the connection counts as an unauthenticated one of the load balancer.
         let _counted = self.admission.arrive(peer.ip()).ok()?;
         let header = tokio::time::timeout(HEADER_TIMEOUT, proxy_protocol::read(client)).await;
         match header.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(named) => {
-                // The localhost of another machine is that machine.
+                // A load balancer on another machine may name its own localhost. That client must not count as local, so it gets
+                // the load balancer's address.
                 let real = named
                     .filter(|named| !named.ip().to_canonical().is_loopback() || Origin::of(peer).same_host)
                     .unwrap_or(peer);
@@ -127,6 +133,7 @@ impl Route {
         }
     }
 
+    /// Whether `allow_from` admits this client.
     pub fn allows(&self, origin: Origin) -> bool {
         self.access.allow_from.as_ref().is_none_or(|allowed| allowed.contains(origin.address))
     }
@@ -136,7 +143,7 @@ impl Route {
         client.is_tls() || self.access.treat_as_encrypted.contains(origin.address)
     }
 
-    /// Compares a session's two connections, leaving out what the configuration permits.
+    /// Compares a session's two connections. It leaves out what `treat_as_local` and `treat_as_encrypted` permit for this client.
     pub fn masking(&self, origin: Origin, client: &Packets, database: &Packets) -> Masking {
         let checked = !self.access.treat_as_local.contains(origin.address);
         Masking {

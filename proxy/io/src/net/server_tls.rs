@@ -47,7 +47,7 @@ pub fn server_name(host: &str) -> ServerName<'static> {
         .unwrap_or(ServerName::IpAddress(std::net::Ipv4Addr::UNSPECIFIED.into()))
 }
 
-/// Adds the fix to the error of a TLS handshake.
+/// Adds advice on how to fix it to the error of a TLS handshake.
 pub fn explain(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(inner) => io::Error::new(error.kind(), describe(inner)),
@@ -92,6 +92,7 @@ fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>,
     Ok(parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?.1)
 }
 
+/// Checks a server's certificate as the `sslmode` says: its issuer from `verify-ca` on, and also its name with `verify-full`.
 #[derive(Debug)]
 struct Verifier {
     mode: SslMode,

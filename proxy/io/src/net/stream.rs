@@ -52,7 +52,8 @@ impl Packets {
     }
 }
 
-/// Many peers close without TLS's closing alert. Both protocols have frames, so that cannot truncate unnoticed.
+/// Treats a close without TLS's closing alert as a normal end, since many peers close that way. Both database protocols have
+/// frames, so a truncated message is still noticed.
 fn tolerate_eof(read: Poll<io::Result<()>>) -> Poll<io::Result<()>> {
     read.map(|read| read.or_else(|e| if e.kind() == io::ErrorKind::UnexpectedEof { Ok(()) } else { Err(e) }))
 }

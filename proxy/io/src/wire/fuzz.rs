@@ -1,4 +1,6 @@
 //! What the decoders must do with any input. The fuzz targets in `tests/fuzz` and the seeded tests below call these.
+//!
+//! No decoder may panic. Where a result is dropped, that is all that is checked.
 
 #![allow(unreachable_pub, reason = "the fuzz targets include this file, and export its checks")]
 

@@ -1,7 +1,15 @@
 //! Cache of table-name resolution, shared by sessions with the same role and `search_path`.
 //!
-//! The server does not report those settings, so a session's [`NameContext`] follows the statements that assign them. Whenever a value
-//! is in doubt, the context gets a key that no session has had before. Nothing is cached under that key, so the server is asked.
+//! A *resolution* says which table a name such as `orders` means. A session's *name context* is a fingerprint of the settings on
+//! which that depends, and is part of each cache key.
+//!
+//! The server does not report those settings, so a session's [`NameContext`] follows the statements that assign them.
+//! `name_changes` reads each assignment as a `Change`: a setting, its new value, and a lifetime (the transaction, or the
+//! connection). Whenever a value is in doubt, the context gets a key that no session has had before. Nothing is cached under that
+//! key, so the server is asked.
+//!
+//! For example, two sessions of one user that both send `SET search_path = a` get the same key. If one of them then sends
+//! `BEGIN; SET search_path = b; SELECT 1/0`, the error may have reverted the assignment, so that session gets a key of its own.
 //!
 //! A *plain* table is one whose rows the client may read through RETURNING, and that has no rules or policies.
 
@@ -18,7 +26,9 @@ const CAPACITY: usize = 20_000;
 /// Resolutions by name context and table name.
 pub struct NameCache {
     pub(crate) resolutions: Cache<(u64, String), Resolution>,
-    /// The table whose keys to reserve, if any, and when that was looked up. It is never confirmed.
+    /// For a name context and a table name: the OID of the table whose keys a statement reserves before it runs, if
+    /// there is one, and when that was looked up. The server never confirms a guess. A reservation only avoids
+    /// errors, so a wrong guess is harmless.
     pub(crate) guesses: Cache<(u64, String), (Option<u32>, Instant)>,
     /// The tables of which only some columns may be read, by name context and OID.
     pub(crate) column_grants: Cache<(u64, u32), ()>,
@@ -34,11 +44,12 @@ impl Default for NameCache {
     }
 }
 
+/// What a table name has meant to a session, when the server was last asked.
 #[derive(Clone, Copy)]
 pub(crate) struct Resolution {
     /// The OID, if it is a plain table.
     pub(crate) number: Option<u32>,
-    /// The session had set `atone.lock_wait`.
+    /// Whether the session had set `atone.lock_wait`, which the query that resolves a name also reads.
     pub(crate) waits: bool,
     pub(crate) resolved_at: Instant,
 }
@@ -49,6 +60,7 @@ pub(crate) struct NameContext {
     origin: u64,
     /// The state of each of [`Setting::ALL`].
     settings: [State; Setting::ALL.len()],
+    /// A hash of `origin` and of the current values of the settings, except `atone.lock_wait`.
     key: u64,
     /// A setting was assigned since the session was last idle.
     has_changes: bool,
@@ -72,6 +84,7 @@ fn unique() -> u64 {
 }
 
 impl State {
+    /// Gives the setting a new value, and records how much of that a rollback could revert.
     fn assign(&mut self, value: Value, lifetime: Lifetime) {
         let number = || match value {
             Value::Initial => 0,
@@ -84,6 +97,8 @@ impl State {
             // An unknown value gets a second number, because it may end with the transaction after all.
             self.after_commit = number();
         }
+
+        // A change that outlasts the transaction replaces a shorter lifetime in `revertible`, but never the other way round.
         if self.after_commit != before.after_commit {
             self.revertible = Some(Lifetime::Connection);
         } else if self.current != before.current {
@@ -111,7 +126,7 @@ impl NameContext {
         self.key ^ self.settings[Setting::LockWait as usize].current
     }
 
-    /// A statement with these changes has been sent.
+    /// Applies the assignments of a statement that has been sent. They count before the server has replied.
     pub(crate) fn assign(&mut self, changes: &[Change]) {
         for &Change { setting, value, lifetime } in changes {
             self.settings[setting as usize].assign(value, lifetime);
@@ -125,7 +140,8 @@ impl NameContext {
         self.compute_key();
     }
 
-    /// An error or a rollback may have skipped or reverted any of the changes since the session was last idle.
+    /// Makes the settings unknown that were changed since the session was last idle, because an error or a rollback may have
+    /// skipped or reverted any of those changes.
     pub(crate) fn may_have_reverted(&mut self) {
         self.update(|state| {
             if let Some(lifetime) = state.revertible {
@@ -134,12 +150,13 @@ impl NameContext {
         });
     }
 
-    /// A COMMIT or ROLLBACK has been sent.
+    /// Ends the values of `SET LOCAL`, because a COMMIT or ROLLBACK has been sent.
     pub(crate) fn end_sent(&mut self) {
         self.update(|state| state.current = state.after_commit);
     }
 
-    /// A transaction has ended, but later statements have been sent already. A local value may belong to either.
+    /// Makes each value of `SET LOCAL` unknown. A transaction has ended, but later statements have been sent already, so the
+    /// value may belong to the ended transaction or to the next one.
     pub(crate) fn earlier_transaction_ended(&mut self) {
         self.update(|state| {
             if state.current != state.after_commit {
@@ -164,6 +181,8 @@ impl NameContext {
 
     fn compute_key(&mut self) {
         let mut values = self.settings.map(|state| state.current);
+
+        // `atone.lock_wait` changes no name. Only `resolution_key` includes it.
         values[Setting::LockWait as usize] = 0;
         self.key = hashed((self.origin, values));
     }

@@ -4,6 +4,8 @@
 //!
 //! For example, after `SET search_path = tenant7` the name `orders` may mean another table. `name_cache` uses these changes to
 //! tell which cached names still hold.
+//!
+//! A list of words in a token test, as in `words.is(0, "SET RESET")`, means any one of those words.
 
 use atone_sql::{
     postgres::{may_choose_names, token_list},
@@ -111,6 +113,7 @@ pub(crate) fn changes_in(text: &str, standard: bool, parameters: &Parameters) ->
 
 /// The changes of a SET or RESET. `None` if the setting's name cannot be read.
 fn assignment(statement: Cursor<'_>) -> Option<Vec<Change>> {
+    // The name follows any `LOCAL` or `SESSION`. So `SET SESSION AUTHORIZATION` has the name `authorization`.
     let first = (1..statement.len()).find(|at| !statement.is(*at, "LOCAL SESSION"))?;
     let end = statement.end_of_name(first) + 1;
     let name = statement.part(first..end).text().replace('"', "");
@@ -119,6 +122,9 @@ fn assignment(statement: Cursor<'_>) -> Option<Vec<Change>> {
         return None;
     }
     let Some(setting) = Setting::named(name.as_bytes()) else { return Some(Vec::new()) };
+
+    // `SET … FROM CURRENT` gives no value. Any other value is hashed as it is written. The prefix keeps that hash apart from the
+    // hash of a `set_config` argument, whose syntax differs.
     let value = if statement.is(0, "RESET") {
         Value::Initial
     } else if statement.is(end, "FROM") {
@@ -130,9 +136,14 @@ fn assignment(statement: Cursor<'_>) -> Option<Vec<Change>> {
     Some(vec![Change { setting, value, lifetime }])
 }
 
-/// The changes of the calls of `set_config`. `None` if the name of a setting cannot be read.
+/// The changes that a statement's calls of `set_config(name, value, is_local)` make. `None` if the name of a setting
+/// cannot be read.
+///
+/// A value is known only if its call runs exactly once. It does in `SELECT set_config('role', 'a', false)`. With a `FROM` or a
+/// `WHERE`, or inside a `CASE`, it may not run at all.
 fn calls(statement: Cursor<'_>, parameters: &Parameters) -> Option<Vec<Change>> {
-    // If the statement selects nothing but such calls, each of those at its top level runs exactly once.
+    // If the statement selects nothing but such calls, each of those at its top level runs exactly once. `run_once` then has the
+    // indexes of the top-level tokens, and is empty otherwise.
     let belongs_to_call = |at: usize| {
         statement.is_any_punct(at, b"(,.")
             || statement.spells(at, "set_config pg_catalog AS")
@@ -155,6 +166,8 @@ fn calls(statement: Cursor<'_>, parameters: &Parameters) -> Option<Vec<Change>> 
             }
             Some(_) | None => Value::Unknown,
         };
+
+        // If `is_local` cannot be read, the value is unknown for the longer of the two lifetimes.
         changes.push(Change { setting, value, lifetime: lifetime.unwrap_or(Lifetime::Connection) });
     }
     Some(changes)
@@ -162,6 +175,7 @@ fn calls(statement: Cursor<'_>, parameters: &Parameters) -> Option<Vec<Change>> 
 
 /// The value of an argument that is a plain string or a parameter.
 fn constant<'a>(argument: Cursor<'a>, parameters: &'a Parameters) -> Option<&'a [u8]> {
+    // Only a cast that leaves the value as it is may follow, as in `$1::text`.
     let keeps_value = |at: usize| argument.is_punct(at, b':') || argument.is(at, "text varchar bool boolean");
     if !(1..argument.len()).all(keeps_value) {
         return None;
@@ -180,9 +194,11 @@ fn constant<'a>(argument: Cursor<'a>, parameters: &'a Parameters) -> Option<&'a 
     }
 }
 
-/// Reads the third argument of `set_config`.
+/// Reads `is_local`, the third argument of `set_config`. `None` if it is no constant, or has another spelling than those below.
 fn lifetime(is_local: Cursor<'_>, parameters: &Parameters) -> Option<Lifetime> {
     let is_keyword = is_local.len() == 1 && is_local.is(0, "TRUE FALSE");
+
+    // The first byte decides. The bytes 1 and 0 are parameters in the binary format.
     match if is_keyword { is_local.spelling(0) } else { constant(is_local, parameters)? } {
         [1 | b'1' | b't' | b'T', ..] => Some(Lifetime::Transaction),
         [0 | b'0' | b'f' | b'F', ..] => Some(Lifetime::Connection),

@@ -1,7 +1,13 @@
-//! The rows of local statements that name them by key, but cannot return them, as under column grants.
+//! Lets the commit of a local write check a few keys instead of a whole table, even if the write cannot return its rows.
 //!
-//! The row counters show only that such a write has changed its table. If they count exactly as many rows as these writes have
-//! reported, nothing else has changed that table. The commit then checks the named keys, and not the whole table.
+//! The commit of a local write must check that no global transaction holds the changed rows. The proxy normally gets
+//! their keys with `RETURNING`, but column grants can forbid that. A write such as `UPDATE t SET n = 1 WHERE id = 7`
+//! still *names* its row by key.
+//!
+//! The *row counters*, the server's counts of changed rows for each table, show only that such a write has changed
+//! its table. That table is then *uncaptured*: it has changes that no statement has returned. If the counters count
+//! exactly as many rows as these writes have reported, nothing else has changed the table, and the writes *explain*
+//! its changes. The commit then checks the named keys.
 
 use super::{branch::Branch, counted_writes::RowVersions};
 use atone_proxy_database::Entry;
@@ -22,15 +28,18 @@ pub(crate) struct NamedRows {
 #[derive(Default)]
 pub(crate) struct NamedWrites(BTreeMap<String, Written>);
 
+/// The writes to one table.
 #[derive(Default)]
 struct Written {
+    /// The keys that they name.
     locks: Locks,
-    /// The row versions that the reported row counts stand for.
+    /// The row versions that their reported row counts stand for. An UPDATE removes one and creates one, and a DELETE
+    /// removes one.
     versions: RowVersions,
 }
 
 impl NamedWrites {
-    /// An UPDATE or DELETE has reported `count` rows.
+    /// Records an UPDATE or DELETE whose command tag has reported `count` rows.
     pub(crate) fn add(&mut self, rows: NamedRows, verb: Verb, count: u64) {
         let written = self.0.entry(rows.table.name.clone()).or_default();
         if count > 0 && written.locks.exclusive.len() < MAX_KEYS {
@@ -40,11 +49,13 @@ impl NamedWrites {
         }
     }
 
-    /// Takes the tables whose changes these writes explain out of a branch's uncaptured ones. Returns the keys to check instead.
+    /// Removes each table whose changes these writes explain from the branch's uncaptured tables. Returns the keys that the
+    /// commit must check in place of those tables.
     pub(crate) fn explain(&self, branch: &mut Branch) -> Locks {
         let branch = &mut branch.specific;
         let mut locks = Locks::default();
         for (table, written) in &self.0 {
+            // The server counts by OID, and a partitioned table has one for each partition.
             let mut counted = RowVersions::default();
             for (oid, _) in branch.written.iter().filter(|(_, name)| *name == table) {
                 counted += branch.row_versions.get(oid).copied().unwrap_or(RowVersions::UNKNOWN);
@@ -53,7 +64,9 @@ impl NamedWrites {
                 locks.extend(&written.locks);
             }
         }
-        // These writes add no references.
+
+        // `referred` has the tables that uncaptured rows may reference. These writes add no references, so it is not needed once
+        // they explain all uncaptured changes.
         if !locks.is_empty() && branch.uncaptured.is_empty() {
             branch.referred.clear();
         }

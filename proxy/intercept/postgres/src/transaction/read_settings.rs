@@ -1,4 +1,6 @@
 //! What the proxy knows, without a query, of the settings that decide how a session's reads are checked.
+//!
+//! Two of the three are guesses from the text of the session's statements. They err towards "may", and are never reset.
 
 use crate::statement::{ISOLATION, Statement};
 use atone_proxy_branch::ClientError;
@@ -8,7 +10,8 @@ use atone_proxy_io::wire::text::mentions;
 pub(crate) struct ReadSettings {
     /// The last known value of `atone.isolation`.
     isolation: Isolation,
-    /// The session has mentioned REPEATABLE READ or SERIALIZABLE, or has one of them as its default.
+    /// A transaction of the session may read from one snapshot throughout. The session has mentioned REPEATABLE READ or
+    /// SERIALIZABLE, or has one of them as its default.
     may_keep_snapshot: bool,
     /// The session has mentioned an advisory lock that may outlast its transaction.
     may_hold_session_locks: bool,
@@ -33,7 +36,8 @@ impl ReadSettings {
         self.may_hold_session_locks
     }
 
-    /// A query has returned `atone.isolation` for the latest statement. Fails if the value is invalid.
+    /// Stores the `value` of `atone.isolation` that a query has returned for the latest statement. `default` applies if the
+    /// session has not set it. Fails if the value is invalid.
     pub(crate) fn isolation_read(
         &mut self,
         default: Isolation,
@@ -52,6 +56,8 @@ impl ReadSettings {
             let says = |word: &[u8]| mentions(statement.text.as_bytes(), word) || mentions(values, word);
             self.may_keep_snapshot |= says(b"SERIALIZABLE") || says(b"REPEATABLE");
         }
+
+        // The text `advisory_lock` is part of `pg_advisory_lock` and `pg_try_advisory_lock`, but not of `pg_advisory_xact_lock`.
         self.may_hold_session_locks |=
             traits.takes_advisory_locks && mentions(statement.text.as_bytes(), b"advisory_lock");
     }

@@ -1,9 +1,12 @@
 //! Local writes that run without a lock check. A transaction that has one cannot join a global transaction any more.
 //!
-//! The relay forwards messages ahead of their replies. So each write is stored with the number of ReadyForQuery messages that still
-//! belong to earlier statements.
+//! The *relay* forwards a client's messages ahead of their replies. So each write is stored with the number of ReadyForQuery
+//! messages that still belong to earlier statements. For example, a client pipelines two queries, of which the second writes. The
+//! write gets the number 1. The first ReadyForQuery lowers that to 0, and the second one is the write's own.
 //!
-//! A write is *admitted* if it may skip the check because no global transaction has used its tables lately.
+//! A write is *admitted* if it may skip the check because no global transaction has used its tables lately. Its admission is an
+//! `Unchecked`, a guard that must live until the server has finished the write. The first global write to those
+//! tables waits for it.
 
 use atone_proxy_isolation::enlistment::Unchecked;
 
@@ -16,7 +19,7 @@ pub(crate) struct UncheckedWrites {
 }
 
 impl UncheckedWrites {
-    /// Whether the open local transaction may have one.
+    /// Whether the open local transaction may have an unchecked write.
     pub(crate) fn any(&self) -> bool {
         self.latest.is_some()
     }
@@ -27,14 +30,17 @@ impl UncheckedWrites {
         self.admitted.extend(admitted.map(|admitted| (admitted, earlier)));
     }
 
-    /// A ReadyForQuery has arrived in the relay.
+    /// Counts a ReadyForQuery that has arrived in the relay. `is_idle`: it reports that no transaction is open.
     pub(crate) fn ready(&mut self, is_idle: bool) {
+        // The write is forgotten only if its own ReadyForQuery, or a later one, shows that its transaction has ended.
         self.latest =
             self.latest.filter(|earlier| *earlier > 0 || !is_idle).map(|earlier| earlier.saturating_sub(1));
+
+        // An admission ends with its write's own ReadyForQuery, even if the transaction stays open.
         self.admitted.retain_mut(|(_, earlier)| earlier.checked_sub(1).map(|left| *earlier = left).is_some());
     }
 
-    /// The server has finished everything that it was sent.
+    /// Drops all admissions, because the server has finished everything that it was sent.
     pub(crate) fn synchronized(&mut self) {
         self.admitted.clear();
     }

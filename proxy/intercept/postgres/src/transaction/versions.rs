@@ -1,11 +1,14 @@
 //! The schema versions that go with the [stamps](atone_undo_log::images::postgres::STAMP) of a session's prepared statements.
 //!
-//! A stamp is the start time of the transaction in which the server analysed the statement. So two analyses in one transaction give
-//! the same stamp, although the table may have changed between them. A version is therefore kept only if it was read after the last.
+//! A table's *schema version* is a digest of its definition, which the commit of a branch compares with the one that the proxy
+//! knows. A *stamp* is the start time of the transaction in which the server analysed a prepared statement. The server analyses
+//! the statement again after DDL on its table. So while a statement returns the same stamp, the proxy need not read the table's
+//! version again. A *probe* is a small prepared query that exists only to return such a stamp (`results::prediction`).
 //!
-//! The server analyses a prepared statement again after DDL on its table. So while a statement returns the same stamp, the proxy
-//! need not read the table's version again. A *probe* is a small prepared query that exists only to return such a stamp
-//! (`results::prediction`).
+//! Two analyses in one transaction give the same stamp, although the table may have changed between them. A version is therefore
+//! kept only if it was read after the last analysis with its stamp. That is certain if the stamp is of an earlier transaction.
+//! For a probe that the current transaction has analysed, the version is *provisional*: it is dropped if the probe runs again,
+//! and is kept once the transaction has ended.
 
 use atone_proxy_database::Version;
 use quick_cache::unsync::Cache;
@@ -41,7 +44,8 @@ impl Versions {
         self.known.get(&(table, analysed)).copied()
     }
 
-    /// The version has been read after a statement had shown this analysis, and under its table lock.
+    /// Stores a version. The caller must have read it after a statement had shown this analysis, and under that
+    /// statement's table lock.
     pub(crate) fn insert(&mut self, table: u32, analysed: Analysed, version: Version) {
         match analysed {
             Analysed::Statement(_) | Analysed::Probe(_) => self.known.insert((table, analysed), version),
@@ -49,12 +53,12 @@ impl Versions {
         }
     }
 
-    /// The table's probe is about to run.
+    /// Drops the table's provisional version, because its probe is about to run and may be analysed again.
     pub(crate) fn probe_queued(&mut self, table: u32) {
         self.provisional.retain(|(probed, ..)| *probed != table);
     }
 
-    /// The transaction has ended, so no further analysis can have its stamp.
+    /// Keeps the provisional versions. The transaction has ended, so no further analysis can have its stamp.
     pub(crate) fn transaction_ended(&mut self) {
         for (table, stamp, version) in self.provisional.drain(..) {
             self.known.insert((table, Analysed::Probe(stamp)), version);

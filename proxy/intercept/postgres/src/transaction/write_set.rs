@@ -1,5 +1,11 @@
 //! What the open local transaction has written, as far as the proxy knows.
 //!
+//! The proxy *queues* a client's statements, and sends them to the server together, as a pipeline. An `Execution` is
+//! one statement with its parameters. When the replies arrive, `results` takes the `Running` writes from here and
+//! moves their rows into the `Branch`, and runs each `PendingCheck`. Changes that no statement returns, such as those
+//! of a trigger, show only in the *row counters*, the server's counts of changed rows for each table. The commit must
+//! then *search* those tables for the changed rows.
+//!
 //! The proxy may *predict* a statement's table from the session's last use of its name. A *stamp* in the statement's rows, or a
 //! small *probe* query, then confirms that (`results::prediction`).
 
@@ -66,15 +72,16 @@ pub(crate) struct PendingCheck {
 
 /// The rows that a statement may have missed. `results::missed_rows` has the checks.
 pub(crate) enum MissedRows {
+    /// Rows that an INSERT has skipped as duplicates, as with `ON CONFLICT DO NOTHING`, although the other row may be undecided.
     SkippedInserts {
-        /// The moment before it ran.
+        /// The moment before it ran, in the order in which this proxy has learned of registrations and undos.
         mark: Moment,
         /// The statement's rows, if a query computes them and that query has just run without an error.
         selected: Option<Arc<ProposedRows>>,
     },
     /// Rows of its own table that a prepared XA branch of the same global transaction has written.
     Prepared,
-    /// Such rows in the tables that its joins, subqueries or triggers read.
+    /// Rows that such an XA branch has written in the tables that the statement's joins, subqueries or triggers read.
     IndirectReads,
     /// Rows that met its condition until an undecided change.
     Hidden(Box<MissCheck>),
@@ -88,23 +95,27 @@ pub(crate) enum MissedRows {
 pub(crate) struct WriteSet {
     /// The queued statements that will return rows, in order.
     pub running: Vec<Running>,
+    /// The queued statements that are checked once they have run.
     pub to_check: Vec<PendingCheck>,
     /// If a statement in the queue may store rows: the moment before the first, for the check of a duplicate-key error.
     pub before_queue: Option<Moment>,
-    /// What the branch marks if it is prepared.
+    /// What the branch marks if it is prepared for XA. A *mark* is an advisory lock that shows later statements of the same
+    /// global transaction which tables the branch has written.
     pub marks: Marks,
     /// The captured rows. Outside a global transaction only their keys are kept.
     pub branch: Option<Branch>,
     /// The server's row counters, which reveal uncaptured changes.
     pub counters: Counters,
-    /// The values in the statements that have run with those counters.
+    /// The values in the statements that have run with those counters. They may be keys, so they help the commit to
+    /// find the changed rows.
     mentioned: MentionedValues,
     /// The local writes that name their rows by key, but cannot return them.
     pub named: NamedWrites,
     pub large_objects: LargeObjectWrites,
     /// The COMMIT that is about to run has AND CHAIN.
     pub commit_chains: bool,
-    /// The branch whose keys are reserved, and the number of its changes that they cover.
+    /// The branch whose keys are reserved in the queues for their global locks, and the number of its changes that
+    /// those keys cover.
     reserved: Option<(BranchId, usize)>,
 }
 
@@ -169,7 +180,8 @@ impl WriteSet {
         )))
     }
 
-    /// The keys that the branch has locked since the last call, and whether those before them are still reserved.
+    /// The keys that the branch has locked since the last call, and whether its earlier keys are still reserved. If they are not,
+    /// the result has all keys of the branch. `None` if there is no branch.
     pub(crate) fn newly_locked(&mut self) -> Option<(Locks, bool)> {
         let known = self.reserved.take();
         let branch = self.branch.as_ref()?;

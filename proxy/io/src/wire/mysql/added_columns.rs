@@ -7,7 +7,8 @@ use atone_sql::table::Datum;
 
 /// A text row has this byte for NULL.
 const NULL: u8 = 0xfb;
-/// The bitmap of a binary row leaves this many bits unused.
+/// The NULL bitmap of a binary row leaves its first bits unused. So column 0 has bit 2, and column 6 has bit 0 of the
+/// second byte.
 const UNUSED_BITS: usize = 2;
 
 /// A result set in two parts.
@@ -77,6 +78,8 @@ impl Split {
         self.next_sequence = self.next_sequence.wrapping_add(1);
     }
 
+    /// Appends the first `kept` of a text row's `total` values to the frames, and the others to `added`. `None` if it
+    /// is malformed.
     fn text_row(&mut self, row: &[u8], total: usize, kept: usize) -> Option<()> {
         let mut reader = PayloadReader(row);
         for _ in 0..kept {
@@ -91,7 +94,7 @@ impl Split {
         Some(())
     }
 
-    /// A binary row has a zero byte, a bitmap of its NULLs, and then the other values.
+    /// Like `text_row`, for a binary row. That has a zero byte, a bitmap of its NULLs, and then the values that are not NULL.
     fn binary_row(&mut self, row: &[u8], types: &[u8], kept: usize) -> Option<()> {
         let bitmap_length = |columns: usize| (columns + UNUSED_BITS).div_ceil(8);
         let (bitmap, values) = row.get(1..)?.split_at_checked(bitmap_length(types.len()))?;

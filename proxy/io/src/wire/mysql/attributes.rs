@@ -1,4 +1,13 @@
 //! Query attributes in COM_QUERY and COM_STMT_EXECUTE: reads them, and removes them for a server that has none.
+//!
+//! An attribute is a named value that a client sends with a statement, such as the xid. Attributes travel like parameters, and
+//! follow the statement's own parameters in the same list. That list has these parts:
+//!
+//! 1. The number of values. A COM_QUERY adds the number of parameter sets, which is always 1.
+//! 2. A bitmap of the NULLs, with one bit for each value.
+//! 3. A byte that is 1 if types follow, and 0 if those of the statement's last execution apply.
+//! 4. For each value, two bytes for its type, and its name.
+//! 5. The values, except for NULLs and *long data*, which the client has sent ahead with COM_STMT_SEND_LONG_DATA.
 
 use super::{
     packet::{MAX_PAYLOAD, PayloadReader},
@@ -44,21 +53,23 @@ pub fn of_execution<'a>(payload: &'a [u8], long: &[bool]) -> Option<Vec<Attribut
     Some(attributes(&values(&mut reader, sent, long)?[long.len()..]))
 }
 
-/// A COM_QUERY without its attributes. A large one is padded instead, so that its number of frames stays the same.
+/// A COM_QUERY without its attributes. Its SQL starts at `sql_at`. In a payload of several frames, blanks replace the attributes,
+/// so that the number of frames stays the same.
 pub fn query_without(payload: &[u8], sql_at: usize) -> Vec<u8> {
     let blanks = if payload.len() < MAX_PAYLOAD { 0 } else { sql_at - 1 };
     [&payload[..1], &vec![b' '; blanks], &payload[sql_at..]].concat()
 }
 
-/// A COM_STMT_EXECUTE without its attributes, value count and names.
+/// A COM_STMT_EXECUTE without its attributes, value count and names. `long` is as in `of_execution`. `None`: it is malformed.
 pub fn execution_without(payload: &[u8], long: &[bool]) -> Option<Vec<u8>> {
     let (mut reader, sent) = counted(payload, long.len())?;
     let mut plain = payload[..EXECUTE_HEAD].to_vec();
     plain[FLAGS] &= !COUNT_AVAILABLE;
     if sent == long.len() && reader.0.get(sent.div_ceil(8)) == Some(&0) {
-        // It relies on the types of an earlier execution, and has no names.
+        // The byte after the bitmap is 0, so it relies on the types of an earlier execution. It has no names to remove.
         plain.extend(reader.0);
     } else if !long.is_empty() {
+        // Write the list again with the statement's own parameters only: the bitmap, the byte 1, the types and the values.
         let all = values(&mut reader, sent, long)?;
         let own = all.get(..long.len())?;
         let bits =
@@ -69,7 +80,7 @@ pub fn execution_without(payload: &[u8], long: &[bool]) -> Option<Vec<u8>> {
         own.iter().for_each(|value| plain.extend(value.encoded));
     }
     if payload.len() >= MAX_PAYLOAD {
-        // The server ignores what follows the last value.
+        // Padding keeps the number of frames the same. The server ignores what follows the last value.
         plain.resize(payload.len(), 0);
     }
     Some(plain)

@@ -83,7 +83,8 @@ impl Method {
         &self.nonce
     }
 
-    /// Whether the handshake response may be forwarded. The client chooses its plugin without being asked.
+    /// Whether the handshake response may be forwarded. The client chooses its plugin without being asked, so the response may
+    /// already have the password, in a form that does not suit the other leg.
     pub fn first_may_pass(&self, legs: Legs) -> bool {
         match legs {
             Legs::Alike => true,
@@ -98,7 +99,9 @@ impl Method {
     pub fn on_client(&mut self, packet: &[u8], legs: Legs) -> FromClient {
         let sha256 = self.name == SHA256;
         let ask = if sha256 { ASK_KEY_SHA256 } else { ASK_KEY_CACHING };
-        // A lone zero is the empty password, in any form.
+
+        // A packet needs translation only if the password itself is due, the legs differ, and the packet is a password or the
+        // request for the key. Any other packet of at most one byte passes: a lone zero is the empty password, in any form.
         if !(self.whole || sha256) || legs == Legs::Alike || packet.len() <= 1 && packet != [ask] {
             return FromClient::Pass;
         }
@@ -110,12 +113,14 @@ impl Method {
                 self.held = Some(packet.to_vec());
                 FromClient::AskKey(ask)
             }
+            // A second packet has come while a password still waits for the server's key.
             Legs::PlaintextDatabase { .. } => FromClient::Refuse,
         }
     }
 
     /// Handles a packet of the database.
     pub fn on_database(&mut self, packet: &[u8], legs: Legs) -> FromDatabase {
+        // A packet that starts with 1 has more data for the plugin. While a password is held, that is the requested key.
         if let (Some(1), Some(password)) = (packet.first(), self.held.take()) {
             return FromDatabase::Encrypt(password);
         }
@@ -146,6 +151,7 @@ impl Method {
 
 /// An OK packet with another info text. `status_at` is the offset of its status flags.
 pub fn with_info(ok: &[u8], status_at: usize, info: &[u8]) -> Vec<u8> {
+    // The status flags and the warning count take two bytes each, and the info follows them.
     let (fixed, rest) = ok.split_at(status_at + 4);
     let mut rest = PayloadReader(rest);
     let state_changes = if rest.lenenc_bytes().is_some() { rest.0 } else { &[] };

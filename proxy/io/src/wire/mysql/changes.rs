@@ -36,13 +36,18 @@ pub fn of(payload: &[u8], ok: &OkPacket) -> Vec<Change> {
 /// The transaction state in an OK packet, if any.
 pub fn transaction(payload: &[u8], ok: &OkPacket) -> Option<[u8; 8]> {
     let (_, data) = of(payload, ok).into_iter().find(|(kind, _)| *kind == TRANSACTION)?;
+
+    // The state is a string with a length prefix.
     data.strip_prefix(&[8])?.try_into().ok()
 }
 
 /// The OK packet with its changes replaced.
 pub fn replaced(payload: &[u8], ok: &OkPacket, changes: &[Change]) -> Vec<u8> {
+    // The status flags and the warning count take two bytes each, and the info follows them.
     let fixed = ok.status_at + 4;
     let mut rewritten = payload[..after_info(payload, ok)].to_vec();
+
+    // An empty info is left out, unless changes follow it. In that case its length byte is added again below.
     if ok.info.is_empty() {
         rewritten.truncate(fixed);
     }

@@ -1,11 +1,17 @@
-//! The server's side of the compressed protocol. A compressed packet is a seven-byte header (length, sequence
-//! number, uncompressed length or 0) and a piece of the ordinary stream of frames.
+//! The server's side of MySQL's compressed protocol.
 //!
-//! Compression ends at the proxy, so the database numbers its frames as on a plain connection. A compressing
-//! peer numbers them differently: whenever the direction changes, it continues with the number of the
-//! compressed packet. The codec translates between the two.
+//! A *frame* is the unit of the ordinary protocol: a four-byte header (length, sequence number) and a payload. A
+//! *packet* is the unit of the compressed one: a seven-byte header (length, sequence number, uncompressed length or
+//! 0) and a piece of the stream of frames.
 //!
-//! A frame's *plain* number is its sequence number on the uncompressed connection to the database.
+//! Compression ends at the proxy, so the database numbers its frames as on a plain connection. That is a frame's *plain* number.
+//! A compressing peer numbers them differently: whenever the direction changes, it continues with the number of the compressed
+//! packet. The codec translates between the two:
+//!
+//! * A query is frame 0 in packet 0. The database's reply starts with frame 1, and the client expects frame 1 in packet 1.
+//! * A large query is frame 0 in the packets 0 to 2. The reply still starts with the plain number 1, but the client
+//!   expects frame 3 in packet 3.
+//! * With LOAD DATA LOCAL the direction changes once more, so the frames of the client's file are given plain numbers.
 
 use super::{
     capability::MORE_RESULTS,
@@ -66,6 +72,7 @@ struct Incoming {
     reply_packet: u8,
 }
 
+/// The position in the frames that go to the client.
 #[derive(Default)]
 struct Outgoing {
     /// The start of a frame that is not complete yet.
@@ -74,7 +81,9 @@ struct Outgoing {
     left: usize,
     /// The plain number that continues the current reply.
     next_plain: Option<u8>,
+    /// The sequence number that the client expects on the next frame.
     next_frame: u8,
+    /// The sequence number of the next packet.
     next_packet: u8,
     /// The last frame looks like the end of a result that another follows.
     between_results: bool,
@@ -106,7 +115,9 @@ impl Codec {
             0 => payload.to_vec(),
             _ => self.engine.decompress(payload, plain_length as usize).ok_or(Damaged)?,
         };
-        // A client that pipelines may speak after any frame, but a new command starts at 0.
+
+        // The packet starts a file if the last frame looked like a request for one, and the packet continues the numbering. A
+        // client that pipelines may speak after any frame, but a new command starts at 0.
         if std::mem::take(&mut self.outgoing.requests_file) && number == self.outgoing.next_packet {
             self.incoming.file = self.outgoing.next_plain;
         }
@@ -141,7 +152,7 @@ impl Codec {
 }
 
 impl Engine {
-    /// None if that saves nothing.
+    /// The compressed bytes, or `None` if they would be no shorter.
     fn compress(&mut self, plain: &[u8]) -> Option<Vec<u8>> {
         let mut out = Vec::with_capacity(plain.len() - 1);
         let fits = match self {
@@ -154,7 +165,7 @@ impl Engine {
         fits.then_some(out)
     }
 
-    /// Never produces more than `length` bytes.
+    /// The original bytes, or `None` unless they have exactly this `length`. It never produces more than that.
     fn decompress(&self, payload: &[u8], length: usize) -> Option<Vec<u8>> {
         let mut out = Vec::with_capacity(length);
         let whole = match self {
@@ -178,6 +189,8 @@ impl Incoming {
             self.left -= skipped;
             let Some((byte, rest)) = bytes[skipped..].split_first_mut() else { return };
             bytes = rest;
+
+            // The first three bytes of a header are the length, and the fourth is the sequence number.
             if self.header_bytes < HEADER - 1 {
                 self.length |= usize::from(*byte) << (8 * self.header_bytes);
                 self.header_bytes += 1;
@@ -196,28 +209,33 @@ impl Incoming {
 }
 
 impl Outgoing {
-    /// Numbers the frames of the next packet, and returns its length.
+    /// Numbers the frames of the next packet in place, and returns its length. That is 0 if more bytes must arrive first.
     fn fill_packet(&mut self, bytes: &mut [u8], incoming: &mut Incoming) -> usize {
+        // The packet starts with the rest of a large frame, if there is one. `end` is its length so far.
         let mut end = self.left.min(bytes.len()).min(PACKET_SIZE);
         self.left -= end;
         while self.left == 0 && end < PACKET_SIZE {
             let Some((length, plain)) = header(&bytes[end..]) else { break };
+
+            // `here` is the part of this frame that goes into this packet: all of it, unless it is larger than a packet.
             let here = (HEADER + length).min(PACKET_SIZE);
             if bytes.len() < end + here {
                 break;
             }
 
-            // The numbering restarts with each reply, where it follows the client's last packet.
+            // The numbering restarts with each reply, where it follows the client's last packet. A frame starts a reply if its
+            // plain number follows the client's last frame, or does not follow the previous frame of the database.
             let starts_reply = incoming.reply_frame == Some(plain) || self.next_plain != Some(plain);
             if starts_reply {
-                // It starts a packet too.
+                // A reply starts a new packet too.
                 if end > 0 {
                     break;
                 }
                 incoming.reply_frame = None;
                 (self.next_packet, self.next_frame) = (incoming.reply_packet, incoming.reply_packet);
             } else if end == 0 && self.between_results && here == HEADER + length {
-                // The server flushes here, and some clients expect the numbering that follows from that.
+                // The server flushes between two results, after which its frames continue with the number of the packet. Some
+                // clients expect that numbering.
                 self.next_frame = self.next_packet;
             }
 
@@ -236,9 +254,13 @@ impl Outgoing {
     }
 }
 
-/// Whether this is an OK or EOF that another result follows. Inside a result, a leading 0 starts a row.
+/// Whether this OK or EOF says that another result follows. `None` if the payload is neither. `starts_result`: no result is under
+/// way. Inside a result, a leading 0 starts a row.
 fn announces_result(payload: &[u8], starts_result: bool) -> Option<bool> {
     let mut reader = PayloadReader(payload);
+
+    // Skip to the status flags. An EOF has five bytes, with the warning count first. An OK has the affected rows and
+    // the insert id.
     match reader.byte()? {
         0xfe if payload.len() == 5 => reader.number(2)?,
         0x00 if !starts_result => return None,

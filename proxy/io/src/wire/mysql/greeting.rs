@@ -76,6 +76,8 @@ impl Greeting {
         let at = self.low_at;
         payload[at..at + 2].copy_from_slice(&flags.to_le_bytes()[..2]);
         payload[at + 5..at + 7].copy_from_slice(&flags.to_le_bytes()[2..]);
+
+        // MariaDB's own flags are the last four of the reserved bytes.
         if flags & LONG_PASSWORD == 0 {
             let own = &mut payload[at + 14..at + 18];
             let bits = u32::from_le_bytes([own[0], own[1], own[2], own[3]]) & MARIADB_RELAYED;
@@ -124,6 +126,7 @@ impl Answer {
         let tls_request = reader.0.is_empty();
         let (mut schema, mut plugin) = (None, None);
         if !tls_request {
+            // The user name is followed by the authentication data, which is skipped. The flags say how its length is given.
             account.extend(reader.until_zero()?);
             if capabilities & AUTH_LENENC != 0 {
                 reader.lenenc_bytes()?;
@@ -148,6 +151,7 @@ impl Answer {
 
 /// The authentication plugin of a COM_CHANGE_USER.
 pub fn plugin_of_change_user(payload: &[u8]) -> Option<&[u8]> {
+    // Skip the user name, the authentication data with its length, the schema and the character set.
     let mut reader = PayloadReader(payload.get(1..)?);
     reader.until_zero()?;
     let length = reader.byte()?;
@@ -162,11 +166,15 @@ pub fn plugin_of_change_user(payload: &[u8]) -> Option<&[u8]> {
 pub fn strip_unrelayed(answer: &mut Vec<u8>, offered: u32) -> Option<Algorithm> {
     let flags = answer.first_chunk_mut::<4>()?;
     let asked = u32::from_le_bytes(*flags);
+
+    // The proxy offers query attributes to every client, so that flag stays only if the server has offered it too.
     *flags = (asked & !NOT_RELAYED & (offered | !QUERY_ATTRIBUTES)).to_le_bytes();
-    // The level is the last field.
+
+    // The zstd level is the last field, and is removed with its flag.
     let zstd =
         (asked & offered & ZSTD != 0).then(|| answer.pop()).flatten().map(|level| Algorithm::Zstd { level });
-    // The server prefers zlib too. PHP uses it even if it was not offered.
+
+    // If a client asks for both, zlib wins, as on the server. PHP uses zlib even if it was not offered.
     if asked & COMPRESS != 0 { Some(Algorithm::Zlib) } else { zstd }
 }
 

@@ -2,6 +2,17 @@
 //!
 //! In this file, `count` is the statement's number of parameters, and `attributes` means that the client has negotiated query
 //! attributes. Those are named values that are sent after the parameters.
+//!
+//! A COM_STMT_EXECUTE has these parts:
+//!
+//! 1. The command byte, the statement id (4 bytes), a byte of flags, and an iteration count (4 bytes).
+//! 2. With query attributes: the number of values.
+//! 3. A bitmap of the NULLs, with one bit for each value.
+//! 4. A byte that is 1 if types follow, and 0 if those of the statement's last execution apply.
+//! 5. If so, two bytes for each value's type. With query attributes, a name follows each type.
+//! 6. The values, except for NULLs and *long data*, which the client has sent ahead with COM_STMT_SEND_LONG_DATA.
+//!
+//! A `f64` below 9e15 is under 2^53, so a whole number in that range is exact.
 
 use super::{
     command::STMT_EXECUTE,
@@ -57,6 +68,7 @@ impl Param {
             Self::Null => true,
             Self::Number(digits) => !digits.contains(['.', 'e', 'E']),
             Self::Double(number) => number.fract() == 0.0 && number.abs() < 9e15,
+            // A string with a dot or a colon may be a fraction or a time.
             Self::Text(bytes) | Self::Blob(bytes) => !bytes.iter().any(|byte| b".:".contains(byte)),
             Self::Temporal(..) | Self::DateWithTime(_) => false,
         }
@@ -71,7 +83,8 @@ impl Param {
             // Drivers also send binary data as strings. The server accepts any bytes in a parameter, but only
             // valid characters in a literal.
             Self::Text(bytes) if !is_proper(bytes, charset) => format!("_binary {}", hex(bytes)),
-            // A plain literal has the session's collation, like a parameter.
+            // A plain literal has the session's collation, like a parameter. Text with a backslash, whose meaning depends on
+            // `sql_mode`, or with a control character is written in hexadecimal.
             Self::Text(bytes) => match std::str::from_utf8(bytes) {
                 Ok(text)
                     if charset.starts_with("utf8")
@@ -101,7 +114,7 @@ impl Param {
         digits.map_or_else(|| self.literal(charset), str::to_owned)
     }
 
-    /// The parameter as a key value.
+    /// The parameter as the value of a key column, by which a statement names a row. `None` for NULL.
     pub fn key_value(&self, charset: &str) -> Option<KeyValue> {
         match self {
             Self::Null => None,
@@ -188,6 +201,8 @@ pub fn with_types(payload: &[u8], count: usize, attributes: bool, types: &[Param
     if sent == 0 || sent != count || types.len() < sent {
         return None;
     }
+
+    // Split after the NULL bitmap. The next byte must be 0, and becomes a 1 that is followed by the types.
     let (head, values) = payload.split_at_checked(payload.len() - reader.0.len() + sent.div_ceil(8))?;
     let (0, values) = values.split_first().map(|(bound, values)| (*bound, values))? else { return None };
     let mut whole = [head, &[1]].concat();
@@ -272,6 +287,9 @@ pub fn bulk_rows(payload: &[u8], count: usize, types: &mut Vec<ParamType>) -> Op
                 _ => return None,
             }
         }
+
+        // The execution has the same statement id, no flags, and an iteration count of 1. The 1 after the bitmap says
+        // that types follow.
         let head = [&[STMT_EXECUTE], &payload[1..5], &[0, 1, 0, 0, 0]].concat();
         rows.push([head, nulls, vec![1], types.concat(), values].concat());
     }
@@ -316,7 +334,7 @@ fn values(
     Some(params)
 }
 
-/// The NULL bitmap, and the types if this execution binds them.
+/// Reads the NULL bitmap, and returns it. If this execution binds types, it also reads those into `types`.
 fn head<'a>(
     reader: &mut PayloadReader<'a>,
     count: usize,
@@ -348,6 +366,8 @@ fn value(reader: &mut PayloadReader<'_>, [kind, flags]: ParamType) -> Option<Par
     let mut integer = |bytes: usize| {
         let raw = reader.number(bytes)?;
         let shift = 64 - 8 * bytes as u32;
+
+        // The two shifts extend the sign.
         let digits = if unsigned { raw.to_string() } else { (((raw << shift) as i64) >> shift).to_string() };
         Some(Param::Number(digits))
     };
@@ -378,6 +398,8 @@ fn value(reader: &mut PayloadReader<'_>, [kind, flags]: ParamType) -> Option<Par
     }
 }
 
+/// Reads a date. Its length is 0 for the zero date, 4 for a date alone, 7 with a time, and 11 with microseconds. `only_date`: the
+/// parameter's type is DATE.
 fn date(reader: &mut PayloadReader<'_>, only_date: bool) -> Option<Param> {
     let mut parts = PayloadReader(reader.lenenc_bytes()?);
     let (year, month, day) = match parts.0.len() {
@@ -393,7 +415,8 @@ fn date(reader: &mut PayloadReader<'_>, only_date: bool) -> Option<Param> {
             text += &format!(".{:06}", parts.number(4)?);
         }
     }
-    // A typed literal cannot hold a zero date; a string is read as one.
+
+    // A typed literal cannot hold a zero date; a string is read as one. A text of 10 characters has no time.
     let keyword = match (month == 0 || day == 0, text.len() == 10) {
         (true, _) => "",
         (false, true) => "DATE",
@@ -403,6 +426,7 @@ fn date(reader: &mut PayloadReader<'_>, only_date: bool) -> Option<Param> {
     Some(Param::Temporal(keyword, text))
 }
 
+/// Reads a TIME: a sign, days, hours, minutes, seconds and optional microseconds. An empty value is zero.
 fn time(reader: &mut PayloadReader<'_>) -> Option<Param> {
     let mut parts = PayloadReader(reader.lenenc_bytes()?);
     if parts.0.is_empty() {

@@ -3,6 +3,11 @@
 //!
 //! A payload's first byte is its *tag*: 0x00 starts an OK, 0xff an ERR, 0xfe an EOF, and 0xfb a request for a file (LOAD DATA
 //! LOCAL).
+//!
+//! A result set is the number of its columns, their definitions, an EOF, the rows, and another EOF. If the client has negotiated
+//! `DEPRECATE_EOF`, the first EOF is missing, and the second is an OK with the tag 0xfe. The status flags at the end
+//! of a result say whether another follows. The reply to COM_STMT_PREPARE is an OK, the definitions of the
+//! parameters, and those of the columns.
 
 use super::{
     capability::{CURSOR_EXISTS, DEPRECATE_EOF, MORE_RESULTS, OUT_PARAMS},
@@ -63,7 +68,9 @@ const INSPECTED_FRAME_LIMIT: usize = 1 << 20;
 enum State {
     /// The first frame of a result: OK, ERR, a request for a file, or the number of columns.
     First,
+    /// A reply of one frame.
     Single,
+    /// The first frame of the reply to COM_STMT_PREPARE.
     PrepareOk,
     /// Definitions still to come, and what follows them.
     Definitions {
@@ -75,6 +82,7 @@ enum State {
         then: After,
     },
     Rows,
+    /// The column definitions that answer COM_FIELD_LIST, up to an EOF.
     FieldList,
     End,
 }
@@ -202,6 +210,7 @@ impl Tracker {
         self.state = State::First;
     }
 
+    /// Whether the tracker must read the payload of a frame with this tag and length, and not only count it.
     fn must_inspect(&self, tag: Option<u8>, length: usize) -> bool {
         match self.state {
             State::First | State::Single | State::PrepareOk | State::DefinitionsEof { .. } => true,
@@ -214,7 +223,8 @@ impl Tracker {
         }
     }
 
-    /// A row may begin with 0xfe too, but is then at least 16 MiB long.
+    /// Whether a frame with the tag 0xfe ends the rows or definitions. An EOF has less than 9 bytes, and an OK in its place fits
+    /// one frame. A row may begin with 0xfe too, but is then at least 16 MiB long.
     fn ends_rows(&self, length: usize) -> bool {
         if self.deprecate_eof && self.state == State::Rows { length < MAX_PAYLOAD } else { length < 9 }
     }
@@ -245,6 +255,7 @@ impl Tracker {
                 let cursor = self.outcome.status.is_some_and(|s| s & CURSOR_EXISTS != 0);
                 self.out_params = self.outcome.status.is_some_and(|s| s & OUT_PARAMS != 0);
                 match then {
+                    // The rows of a cursor come only with COM_STMT_FETCH.
                     After::Rows if cursor => self.result_ended(),
                     then => self.follow(then),
                 }
@@ -267,6 +278,7 @@ impl Tracker {
         Ok(false)
     }
 
+    /// Handles the first frame of a result, unless it is an ERR. True if the client must send a file.
     fn first(&mut self, tag: Option<u8>, body: &[u8]) -> Result<bool, &'static str> {
         match tag {
             Some(0x00) => {
@@ -284,6 +296,7 @@ impl Tracker {
         Ok(false)
     }
 
+    /// Goes on to the next result if one follows, and otherwise ends the reply.
     fn result_ended(&mut self) {
         let said = self.outcome.status.is_some_and(|s| s & (MORE_RESULTS | OUT_PARAMS) != 0);
         let more = std::mem::take(&mut self.out_params) || said;
@@ -308,6 +321,7 @@ impl Tracker {
         if self.deprecate_eof { self.follow(then) } else { self.state = State::DefinitionsEof { then } }
     }
 
+    /// Goes on to what follows a list of definitions.
     fn follow(&mut self, then: After) {
         self.state = match then {
             After::Rows => State::Rows,
@@ -326,6 +340,8 @@ impl Tracker {
 
     fn eof(&mut self, body: &[u8]) -> Result<(), &'static str> {
         let mut reader = PayloadReader(body);
+
+        // The tag and the warning count precede the status.
         let status = reader.take(3).and_then(|_| reader.number(2)).ok_or("a short EOF packet")?;
         self.outcome.status = Some(status as u16);
         self.statuses.push(self.last + HEADER + 3);
@@ -367,7 +383,8 @@ impl OkPacket {
         self.info_number(0)
     }
 
-    /// One of the numbers in the info, whose words depend on the server's language.
+    /// The number with this index among those in the info. The words between them depend on the server's language, so
+    /// they are ignored.
     pub fn info_number(&self, at: usize) -> Option<u64> {
         let first = self.info.iter().position(u8::is_ascii_digit)?;
         let digits = self.info[first..]

@@ -1,4 +1,8 @@
 //! Decodes the result sets in a reply: which table column each value comes from, and the values themselves.
+//!
+//! A result set is the number of its columns, their definitions, an EOF unless the client has negotiated `DEPRECATE_EOF`, and the
+//! rows up to a final EOF or ERR. A payload's first byte is 0x00 for an OK, 0xfe for an EOF, 0xff for an ERR, and 0xfb for a
+//! request for a file. In a text row, 0xfb is NULL.
 
 use super::{
     capability::{CURSOR_EXISTS, DEPRECATE_EOF},
@@ -50,6 +54,8 @@ pub fn head_of(reply: &[u8], capabilities: u32) -> Option<&[u8]> {
     let first = &whole_frames(reply).next()?[HEADER..];
     let columns =
         PayloadReader(first).lenenc().filter(|_| !matches!(first.first(), Some(0x00 | 0xfb | 0xff)))?;
+
+    // One frame for each definition, one for the count, and perhaps an EOF.
     let frames = usize::try_from(columns).ok()? + 1 + usize::from(capabilities & DEPRECATE_EOF == 0);
     let lengths = Vec::from_iter(whole_frames(reply).take(frames).map(<[u8]>::len));
     (lengths.len() == frames).then(|| &reply[..lengths.iter().sum()])
@@ -130,6 +136,7 @@ impl<'a> ResultColumn<'a> {
 
     /// The size of its values in a binary row, if they are integers.
     pub fn integer_size(&self) -> Option<usize> {
+        // TINY, then SHORT and YEAR, LONG and INT24, and LONGLONG.
         match self.kind {
             0x01 => Some(1),
             0x02 | 0x0d => Some(2),
@@ -163,7 +170,7 @@ impl<'a> ResultColumn<'a> {
 }
 
 impl ResultSet<'_> {
-    /// The values of a row. `None` if it is malformed.
+    /// The values of a row, with `None` for each NULL. The whole result is `None` if the row is malformed.
     pub fn values<'r>(&self, row: &'r [u8], format: RowFormat) -> Option<Vec<Option<Cow<'r, [u8]>>>> {
         let mut reader = PayloadReader(row);
         // A binary row has a header byte, and a bitmap of NULLs whose first two bits are unused.

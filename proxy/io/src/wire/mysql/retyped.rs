@@ -1,7 +1,11 @@
 //! Gives the rows of one result set the column definitions of another.
 //!
-//! A rewritten read returns the same values as the client's would, but the server may describe a TINYINT as a BIGINT, or an ENUM as a
-//! string. Drivers choose a class by that description, and binary rows are laid out by it.
+//! The proxy may run a client's read again in a rewritten form, such as with before images in place of some rows. The rewritten
+//! read returns the same kind of values, but the server may describe a TINYINT as a BIGINT, or an ENUM as a string. Drivers
+//! choose a class by that description, and binary rows are laid out by it.
+//!
+//! So the client gets the *original* definitions, from the reply to its own read, and the rows of the *answer* to the rewritten
+//! one. The answer's columns are the *given* ones, and the original's are the *wanted* ones.
 
 use super::{
     packet::{self, HEADER, MAX_PAYLOAD, put_lenenc},
@@ -24,7 +28,7 @@ const UNUSED_BITS: usize = 2;
 pub struct Retyper {
     /// The start of the reply whose definitions the client gets. See [`head_of`].
     original: Vec<u8>,
-    /// The start of the converted reply, once it has arrived.
+    /// The frames before the first row of the answer, once they have arrived.
     answer: Option<Vec<u8>>,
     has_sent_head: bool,
     format: RowFormat,
@@ -59,6 +63,8 @@ impl Retyper {
         {
             return None;
         }
+
+        // The count and the definitions come from the original. The EOF after them, if there is one, comes from the answer.
         if !std::mem::replace(&mut self.has_sent_head, true) {
             converted.extend(
                 whole_frames(&self.original)
@@ -91,6 +97,7 @@ fn is_convertible(from: &ResultColumn<'_>, to: &ResultColumn<'_>) -> bool {
     let is_string = |column: &ResultColumn<'_>| matches!(column.kind, 0x0f | JSON | 0xf7..=0xff);
     let is_moment = |column: &ResultColumn<'_>| matches!(column.kind, TIMESTAMP | DATETIME);
     if is_whole_number(from) {
+        // A text row has the leading zeros of ZEROFILL, and the conversion neither adds nor removes them.
         (is_whole_number(to) || to.kind == BIT) && from.is_zero_filled() == to.is_zero_filled()
     } else if is_string(from) {
         // A JSON column is described as binary, and always has UTF-8. A JSON expression has the character set of the session.
@@ -101,6 +108,7 @@ fn is_convertible(from: &ResultColumn<'_>, to: &ResultColumn<'_>) -> bool {
     }
 }
 
+/// The payload of a row of `given`, written for the `wanted` columns. `None` if it is malformed.
 fn converted_row(
     given: &ResultSet<'_>,
     row: &[u8],
@@ -122,11 +130,14 @@ fn converted_row(
             payload.extend(bytes);
         };
         match to.integer_size().filter(|_| is_binary) {
+            // A binary integer has the size of its type.
             Some(size) => payload.extend(&number()?.to_le_bytes()[..size]),
+            // A BIT value is a string of big-endian bytes. The length of its column counts bits.
             None if to.kind == BIT && from.kind != BIT => {
                 let size = usize::try_from(to.length.div_ceil(8)).ok()?;
                 put_string(number()?.to_be_bytes().rchunks(size.max(1)).next()?);
             }
+            // A binary float has no length prefix.
             None if is_binary && matches!(to.kind, FLOAT | DOUBLE) => payload.extend(&*value),
             None => put_string(&value),
         }

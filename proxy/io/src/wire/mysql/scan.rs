@@ -2,8 +2,11 @@
 
 use crate::wire::text::{mentions, places};
 
-/// Whether a text that mentions `atone` may name that schema, if the server may execute its strings or may end them elsewhere.
-/// Inside a string the word counts only together with the undo table, or in dynamic SQL, so `SET @a = 'atone'` passes.
+/// Whether a text that has the word `atone` may name the proxy's own schema. The caller asks this if the server may execute the
+/// text's strings, or may end them elsewhere than the lexer does.
+///
+/// The word counts if it is a whole token, bare or in backticks or double quotes. Inside a string it counts only together with
+/// the undo table, or in dynamic SQL, so `SET @a = 'atone'` passes.
 pub fn names_schema(text: &[u8]) -> bool {
     use atone_sql::{
         mysql::sql::{SqlMode, stream},
@@ -31,11 +34,13 @@ pub enum Effect {
     Reading,
     /// Settings may change, and temporary tables may be created.
     TemporaryTables,
+    /// Any of the above may happen.
     Everything,
 }
 
 /// The effect of a text of one or more statements, by its first word.
 pub fn effect(text: &[u8]) -> Effect {
+    // The first words of the statements that leave the session as it is.
     const QUIET: [&[u8]; 16] = [
         b"SELECT",
         b"WITH",
@@ -82,7 +87,8 @@ pub fn effect(text: &[u8]) -> Effect {
     if is(b"") || is(b"EXECUTE") || is(b"DROP") { Effect::Everything } else { Effect::TemporaryTables }
 }
 
-/// Whether there is a semicolon that may be outside quotes.
+/// Whether there is a semicolon that may be outside quotes. Only plain single quotes are followed. If the text may have an
+/// escape, another kind of quote or a comment, every semicolon counts.
 fn holds_semicolon(text: &[u8]) -> bool {
     if !text.contains(&b';') {
         return false;
@@ -95,7 +101,8 @@ fn holds_semicolon(text: &[u8]) -> bool {
     text.iter().any(|b| b"\\\"`#-/".contains(b)) || text.iter().any(outside)
 }
 
-/// Whether it is a SET of only this setting, for the session or the next transaction.
+/// Whether it is a SET of only the setting `what`, for the session or the next transaction. A text with a comma, a quote or a
+/// comment does not count, and neither does one that names an isolation level.
 fn sets_one(text: &[u8], what: &str) -> bool {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b.is_ascii_whitespace() || b"_=;".contains(b);
     let isolation = mentions(text, b"ISOLATION");
@@ -116,6 +123,7 @@ pub fn skip_comments(text: &[u8]) -> &[u8] {
         let line = rest.starts_with(b"#")
             || rest.starts_with(b"--") && rest.get(2).is_some_and(u8::is_ascii_whitespace);
         let end = if let Some(inside) = rest.strip_prefix(b"/*") {
+            // The server executes the version comments `/*!` and `/*M!`. The 4 are the two markers of a plain comment.
             let plain = !matches!(inside.first(), Some(b'!' | b'M'));
             inside.windows(2).position(|w| w == b"*/").filter(|_| plain).map(|end| end + 4)
         } else if line {

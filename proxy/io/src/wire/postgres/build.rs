@@ -1,7 +1,7 @@
 //! Encoders for the messages that the relay writes.
 //!
-//! `postgres_protocol` has no backend messages. It takes names and SQL as UTF-8, and a client's may be in any encoding. It also
-//! writes only to a `BytesMut`, where each field costs two function calls.
+//! The crate `postgres_protocol` does not serve here. It has no backend messages. It takes names and SQL as UTF-8, and a client's
+//! may be in any encoding. It also writes only to a `BytesMut`, where each field costs two function calls.
 
 use super::message::Bind;
 use bytes::BufMut;
@@ -61,7 +61,9 @@ pub fn bind_as(out: &mut Vec<u8>, portal: &[u8], statement: &[u8], bind: &Bind, 
         shorts(out, &bind.formats, 0);
         out.put_u16(bind.values.len() as u16);
         bind.values.iter().for_each(|v| value(out, v.as_deref()));
-        // One format applies to all columns. Text is the same in both formats.
+
+        // If the client has listed a format for each column, the added ones get the text format. A single format applies to all
+        // columns, which does no harm: a value of type text is the same in both formats.
         shorts(out, &bind.results, if bind.results.len() > 1 { added_columns } else { 0 });
     });
 }

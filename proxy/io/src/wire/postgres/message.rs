@@ -171,6 +171,7 @@ fn binary_to_text(oid: u32, value: &[u8]) -> Option<Vec<u8>> {
         0 | 17 | 19 | 25 | 114 | 142 | 705 | 1042 | 1043 => return Some(value.to_vec()),
         // jsonb starts with its version.
         3802 => return value.strip_prefix(&[1]).map(<[u8]>::to_vec),
+        // bigint, smallint, integer, real, double precision and uuid.
         20 => i64::from_be_bytes(value.try_into().ok()?).to_string(),
         21 => i16::from_be_bytes(value.try_into().ok()?).to_string(),
         23 => i32::from_be_bytes(value.try_into().ok()?).to_string(),
@@ -234,7 +235,7 @@ pub fn row(body: &[u8]) -> Option<Vec<Option<&[u8]>>> {
     reader.0.is_empty().then_some(values)
 }
 
-/// Those values, owned.
+/// The values of a DataRow, owned. `None` is NULL.
 pub type Row = Vec<Option<Vec<u8>>>;
 pub type Rows = Vec<Row>;
 

@@ -57,7 +57,7 @@ impl Pending {
         self.sent.iter().filter(|tag| matches!(**tag, b'Q' | b'F' | b'S')).count()
     }
 
-    /// The client sent a message.
+    /// Records a message that the client has sent.
     pub fn sent(&mut self, tag: u8) {
         self.skipping &= tag != b'S';
         match tag {
@@ -72,7 +72,7 @@ impl Pending {
         }
     }
 
-    /// The server sent a message.
+    /// Removes what a message of the server completes.
     pub fn answered(&mut self, tag: u8) {
         match tag {
             b'1' => self.pop(b'P'),
@@ -104,16 +104,19 @@ impl Pending {
         }
     }
 
+    /// Removes the oldest message if it has this tag. The replies inside a Query leave the Query in place.
     fn pop(&mut self, tag: u8) {
         if self.sent.front() == Some(&tag) {
             self.sent.pop_front();
         }
     }
 
-    /// After an error in the extended protocol everything up to the Sync is skipped.
+    /// Removes the messages that an error makes the server skip. In the extended protocol, that is everything up to
+    /// the next Sync.
     fn skip_to_sync(&mut self) {
         self.copying = false;
-        // That includes a Query. An error of the Query itself skips nothing.
+
+        // The server then skips a Query too. An error of a Query itself skips nothing.
         let is_extended = self.sent.front().is_some_and(|tag| b"PBDEC".contains(tag));
         let ends_skip: &[u8] = if is_extended { b"S" } else { b"QFS" };
         while self.sent.front().is_some_and(|tag| !ends_skip.contains(tag)) {
@@ -121,10 +124,11 @@ impl Pending {
         }
     }
 
-    /// COPY FROM in the extended protocol: Syncs between the Execute and the end of the rows are ignored.
+    /// The server has begun a COPY FROM. The oldest message is its Query or Execute, and the client may have sent the
+    /// end of the rows already.
     fn copy_in(&mut self) {
         if self.sent.front() == Some(&b'Q') {
-            // The end of the rows may have been sent already.
+            // Remove the end of the rows, which gets no reply of its own.
             let ended = self.sent.iter().position(|t| matches!(t, b'c' | b'f'));
             if let Some(at) = ended {
                 self.sent.remove(at);
@@ -132,6 +136,8 @@ impl Pending {
             self.copying = ended.is_none();
             return;
         }
+
+        // In the extended protocol, the server also ignores each Sync between the Execute and the end of the rows.
         let ended = self.sent.iter().position(|t| matches!(t, b'c' | b'f'));
         let until = ended.unwrap_or(self.sent.len());
         let kept: VecDeque<u8> = self

@@ -24,7 +24,8 @@ fn format_of(formats: &[u16], column: usize) -> u16 {
     formats.get(column).or(formats.first()).copied().unwrap_or(0)
 }
 
-/// Appends a portal's RowDescription, which is that of its `statement` with these formats.
+/// Appends a portal's RowDescription to `reply`. It is the RowDescription message of its `statement`, with these formats. `None`
+/// if that is malformed.
 pub fn describe_portal(statement: &[u8], formats: &[u16], reply: &mut Vec<u8>) -> Option<()> {
     let (head, mut rest) = statement.split_at_checked(HEADER + size_of::<u16>())?;
     reply.extend_from_slice(head);
@@ -39,10 +40,11 @@ pub fn describe_portal(statement: &[u8], formats: &[u16], reply: &mut Vec<u8>) -
     Some(())
 }
 
-/// Appends the DataRow with the fields of the records in this `body`.
+/// Appends to `reply` a DataRow with the fields of the records in the DataRow with this `body`. `None` if that is malformed.
 pub fn unwrap_row(body: &[u8], formats: &[u16], reply: &mut Vec<u8>) -> Option<()> {
     let mut values = Vec::new();
     for (column, record) in row(body)?.into_iter().enumerate() {
+        // Format 0 is text, in which a record is `(field)`. In binary format the field has a length, which is -1 for NULL.
         values.push(if format_of(formats, column) == 0 {
             text_field(record?.strip_prefix(b"(")?.strip_suffix(b")")?)
         } else {

@@ -43,6 +43,7 @@ pub fn result_columns(body: &[u8]) -> Option<Vec<ResultColumn>> {
 /// Whether these replies have a row, an empty result or a new cursor.
 pub fn has_result(bytes: &[u8]) -> bool {
     messages(bytes).any(|(tag, frame)| match tag {
+        // A DataRow or CopyData. `C` is a CommandComplete.
         b'D' | b'd' => true,
         b'C' => [&b"SELECT"[..], b"DECLARE"].iter().any(|command| frame[HEADER..].starts_with(command)),
         _ => false,
@@ -79,6 +80,8 @@ pub fn result_sets(bytes: &[u8]) -> Vec<ResultSet<'_>> {
         }
         previous = tag;
     }
+
+    // The bytes end inside a result.
     if columns.is_some() || !rows.is_empty() {
         sets.push(ResultSet { columns, rows: None });
     }

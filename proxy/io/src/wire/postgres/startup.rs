@@ -81,6 +81,7 @@ pub fn read(packet: &[u8]) -> Option<First> {
         CANCEL => Some(First::Cancel),
         80_877_103 if packet.len() == 8 => Some(First::Tls),
         80_877_104 if packet.len() == 8 => Some(First::Gss),
+        // The high half is the major version of the protocol. Names and values follow, up to an empty name.
         version if version >> 16 == 3 => {
             let mut parameters = Vec::new();
             loop {
