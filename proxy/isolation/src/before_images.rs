@@ -1,18 +1,29 @@
 //! Finds the before images with which the server can answer a read, as if the undecided transactions had not committed locally.
 //!
+//! An *undecided* branch has committed locally, but its global transaction may still roll back. For example, one has changed a
+//! stock from 50 to 49. A read at `read_committed` must return 50, so it runs with the row's before image in place of the row.
+//! The read then *hides* that change.
+//!
 //! An image is a row's committed version only while its branch holds the row's global lock. So the read's snapshot must lie within
 //! that time, and a session takes these steps:
 //!
 //! 1. [`CommittedRead::guess`] asks the leader what is undecided, and finds the rows that concern the read.
-//! 2. The session *pins* its snapshot, without running the read.
+//! 2. The session *pins* its snapshot: it has the server take the snapshot, without running the read.
 //! 3. [`CommittedRead::confirms`] asks again. If a branch that concerns the read has begun or ended meanwhile, it starts over.
 //! 4. The read runs once, however long it takes, with each table [replaced](Guess::replacements) by its committed rows.
 //!
 //! A MySQL transaction at REPEATABLE READ has its snapshot already, so [`CommittedRead::in_snapshot`] replaces the first three steps.
+//! Its `KeptSnapshot` says when that snapshot was taken, and which branches its earlier reads have hidden.
 //!
-//! An *undecided* branch has committed locally, but its global transaction may still roll back. The *view* is the proxy's copy of
-//! the global locks, and a `Moment` is a time on its clock. A *suspect* is a branch that the read may have seen, together with
-//! its undo record. A read *hides* a change when it shows the before image in its place.
+//! The other terms are those of `examine`:
+//!
+//! * The *view* is the proxy's copy of the global locks. A `Moment` is a time on its clock, and a `Window` is two moments between
+//!   which a snapshot was taken. The view has a *gap* if it has missed a part of the window, as in an election.
+//! * A `Question` asks the view for the branches that such a snapshot may include. It has a *part* for each use of a table.
+//! * A *suspect* is one of those branches, together with its undo record. An `Effect` is what it did to one row.
+//! * A change *concerns* the read unless there is a *proof* that it cannot affect the result (`proof`).
+//!
+//! `planted` is true only in test builds, which plant a bug to show that the tests find it.
 
 use crate::{
     examine::{Depth, PartKeys, Question, Suspect, Unknown, confirmed_suspects},
@@ -74,14 +85,16 @@ impl NoImages {
 /// A plain read at `read_committed`.
 pub struct CommittedRead<'a> {
     pub undecided: &'a UndecidedRows,
+    /// The tables that it reads, with its conditions and columns.
     pub uses: &'a TableUses,
+    /// The values of this run, for those conditions.
     pub constants: &'a dyn Constants,
     pub reader: Reader,
-    /// A moment from when the read arrived.
+    /// The moment at which the read arrived.
     pub arrived: Moment,
 }
 
-/// The rows to replace, if the snapshot is taken before anything else happens to them.
+/// The rows to replace. The guess holds if the snapshot is taken before anything else happens to them.
 #[derive(Default)]
 pub struct Guess {
     /// The moment from before the guess. The snapshot is taken after it.
@@ -100,6 +113,7 @@ pub struct Guess {
 
 /// What becomes of a row that concerns a read.
 enum Treatment {
+    /// The read gets its before image.
     Replace,
     /// The snapshot has the reader's own version.
     Keep,
@@ -131,7 +145,7 @@ pub fn pin_deadline(lock_wait: Duration) -> Instant {
 }
 
 impl CommittedRead<'_> {
-    /// Step 1. It fails if the read's rows have not been quiet for a moment by the `deadline`.
+    /// Step 1. It tries again while branches that may concern the read end during the lookup, and fails at the `deadline`.
     pub async fn guess(&self, deadline: Instant) -> Result<Guess, NoImages> {
         const PAUSE: Duration = Duration::from_millis(1);
         while Instant::now() < deadline {
@@ -149,13 +163,14 @@ impl CommittedRead<'_> {
         Err(NoImages("global transactions kept changing its rows"))
     }
 
-    /// Step 3, once the snapshot is pinned.
+    /// Step 3, once the snapshot is pinned: whether the same branches concern the read, and none has ended since the guess.
     pub async fn confirms(&self, guess: &Guess) -> bool {
         planted(Bug::UnconfirmedImages)
             || matches!(self.look(guess.since).await, Ok(Some(again)) if again.branches == guess.branches)
     }
 
-    /// The client gets the result of step 4.
+    /// Records that the client gets the result of step 4. The changes that it hides replace those of its earlier
+    /// reads of these rows.
     pub fn answered(&self, guess: Guess) {
         self.undecided.metrics().reads_from_images.inc();
         self.undecided.stale_rows().forget_read(self.reader, self.uses, self.constants);
@@ -189,12 +204,15 @@ impl CommittedRead<'_> {
         if may_tell { Ok(unsure) } else { Err(NoImages::UNSURE) }
     }
 
-    /// The rows to replace in a snapshot that has been taken. Their transactions then stay hidden in it.
+    /// The rows to replace in a snapshot that has been taken. The transactions that have changed them must stay hidden in it, so
+    /// this also returns the `snapshot` with their branches added.
     pub async fn in_snapshot(&self, snapshot: &KeptSnapshot) -> Result<(Guess, KeptSnapshot), NoImages> {
-        // A transaction may commit between the two questions, so the one for all tables comes first.
+        // `siblings` will be the other branches of the hidden transactions, in any table. A transaction may commit between this
+        // question and the one for the read's rows, so this one comes first.
         let window = snapshot.window();
         let mut siblings = self.branches_in(window).await?;
 
+        // A row's oldest change has the image to show, if the snapshot certainly lies within the time of its global lock.
         let treatment = |key: &LockKey, versions: &[Version<'_>]| match () {
             () if snapshot.changed.contains(key) => Treatment::Keep,
             () if snapshot.has_images_of(&versions[0].suspect.seen) => Treatment::Replace,
@@ -202,7 +220,7 @@ impl CommittedRead<'_> {
         };
         let guess = self.rows_in(window, snapshot, &treatment).await?.ok_or(NoImages::UNSURE)?;
 
-        // The view forgets a transaction when it commits, so the snapshot keeps all its branches.
+        // The view forgets a transaction when it commits, so the snapshot keeps all its branches, with their undo records.
         let mut hiding = snapshot.clone();
         siblings.retain(|seen| {
             guess.writers.contains(&seen.branch.xid)
@@ -227,6 +245,7 @@ impl CommittedRead<'_> {
 
     /// The undecided rows that concern the read. `None` if a branch that may concern it has ended after `since`.
     async fn look(&self, since: Moment) -> Result<Option<Guess>, NoImages> {
+        // No snapshot is pinned yet, so an image is certain only while all changes of its row are still undecided.
         let treatment = |_: &LockKey, versions: &[Version<'_>]| match versions
             .iter()
             .all(|version| version.suspect.seen.state == BranchState::Undecided)
@@ -269,16 +288,20 @@ impl CommittedRead<'_> {
         }
         suspects.retain(|suspect| !snapshot.lacks(&suspect.seen));
         suspects.sort_by_key(|suspect| suspect.seen.registered_at);
-        // Without a leader, another look would find the same.
+
+        // The result if a committed version is not known. `Ok(None)` makes the caller look again, but without a leader another
+        // look would find the same.
         let unknown =
             if self.undecided.coordinator().connected() { Ok(None) } else { Err(NoImages::NO_LEADER) };
 
-        // Find the rows for which a change has no proof.
+        // Find the rows for which a change has no proof. `concerned` has their canonical keys, by table.
         let mut concerned = BTreeMap::<&str, (&Arc<Entry>, BTreeSet<&Datum>)>::new();
         let conditions = Vec::from_iter(parts.iter().map(|part| part.condition(self.constants)));
         for suspect in &suspects {
             let is_active = suspect.seen.state == BranchState::Undecided
                 && suspect.seen.branch.status == TxStatus::Active;
+
+            // An active branch's record will stay unreadable. Any other branch is ending, so another look may no longer list it.
             let Some(record) = &suspect.record else {
                 return if is_active {
                     Err(NoImages("an undo record is too large or cannot be read"))
@@ -327,7 +350,9 @@ impl CommittedRead<'_> {
                 guess.writers.extend(versions.iter().map(|version| version.suspect.seen.branch.xid));
                 guess.rows.entry(entry.name.clone()).or_default().push(old_row(&versions)?);
                 guess.branches.extend(versions.iter().map(|version| version.suspect.seen.branch.id));
-                // One database, too, lets a change that begins after a read overtake it.
+
+                // Only a change from before the read counts as stale. A single database also lets a change that
+                // begins after a read overtake it.
                 let earlier =
                     versions.iter().filter(|version| version.suspect.seen.registered_at <= self.arrived);
                 guess.stale.extend(earlier.filter_map(|Version { suspect, index, .. }| {
@@ -345,6 +370,7 @@ fn versions_of<'s>(
     keys: &BTreeSet<&Datum>,
     suspects: &'s [Suspect],
 ) -> Result<BTreeMap<&'s Datum, Vec<Version<'s>>>, NoImages> {
+    // An image can stand in only for a row of a table with a key, and without row security, partitions or inheritance.
     let is_plain = !entry.has_row_security() && !entry.may_share_rows() && entry.heirs().is_empty();
     let shape = Shape::of(
         entry.table.as_ref().ok().filter(|table| is_plain && !table.is_keyless()).ok_or(NoImages::TABLE)?,
@@ -356,6 +382,8 @@ fn versions_of<'s>(
             if !entry.is(then) || !keys.contains(&effect.row.canonical) {
                 continue;
             }
+
+            // `then` is the table's definition as the undo record has it.
             if **then != shape {
                 return Err(NoImages("its table was altered after the change"));
             }
@@ -371,6 +399,8 @@ fn old_row(versions: &[Version<'_>]) -> Result<OldRow, NoImages> {
     if versions.iter().any(|version| version.effect.is_counter_update) {
         return Err(NoImages("a counter has undecided updates"));
     }
+
+    // Two branches have the same moment if the view has learned of them together.
     if matches!(versions, [first, second, ..] if first.suspect.seen.registered_at == second.suspect.seen.registered_at)
     {
         return Err(NoImages("the proxy does not know which of a row's changes was the first"));

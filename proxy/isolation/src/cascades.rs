@@ -3,6 +3,9 @@
 //! For example, `DELETE FROM orders WHERE id = 1` also deletes that order's lines. If one of them has an undecided change, the DELETE
 //! would lock it in the database and keep its undo from running. This costs a query, so it is done only for the tables in which other
 //! transactions have undecided rows.
+//!
+//! An `Intent` says what a statement does with its rows, and a `Reference` is a foreign key as its parent table sees it. A
+//! *holder* is a global transaction with a global lock in a table.
 
 use super::undecided::UndecidedRows;
 use atone_protocol::Xid;
@@ -22,7 +25,7 @@ pub struct Cascade {
     pub child: Arc<Entry>,
     /// What happens to those rows.
     pub intent: Intent,
-    /// The first one references the written table.
+    /// The foreign keys of the chain. The first one references the written table.
     keys: Vec<Reference>,
 }
 
@@ -71,6 +74,7 @@ impl Cascading<'_> {
         undecided: &UndecidedRows,
         child_of: impl Fn(Reference) -> F,
     ) -> Vec<Cascade> {
+        // Search breadth first. The first entry is the write itself, with no keys, and is dropped at the end.
         let mut all = vec![Cascade { child: self.table.clone(), intent: self.intent, keys: Vec::new() }];
         let mut next = 0;
         while next < all.len() && all.len() < MAX_CASCADES {
@@ -89,6 +93,8 @@ impl Cascading<'_> {
             for key in parent.child.cascades.iter().filter(|key| write.sets_off(key)) {
                 // If the lookup fails, the check at the commit finds those rows.
                 let Some(child) = child_of(key.clone()).await else { continue };
+
+                // Only ON DELETE CASCADE deletes the child. Every other action updates the child's foreign key.
                 let intent = if parent.intent == Intent::Delete && !key.sets_null {
                     Intent::Delete
                 } else {

@@ -31,6 +31,7 @@ pub enum Users {
 
 /// Keeps tables closed until it is dropped. The table [`atone_protocol::FENCE`] stands for the whole database.
 pub struct Closure {
+    /// The request from which each drain is made. A task holds a copy of it, which is what closes the tables.
     reservation: Reservation,
     /// When the tables open again. `None`: only when the closure is dropped.
     reopens: watch::Sender<Option<Instant>>,
@@ -90,7 +91,8 @@ impl Closure {
         Self { reservation, reopens }
     }
 
-    /// Waits for the present users of some of its tables. After `wait`, a global lock is an error, and any other user is passed.
+    /// Waits for the present users of some of its tables. When `wait` has passed, a remaining global lock is an error, but any
+    /// other user is ignored. Without a coordinator it returns at once.
     pub async fn drain<'t>(
         &self,
         tables: impl IntoIterator<Item = &'t str>,
@@ -101,6 +103,8 @@ impl Closure {
         if !waiting.coordinator.connected() {
             return Ok(());
         }
+
+        // The mode of the fence keys tells the leader whom to wait for.
         let (keys, shared) = match users {
             Users::Open => (Vec::new(), fence_keys(tables)),
             Users::All => (fence_keys(tables), Vec::new()),
@@ -109,7 +113,7 @@ impl Closure {
         waiting.coordinator.reserve(waiting.request.clone()).await.map(drop)
     }
 
-    /// Opens the tables early. The proxies still learn when the closure is dropped.
+    /// Opens the tables after this time, even if the closure still exists. The proxies still learn when it is dropped.
     pub fn reopen_in(&self, time: Duration) {
         self.reopens.send_replace(Some(Instant::now() + time));
     }
@@ -123,7 +127,7 @@ fn fence_keys<'t>(tables: impl IntoIterator<Item = &'t str>) -> Vec<LockKey> {
     tables.into_iter().map(|table| LockKey::fence(table, false)).collect()
 }
 
-/// Renews a closure until its sender is dropped.
+/// Renews a closure's reservation until the time in `reopens` has come, or the closure is dropped.
 async fn keep(reservation: Reservation, mut reopens: watch::Receiver<Option<Instant>>) {
     loop {
         let renewal = Instant::now() + RENEW;
@@ -131,14 +135,21 @@ async fn keep(reservation: Reservation, mut reopens: watch::Receiver<Option<Inst
         match tokio::time::timeout_at(until.map_or(renewal, |until| until.min(renewal)), reopens.changed())
             .await
         {
+            // The time has been changed.
             Ok(Ok(())) => {}
+            // The closure has been dropped. Dropping the reservation releases it.
             Ok(Err(_)) => return,
+            // The renewal is due first.
             Err(_) if until.is_none_or(|until| until > renewal) => reservation.hold(),
+            // It is time to reopen.
             Err(_) => break,
         }
     }
+
+    // Open the tables, and wait until the closure is dropped.
     reservation.release();
     while reopens.changed().await.is_ok() {}
-    // The tables close and open once more, which tells the proxies that the DDL has ended.
+
+    // The tables close and, as the reservation is dropped, open once more. That tells the proxies that the DDL has ended.
     reservation.hold();
 }

@@ -4,10 +4,14 @@
 //!
 //! 1. It *closes* its tables (`super::closure`): global transactions that do not use them yet must wait.
 //! 2. It *drains* them: it waits for their present users.
-//! 3. Unless it is additive, it raises a *fence* (`super::fence`), which keeps global locks out of those tables while it runs.
+//! 3. Unless it is *additive*, which means that undo records stay usable, it raises a *fence* (`super::fence`). That keeps global
+//!    locks out of those tables while it runs. DDL that runs *online* instead opens its tables again soon after it has started.
 //!
-//! A statement's *reach* is the set of tables that it may write. `DdlWatch` is the other side: it tells a session which closed
-//! tables its statement names, and clears the catalog cache after DDL.
+//! A statement's *reach* is the set of tables that it may write. A `FenceSite` has the DDL's reach, its database and its session.
+//!
+//! `DdlWatch` is the other side: it tells a session which closed tables its statement names, and clears the catalog cache after
+//! DDL. The statement then waits for each table's *fence key*, the lock key that stands for the whole table. A local transaction
+//! that may already use a closed table *enters* it instead: it goes on, and the DDL waits for it.
 
 use super::{
     closure::{Closure, OPTIONAL_WAIT, Users},
@@ -32,14 +36,14 @@ use std::{
 
 /// How long the tables of online DDL stay closed after it has started. It gets its lock meanwhile, and often ends.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// The pause after a transaction without a reservation was found behind the fence.
+/// The pause before the next drain, if the fence has met a global lock all the same. Its holder had no reservation to wait for.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// After a call whose DDL has changed no table, its routine does not queue for this long.
 const ROUTINE_QUEUE_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_QUEUED_ROUTINES: usize = 1_000;
 /// No table has this name. Its closure tells the other proxies of DDL that has closed no table, such as CREATE TABLE.
 const NAMES: &str = "atone.atone_names";
-/// A statement without one of these words does not wait for a closed database, such as a COMMIT or a control function.
+/// A statement waits for a closed database only if it has one of these words. So a COMMIT or a control function does not.
 const USING_TABLES: [&str; 7] = ["FROM", "INTO", "INSERT", "UPDATE", "REPLACE", "CALL", "EXECUTE"];
 
 /// DDL from when it closes its tables until it has ended.
@@ -58,7 +62,7 @@ impl QueuedDdl {
         Self { site, children, fence: None, closure }
     }
 
-    /// Waits until the holders of its tables have committed or been undone.
+    /// Waits until the transactions with global locks in its tables have committed or been undone.
     #[dyn_future]
     pub async fn drain(&self, wait: Duration) -> Result<(), CallError> {
         self.closure.drain(tables_of(&self.site.reach), Users::All, wait).await
@@ -74,7 +78,7 @@ impl QueuedDdl {
         }
     }
 
-    /// The statement starts, and others may write while it runs.
+    /// Call this when online DDL starts. Its tables open again after `HEAD_START`, so that others may write while it runs.
     pub fn run_online(&self) {
         self.closure.reopen_in(HEAD_START);
     }
@@ -91,6 +95,8 @@ impl QueuedDdl {
         while self.closure.is_closed() {
             tokio::time::sleep(HEAD_START).await;
             let blocked = is_blocked().await;
+
+            // A statement that has been blocked must be found running twice in a row, so that it gets a whole head start.
             if !blocked && !was_blocked {
                 self.closure.reopen_in(Duration::ZERO);
             }
@@ -98,7 +104,8 @@ impl QueuedDdl {
         }
     }
 
-    /// Drains the tables and raises the fence.
+    /// Drains the tables and raises the fence, within `wait`. `interrupt` stops the statement if it loses its fence. `victim`
+    /// says who fails in a deadlock between it and a transaction that waits at the fence.
     pub async fn fence(
         &mut self,
         wait: Duration,
@@ -114,6 +121,8 @@ impl QueuedDdl {
                     self.fence = Some(self.site.clone().keep_raised(holder, interrupt, victim));
                     return Ok(());
                 }
+
+                // A blocked rollback keeps its locks until an operator acts, so waiting for it is pointless.
                 Err(CallError::Refused(Refusal::Conflict { holder_status, .. }))
                     if holder_status != TxStatus::Blocked && !left().is_zero() =>
                 {
@@ -209,7 +218,8 @@ impl DdlWatch {
         }
     }
 
-    /// Whether a call of this routine queues for its DDL. One that is called often and seldom runs it would stall its tables.
+    /// Whether this call of a routine with DDL should queue like DDL. A routine that is called often, but seldom runs its DDL,
+    /// would stall its tables. So it queues only once in `ROUTINE_QUEUE_INTERVAL`, unless `tables_changed` is called meanwhile.
     pub fn routine_queues(&self, oid: u32) -> bool {
         let has_queued_lately =
             self.routines_queued_at.get(&oid).is_some_and(|since| since.elapsed() < ROUTINE_QUEUE_INTERVAL);
@@ -235,6 +245,8 @@ impl DdlWatch {
     /// A number that changes when any proxy has announced DDL.
     pub fn announcements(&self) -> u64 {
         self.refresh();
+
+        // While `NAMES` is closed, DDL is being announced, so nothing that was cached can be trusted.
         if !self.closed.is_empty() && self.closed.list().contains_key(NAMES) {
             self.backend.forget_tables();
             self.announcements.fetch_add(1, Ordering::Relaxed);
@@ -294,6 +306,7 @@ pub fn keys_to_await(
     keys(earlier)
 }
 
+/// Whether the text has this word as a whole, in any case. Strings and comments count too.
 fn has_word(text: &[u8], word: &str) -> bool {
     let continues =
         |byte: Option<&u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_');

@@ -16,6 +16,12 @@
 //!
 //! A session is *bound* while it works for a global transaction. A *reservation* is its place in the coordinator's queue for a
 //! global lock. A statement's *gate* (`interrupt`) makes sure that an interrupt hits no other statement.
+//!
+//! The database knows only connections, so the coordinator also asks for *bindings*: the global transaction of a connection that
+//! blocks others. A prepared XA branch has no connection. A made-up number stands for it in the place of a connection id.
+//!
+//! In `watch`, the statements that have run for `WAIT_THRESHOLD` are the *long* ones, and a wait is a pair of the waiting
+//! connection and its blocker.
 
 use super::cancels::Cancels;
 use super::interrupt::{InterruptGate, InterruptOutcome};
@@ -226,6 +232,7 @@ impl DeadlockMonitor {
     /// Runs forever. The database is queried only while some statement runs long.
     #[dyn_future]
     pub async fn watch(self: Arc<Self>, backend: Arc<Backend>) {
+        // `before` has the connections with long statements at the previous query.
         let mut before = BTreeSet::new();
         let mut pause = Duration::ZERO;
         loop {
@@ -248,11 +255,13 @@ impl DeadlockMonitor {
             self.state().reused = Some(BTreeSet::new());
             let waits = tokio::time::timeout(QUERY_TIMEOUT, self.waits(&backend)).await;
             let reused = self.state().reused.take().unwrap_or_default();
-            // With a queue on one row, the result grows with the square of its length.
+
+            // A slow query runs less often. With a queue on one row, its result grows with the square of the queue's length.
             let least_pause =
                 (begun.elapsed() * PAUSE_PER_QUERY_TIME).min(MAX_POLL_INTERVAL - WAIT_THRESHOLD);
             match waits.unwrap_or_else(|_| Err(BackendError::Timeout(self.resource.clone()))) {
                 Ok(mut waits) => {
+                    // A wait for a connection that has changed its transaction during the query may be stale.
                     waits.retain(|(_, blocker)| !reused.contains(blocker));
                     self.report_waits(&long, reachable(&long, &waits, all));
                 }
@@ -280,6 +289,8 @@ impl DeadlockMonitor {
         let mut prepared = BTreeMap::new();
         let long = self.state().long();
         for (connection, (xid, since)) in long {
+            // Only a statement that has run very long, and waits for no connection, is suspected of waiting for a
+            // prepared branch.
             let is_explained =
                 |(waiter, by): &(u64, u64)| *waiter == connection && RowLockWait::is_connection(*by);
             if since.elapsed() < PREPARED_THRESHOLD || waits.iter().any(is_explained) {
@@ -330,10 +341,12 @@ impl DeadlockMonitor {
         state.reported = reported;
     }
 
+    /// Reports that a connection waits for those in `by`. An empty list reports the end of its wait.
     fn send_wait(&self, session: u64, xid: Option<Xid>, by: Vec<u64>) {
         self.coordinator.report_row_wait(RowLockWait { resource: self.resource.clone(), session, xid, by });
     }
 
+    /// Reports a connection's global transaction. `None` takes an earlier report back.
     fn send_binding(&self, session: u64, xid: Option<Xid>) {
         self.coordinator.report_binding(Bound { resource: self.resource.clone(), session, xid });
     }
@@ -354,8 +367,8 @@ impl DeadlockMonitor {
         }
     }
 
-    /// Interrupts the victim, if the same statement is still running and still waits as the coordinator
-    /// believes.
+    /// Interrupts the victim, if the same statement is still running and still waits as the coordinator believes. The request's
+    /// `chain` has the victim's connection, the one that it waits for, and so on.
     async fn interrupt_if_waiting(&self, reported: Interrupt, backend: &Backend) {
         let Interrupt { xid, chain, cycle, .. } = reported;
         let Some(connection) = chain.first().copied() else { return };
@@ -432,12 +445,14 @@ pub async fn serve_requests(
 }
 
 impl State {
+    /// Whether there is nothing to watch: no statement is in the database, no reported wait is open, and nobody needs all waits.
     fn is_idle(&self) -> bool {
         self.running.values().all(|statement| statement.since.is_none())
             && self.reported.is_empty()
             && !self.watches_all()
     }
 
+    /// Whether the coordinator has lately asked for all waits, and a session of this proxy is still queued.
     fn watches_all(&self) -> bool {
         self.queued > 0 && self.asked_for_all.is_some_and(|at| at.elapsed() < WATCH_ALL_FOR)
     }

@@ -7,6 +7,9 @@
 //! The *view* is the proxy's copy of the global locks, and a *mark* is a time on its clock. A statement *reserves* the keys that
 //! it expects to lock before it runs (`reservations`). A lock key *shows* its value as text for operators, and the words of that
 //! text are compared with those of the server's message.
+//!
+//! For example, MySQL reports `Duplicate entry 'ann-7' for key 'email'`. The lock keys of the index `email` that show the words
+//! `ann` and `7` may then be the duplicate.
 
 use super::{
     examine::{Depth, Met, Part, PartKeys, Question, examine},
@@ -25,7 +28,7 @@ use atone_proxy_database::Entry;
 use atone_sql::table::{ColumnKind, Derived, Key, Storage, Table};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// MySQL and MariaDB cut a longer value in their message.
+/// MySQL and MariaDB cut off a value of more than this many bytes in their message, so its words cannot be compared.
 pub(crate) const MAX_SHOWN: usize = 60;
 /// PostgreSQL's types whose values a lock key shows as the server does.
 const SHOWN_ALIKE: [&str; 7] = ["int2", "int4", "int8", "text", "varchar", "bpchar", "uuid"];
@@ -42,7 +45,8 @@ pub struct Duplicate {
     words: Option<BTreeSet<String>>,
 }
 
-/// The runs of letters and digits in a text, in lower case. `None` if a collation might call it equal to a text with other words.
+/// The runs of letters and digits in a text, in lower case. `None` unless the text is printable ASCII without a backslash,
+/// because a collation might call any other text equal to one with other words.
 pub(crate) fn words_of(text: &str) -> Option<BTreeSet<String>> {
     if !text.bytes().all(|byte| (b' '..0x7f).contains(&byte) && byte != b'\\') {
         return None;
@@ -66,6 +70,9 @@ fn indexes<'t>(entry: &Entry, table: &'t Table) -> Vec<(&'t str, bool)> {
         });
         (key.name.as_str(), is_alike)
     };
+
+    // A *derived* index is on expressions or generated columns. It is *exact* if the proxy computes its values as the
+    // server does.
     let derived = |index: &'t Derived| {
         let is_exact = entry.is_exact_index(&index.name);
         let is_alike = index
@@ -124,7 +131,9 @@ impl Duplicate {
             columns: columns.as_deref(),
             ..Part::whole(&self.entry.name)
         }];
-        // The rows of a partition have its own name in an undo record.
+
+        // The images show whether a branch has changed the index's columns. They are not used if those columns are not known, or
+        // if the table has partitions, whose rows have the partition's name in an undo record. The lock keys alone then decide.
         let depth =
             if columns.is_some() && !self.entry.may_share_rows() { Depth::Images } else { Depth::Keys };
         let question =
@@ -140,6 +149,7 @@ impl KeyTest for Duplicate {
     fn may_be(&self, key: &LockKey) -> bool {
         let is_in_index = match &self.index {
             Some(index) => key.index() == index,
+            // Any unique index may be meant. An existence lock protects a referenced value, and belongs to none.
             None => !key.index().starts_with(EXISTENCE),
         };
         if !is_in_index {
@@ -147,8 +157,12 @@ impl KeyTest for Duplicate {
         }
         let shown = Some(key.shown()).filter(|shown| shown.len() <= MAX_SHOWN).and_then(words_of);
         match (&self.words, shown) {
+            // The statement has expected to store this very key.
             _ if self.reserved.contains(key) => true,
+            // The message has further words around the value.
             (Some(words), Some(shown)) => shown.is_subset(words),
+            // The words cannot be compared. If the statement has reserved keys of this index, it is one of those.
+            // Otherwise it may be any.
             (None, _) | (_, None) => self.reserved.is_empty(),
         }
     }

@@ -2,9 +2,12 @@
 //! lock check, and is relayed. Without it, every write is checked.
 //!
 //! A table is *enlisted* at the coordinator before a global transaction locks rows in it, so no other table can have global
-//! locks. The *lease* is the coordinator's promise that this proxy's list of those tables is complete for a short time. A write
-//! that runs under it is *unchecked*. A write *reaches* its own table and those that foreign keys connect it with
-//! (`Neighborhood`).
+//! locks. It *retires* from that list after an hour without one. The *lease* is the coordinator's promise that this proxy's list
+//! of those tables is complete for a short time. A write that is *admitted* under the lease runs *unchecked*. A write *reaches*
+//! its own table and those that foreign keys connect it with (`Neighborhood`).
+//!
+//! A table may be enlisted while an unchecked write on it still runs. That table is *busy*, and each renewal of the lease reports
+//! the busy tables. The first global write to a table waits until it is no longer busy.
 
 use atone_protocol::enlistment::{LEASE, Lease, LeaseRequest, RETIRE_AFTER, enlisted_name};
 use atone_proxy_coordinator_client::Client;
@@ -46,9 +49,9 @@ struct State {
     /// The coordinator's version of `tables`.
     version: u64,
     tables: BTreeSet<String>,
-    /// The number of unchecked statements that are running.
+    /// The number of unchecked statements that are running, by the tables that they reach.
     running: BTreeMap<Neighborhood, usize>,
-    /// Local writes since this was last reset.
+    /// The number of local writes since the last request for the lease.
     writes: u32,
 }
 
@@ -111,11 +114,14 @@ impl Enlistment {
         Some(Unchecked { enlistment: self.clone(), reach })
     }
 
-    /// Enlists a table before a global transaction locks rows in it. A failure is left to Register, which enlists too.
+    /// Enlists a table before a global transaction locks rows in it. The request is repeated after half the time in which the
+    /// table would retire. A failure is ignored, because the registration of the branch enlists its tables too.
     pub async fn enlist(&self, coordinator: &Client, resource: &str, table: &str) {
         let is_requested =
             |name: &str| self.requested.get(name).is_some_and(|at| at.elapsed() < RETIRE_AFTER / 2);
-        // Most names are in lower case already.
+
+        // An enlisted name is in lower case and has no schema. Most names are in lower case already, so this first
+        // try allocates nothing.
         if is_requested(&table[table.bytes().rposition(|byte| byte == b'.').map_or(0, |dot| dot + 1)..]) {
             return;
         }
@@ -178,6 +184,9 @@ impl Enlistment {
                     Ok(lease) => self.install(lease, asked),
                     Err(error) => {
                         tracing::debug!(resource, %error, "cannot renew the lease on the enlisted tables");
+
+                        // `holder` is this proxy's random id for the lease. It is refused while the end of its lease
+                        // is being logged.
                         if matches!(error, atone_proxy_coordinator_client::CallError::Refused(_)) {
                             holder = rand::random();
                         }
@@ -188,6 +197,7 @@ impl Enlistment {
         }
     }
 
+    /// Stores a granted lease. Its time counts from when it was `asked` for, so it ends here no later than at the coordinator.
     fn install(&self, Lease { version, tables }: Lease, asked: Instant) {
         let mut state = self.state();
         if version != state.version {

@@ -17,6 +17,13 @@
 //! The *view* is the proxy's copy of the global locks. A *window* is two moments on its clock between which the snapshot was
 //! taken. A *part* is one use of a table in the statement. A *suspect* is a listed branch with its undo record. A *split commit*
 //! is a committed transaction with several branches, of which a snapshot may include only some.
+//!
+//! A `Restricted` is a table with the statement's condition on it, and `Constants` gives the values of one run. `Changes` says
+//! which changes matter:
+//!
+//! * `Hiding`: those that have deleted or overwritten a row, and so may hide it from a write or locking read.
+//! * `Storable`: all whose values a reader may store, which leaves out only counter updates.
+//! * `Visible`: the storable ones, and split commits.
 
 #[cfg(test)]
 mod tests;
@@ -44,7 +51,9 @@ use std::{collections::BTreeSet, sync::Arc};
 pub struct Question<'a> {
     /// The statement's global transaction, whose own changes do not count.
     pub xid: Option<Xid>,
+    /// When its snapshot was taken.
     pub window: Window,
+    /// Which changes matter to it.
     pub changes: Changes,
     pub depth: Depth,
     pub parts: &'a [Part<'a>],
@@ -65,6 +74,7 @@ pub enum PartKeys<'a> {
     All,
     One(LockKey),
     Listed(&'a [LockKey]),
+    /// Those that pass a test, such as a comparison with the text of an error.
     Matching(&'a (dyn KeyTest + Sync)),
 }
 
@@ -88,7 +98,9 @@ pub struct Part<'a> {
     /// The columns whose changes matter. `None` stands for all.
     pub columns: Option<&'a [String]>,
     pub keys: PartKeys<'a>,
-    /// Of a locked table only the before images count, whatever the question's changes are.
+    /// Whether the statement locks the rows that it finds, or only consults them. If it locks them, only the before images count,
+    /// whatever the question's `changes` are: a row that matches after its change is locked, so the statement meets
+    /// its global lock.
     pub row_use: RowUse,
 }
 
@@ -129,6 +141,7 @@ impl Met {
 pub enum Unknown {
     /// The view has missed a part of the window, as in an election. Any row may have been changed and undone then.
     Gap,
+    /// No leader has answered, so the view may not be current.
     NoLeader(CallError),
 }
 
@@ -162,12 +175,14 @@ pub enum Freshness {
 
 /// The view and the undo records. Unit tests supply their own.
 pub trait Branches: Sync {
+    /// The branches that the view lists for this question.
     fn seen(
         &self,
         question: &Question<'_>,
         freshness: Freshness,
     ) -> impl Future<Output = Result<Seen, CallError>> + Send;
 
+    /// What is known of the undo record of each of these branches, in their order.
     fn images(&self, branches: &[UndecidedBranch]) -> impl Future<Output = Vec<Images>> + Send;
 }
 
@@ -177,8 +192,10 @@ impl Branches for UndecidedRows {
         let look = |view: &Database| view.seen_in(window, xid, changes, &parts.iter().map(Part::row_set));
         let tables = || question.tables();
         let seen = if freshness == Freshness::Decisions {
+            // Only a round trip to the leader shows that the view has every release.
             Box::pin(self.view().read_confirmed(look)).await?
         } else if window.until == Moment::FUTURE {
+            // The window is still open, so the view must be current now. `None` means that these tables have no global locks.
             self.look(tables, look).await?.unwrap_or(Seen::Branches(Vec::new()))
         } else {
             // The view was current at the end of the window.
@@ -196,7 +213,8 @@ impl Branches for UndecidedRows {
     }
 }
 
-/// Finds the undecided rows that a statement has met. It skips the `harmless` branches, and adds those whose images prove them so.
+/// Finds the undecided rows that a statement has met. It skips the branches in `harmless`, and adds to that set each branch whose
+/// images prove it harmless. A later question of the same statement then need not look at them.
 pub async fn examine(
     source: &impl Branches,
     constants: &dyn Constants,
@@ -260,8 +278,8 @@ pub(crate) async fn examine_read(
     }
 }
 
-/// The error of a question that is not worth asking, since no coordinator has answered for a while. Tables that have never had a
-/// global lock need none.
+/// An error if the question needs a leader, and no coordinator has answered for a while. It is then not worth asking. A replica
+/// needs no leader, and neither does a question without tables, or about tables that have never had a global lock.
 async fn outage(undecided: &UndecidedRows, question: &Question<'_>) -> Option<CallError> {
     let needs_leader = undecided.coordinator().is_in_outage()
         && !undecided.backend.is_read_only()
@@ -334,10 +352,14 @@ impl Suspect {
     }
 }
 
-/// Adds their records to these branches.
+/// Step 2: adds their undo records to these branches, and drops those whose rows nobody can have seen.
 ///
-/// A record is missing before its branch's local commit, and is deleted after the decision. So the leader is asked about such a
-/// branch. If it is still active, nobody has seen its rows. If it has committed, they stay. Otherwise any of them counts.
+/// A record is missing before its branch's local commit, and again after the decision. So the leader is asked about
+/// such a branch:
+///
+/// * If it is still active, it has not committed locally, and is dropped.
+/// * If it has committed, the view no longer lists it. Its rows stay, so it is dropped too.
+/// * Otherwise it becomes a suspect without a record, and any of its rows counts.
 async fn with_records(
     source: &impl Branches,
     question: &Question<'_>,
@@ -397,11 +419,14 @@ impl<'a> Part<'a> {
     /// Whether a table of an undo record may be this one. A record has the name that its statement gave, so on PostgreSQL any table
     /// with the same columns may be a partition of this one.
     pub(crate) fn is(&self, shape: &Shape) -> bool {
+        // Without this table's definition, any table of PostgreSQL may be one of its partitions.
         if self.conditions.is_none()
             && shape.columns.iter().any(|column| matches!(column.kind, ColumnKind::Postgres(_)))
         {
             return true;
         }
+
+        // With the definition, a partition or parent must have only columns that this table has.
         if let Some(Restricted { entry, .. }) = self.conditions
             && let Ok(table) = &entry.table
             && entry.may_share_rows()
@@ -442,7 +467,9 @@ impl<'a> Part<'a> {
     /// The suspects' rows of this table that the statement may depend on.
     fn rows_met(&self, constants: &dyn Constants, changes: Changes, suspects: &[Suspect]) -> Vec<MetRow> {
         let condition = self.condition(constants);
-        // A table that inherits from the statement's has a key of its own.
+
+        // A row's lock key needs the definition of this very table. A table that inherits from the statement's has a key of its
+        // own. Without the definition, one key of the branch stands for all its rows.
         let table = self.conditions.filter(|rows| rows.entry.name == self.table).and_then(Restricted::table);
         let mut rows = Vec::new();
         for suspect in suspects {

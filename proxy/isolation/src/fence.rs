@@ -6,6 +6,9 @@
 //! A fence is held by a global transaction that writes nothing. It therefore survives a leader change,
 //! operators can see and end it, and it times out if its proxy dies. For a long statement, a new transaction
 //! regularly takes over.
+//!
+//! That transaction registers a *fence key* for each table, which is a lock key that stands for the whole table. The statement's
+//! *reach* has the tables that it may write and those that their rows may reference, or is the whole database.
 
 use super::{
     deadlock::DeadlockMonitor,
@@ -69,7 +72,7 @@ impl Fence {
 }
 
 impl FenceSite {
-    /// Raises the fence, and lifts it again unless the current holders finish soon.
+    /// Raises the fence, and lifts it again unless the global transactions with locks in its tables finish within `DRAIN`.
     pub(crate) async fn try_raise(&self, wait: Duration) -> Result<Holder, CallError> {
         let holder = self.take(wait).await?;
         let free = self.await_free(wait.min(DRAIN)).await;
@@ -109,6 +112,7 @@ impl FenceSite {
         victim: Victim,
     ) {
         loop {
+            // If the statement may be the victim, the deadlock monitor watches it as one of the fence's transaction.
             let _running = (victim == Victim::Statement)
                 .then(|| self.monitor.begin(self.session, holder.0, gate.clone()));
             if timeout(RENEW, &mut lift).await.is_ok() {
@@ -118,6 +122,9 @@ impl FenceSite {
             match self.take(Duration::ZERO).await {
                 Ok(next) => {
                     let former = std::mem::replace(&mut holder, next);
+
+                    // The fence has had no gap if its former transaction is still active. If the status cannot be
+                    // read, that is assumed.
                     let stood = self.coordinator.status(former.0).await;
                     self.release(former).await;
                     if !matches!(stood, Ok(Some((TxStatus::Active, _))) | Err(_)) {

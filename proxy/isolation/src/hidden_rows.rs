@@ -1,8 +1,15 @@
 //! Finds the rows that undecided branches *hide* from a statement: their before image meets its condition, and a branch has
-//! changed or deleted them. One database would still show those rows, and make the statement wait for them.
+//! changed or deleted them. In a single database that change would be uncommitted, so the statement would see those
+//! rows and wait.
 //!
-//! For example, a branch has set order 1 from `open` to `void`. That hides the order from `UPDATE … WHERE state = 'open'`. The
-//! *view* is the proxy's copy of the global locks, and a `Moment` is a time on its clock.
+//! For example, a branch has set order 1 from `open` to `void`. That hides the order from `UPDATE … WHERE state = 'open'`.
+//!
+//! `TableUses` has a statement's tables with its conditions on them. The *searched* ones are those in which it chooses rows. The
+//! methods here put a `Question` about them to `examine`, whose answer `Met` lists the changed rows that the statement may depend
+//! on. The *view* is the proxy's copy of the global locks, and a `Moment` is a time on its clock. What only *seems* so comes from
+//! a view that may be late.
+//!
+//! `planted` is true only in test builds, which plant a bug to show that the tests find it.
 
 use super::{
     examine::{Depth, Evidence, Met, MetRow, Part, Question, examine},
@@ -35,6 +42,7 @@ pub(crate) struct Hidden {
 }
 
 impl Hidden {
+    /// Sorts the rows that a statement has met into those that are still undecided, and the branches that have ended.
     pub(crate) fn among(rows: Vec<MetRow>) -> Self {
         let mut hidden =
             Self { has_all_keys: rows.iter().all(|row| row.evidence == Evidence::Images), ..Self::default() };
@@ -51,14 +59,16 @@ impl Hidden {
 }
 
 impl TableUses {
-    /// Whether an undecided row of its tables meets its conditions as that row is now. `None` if there is no such row, or if that is not known.
+    /// Whether the after image of an undecided row meets the statement's conditions. `None` if its tables have no such image, or
+    /// if the proxy cannot evaluate the conditions.
     pub(crate) async fn meet_undecided(
         &self,
         undecided: &UndecidedRows,
         constants: &dyn Constants,
     ) -> Option<bool> {
         let tables = self.restricted().map(|table| table.entry.name.clone()).collect();
-        // The answer only decides whether a large write closes its tables first.
+
+        // An error is dropped, because the answer only decides whether a large write closes its tables first.
         let listed = undecided.list(None, Scope::Tables(tables), 1).await.ok()?;
         let records = undecided.images(&listed).await;
         let mut matches = Vec::new();
@@ -74,10 +84,13 @@ impl TableUses {
                 matches.extend(own.map(|(shape, image)| condition.matches(shape, image)).max());
             }
         }
+
+        // `Match` is ordered as no, perhaps, yes. So one row that matches decides.
         matches.into_iter().max().filter(|found| *found != Match::Perhaps).map(|found| found == Match::Yes)
     }
 
-    /// The rows that transactions other than `xid` have hidden from the statement at any time since a moment.
+    /// The rows that transactions other than `xid` have hidden from the statement at any time since a moment. It skips the
+    /// branches in `harmless`, and adds those that it proves harmless.
     pub(crate) async fn hidden(
         &self,
         undecided: &UndecidedRows,

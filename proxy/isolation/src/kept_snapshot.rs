@@ -1,14 +1,23 @@
 //! The snapshot of a MySQL transaction at REPEATABLE READ, which keeps an undecided change even after its undo.
 //!
-//! The snapshot was taken within a window. A branch that held its global locks throughout that window has the committed rows of that
-//! time as its before images, so those can answer a read. They must then answer all later reads too, also after the branch has
-//! committed, or the reads would not repeat. Only the transaction's own change of a row ends that.
+//! For example, a branch changes a stock from 50 to 49, the transaction takes its snapshot, and the branch is undone. The
+//! snapshot goes on showing 49, which was never committed. So each read must *hide* that change: it is answered from the before
+//! image (`before_images`).
 //!
-//! Of a branch that came or went within the window, only the snapshot itself can tell. A branch commits its undo record with its
-//! rows, and its undo ends that record. So the snapshot has the branch's changes if, and only if, it has that record.
+//! The *view* is the proxy's copy of the global locks, and a *moment* is a time on its clock. The proxy does not know the exact
+//! moment of the snapshot, but only a *window* between two moments. There are two ways to know that a branch's before images are
+//! the committed rows of the snapshot:
 //!
-//! The *view* is the proxy's copy of the global locks. A *moment* is a time on its clock, and a *window* is the time between two
-//! of them. A read *hides* a change when it is answered from that change's before image (`before_images`).
+//! * The branch held its global locks throughout the window.
+//! * The branch came or went within the window, but the snapshot has its undo record. A branch commits that record with its rows,
+//!   and its undo ends the record. So the snapshot has the branch's changes if, and only if, it has that record.
+//!
+//! Once images have answered a read, they must answer all later reads too, also after the branch has committed, or the reads
+//! would not repeat. Only the transaction's own change of a row ends that.
+//!
+//! A `SeenBranch` is a branch as the view lists it, with the moments of its registration and its end. It is undecided, undone, or
+//! part of a *split commit*: a committed transaction with several branches, of which the snapshot may have only some. A `Suspect`
+//! is such a branch with its undo record.
 
 use crate::{
     examine::{Depth, PartKeys, Question, Suspect, rows_met},
@@ -29,6 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct KeptSnapshot {
     /// A moment before the first statement that may have taken it.
     since: Option<Moment>,
+    /// Set once a statement has certainly had the snapshot.
     taken: Option<Taken>,
     /// A moment after all statements before the running one.
     statement_began: Option<Moment>,
@@ -42,12 +52,12 @@ pub struct KeptSnapshot {
     is_doubtful: bool,
 }
 
-/// Two moments after the snapshot.
+/// Two moments after the snapshot. A `ReadEnd` is a moment that may be known only once the leader has answered in the background.
 #[derive(Clone)]
 struct Taken {
-    /// The view had every registration from before the snapshot.
+    /// At this moment, the view had every registration from before the snapshot. It ends the window.
     until: ReadEnd,
-    /// It also had every release. So a branch that it has lost later still held its locks at the snapshot.
+    /// At this moment, the view also had every release. So a branch that has ended later still held its locks at the snapshot.
     settled: ReadEnd,
     /// The global transaction of the statement that has taken it.
     xid: Option<Xid>,
@@ -59,7 +69,7 @@ impl KeptSnapshot {
         Self { since: Some(since), ..Self::default() }
     }
 
-    /// The next statement may take the snapshot.
+    /// Call this before each statement that may take the snapshot.
     pub fn may_begin(&mut self, undecided: &UndecidedRows) {
         let now = undecided.mark();
         self.since.get_or_insert(now);
@@ -70,11 +80,14 @@ impl KeptSnapshot {
         self.taken.is_some()
     }
 
-    /// The last statement has certainly had the snapshot.
+    /// Closes the window, because the last statement has certainly had the snapshot. `xid` is its global transaction.
     pub fn was_taken(&mut self, undecided: &UndecidedRows, xid: Option<Xid>) {
         if self.taken.is_none() && !self.is_doubtful {
             let view = undecided.view();
             let after = view.after_read(|view| view.has_other_branches(xid));
+
+            // The view may be late about releases. That matters only if other transactions have branches, and then
+            // the leader is asked.
             let settled = if after.may_be_speculative { view.confirm_later() } else { after.end.clone() };
             self.taken = Some(Taken { until: after.end, settled, xid });
         }
@@ -100,7 +113,8 @@ impl KeptSnapshot {
         }
     }
 
-    /// Whether a later read may have to know which rows the transaction has changed.
+    /// Whether a later read may have to know which rows the transaction has changed. That is so if the snapshot hides a change
+    /// already, or if a branch of another transaction seems to have been undecided since its window began.
     pub fn may_hide(&self, undecided: &UndecidedRows, xid: Option<Xid>) -> bool {
         self.since.is_some_and(|since| {
             !self.hidden.is_empty() || !undecided.seems_quiet(since, xid, crate::table_uses::any_table())
@@ -133,7 +147,7 @@ impl KeptSnapshot {
         !rows_met(&self.hidden, constants, &question).is_empty()
     }
 
-    /// Of the branches that it was `asked` about, the snapshot has the undo records of the `found` ones.
+    /// Records what a query in the snapshot has shown: of the `asked` branches, it has the undo records of the `found` ones.
     pub fn note_records(&mut self, asked: &[BranchId], found: &BTreeSet<BranchId>) {
         self.examined.extend(asked.iter().map(|branch| (*branch, found.contains(branch))));
     }
@@ -143,7 +157,8 @@ impl KeptSnapshot {
         self.examined.get(&seen.branch.id) == Some(&false)
     }
 
-    /// Whether only its undo record can tell what the snapshot has of this branch. A commit deletes that record too.
+    /// Whether only its undo record can tell what the snapshot has of this branch. That does not work for a split commit, because
+    /// a commit deletes the record too.
     pub(crate) fn is_unsure_of(&self, seen: &SeenBranch) -> bool {
         seen.state != BranchState::SplitCommit && !self.lacks(seen) && !self.has_images_of(seen)
     }
@@ -151,16 +166,23 @@ impl KeptSnapshot {
     /// Whether the before images of this branch are certainly the committed rows of the snapshot.
     pub(crate) fn has_images_of(&self, seen: &SeenBranch) -> bool {
         let settled = self.taken.as_ref().map_or(Moment::FUTURE, |taken| taken.settled.moment());
+
+        // Whether the branch still held its global locks when the snapshot was taken.
         let has_outlasted = match seen.state {
+            // It holds them even now.
             BranchState::Undecided => true,
+            // An end before `settled` may have come before the snapshot.
             BranchState::Undone => seen.ended_at > settled,
-            // If it had committed before this statement, an earlier read may have shown it.
+            // It must also have committed after this statement began. Otherwise an earlier read may have shown it.
             BranchState::SplitCommit => {
                 seen.ended_at > settled && self.statement_began.is_some_and(|began| seen.ended_at > began)
             }
         };
         let was_hidden = self.hidden.iter().any(|hidden| hidden.seen.branch.id == seen.branch.id);
         let has_record = self.examined.get(&seen.branch.id) == Some(&true);
+
+        // The first line: the branch had its locks before the window began, and kept them through it, or an earlier read has
+        // hidden it. The second line: the snapshot has its undo record. A split commit then counts only if it is hidden already.
         seen.registered_at <= self.window().since && (has_outlasted || was_hidden)
             || has_record && (seen.state != BranchState::SplitCommit || was_hidden)
     }

@@ -1,7 +1,10 @@
 //! The global lock check: finds out whether a global transaction holds rows, without locking them.
 //!
-//! The proxy's view answers if it is current and the rows are free. Every wait happens at the leader, which finds deadlocks.
-//! Local writes, locking reads and `read_committed` reads of both dialects go through [`LockCheck`].
+//! Local writes, locking reads and `read_committed` reads of both dialects go through [`LockCheck`]. The *view*, which is the
+//! proxy's copy of the global locks, answers if the rows are free and a *lease* from the leader shows that the view is current.
+//! Otherwise the leader answers. Every wait happens there, because the leader finds deadlocks.
+//!
+//! Only *enlisted* tables can have global locks. So a check of other tables passes even while no leader answers.
 
 use super::{
     locks::{CHECK_LIMIT, Locks},
@@ -30,6 +33,7 @@ pub const HELD_ROWS_PER_ATTEMPT: usize = 64;
 #[derive(Debug, Clone, Default)]
 pub struct LockRequest {
     pub locks: Locks,
+    /// Whole tables: those that are written, and those whose rows may gain references.
     pub tables: Tables,
     /// Every table of the database.
     pub everything: bool,
@@ -74,7 +78,7 @@ impl LockRequest {
         self.locks.is_empty() && self.tables.is_empty() && !self.everything
     }
 
-    /// Replaces more keys than the coordinator accepts by their tables.
+    /// If there are more keys than the coordinator accepts, replaces them all by their whole tables.
     fn limit_keys(&mut self) {
         if self.locks.len() > CHECK_LIMIT {
             self.tables
@@ -164,7 +168,9 @@ pub struct LockCheck<'a> {
     pub xid: Option<Xid>,
     /// The database's id of the session's connection, for deadlock detection.
     pub connection: u64,
+    /// The session's two connections. Through them a wait notices a cancel request, a timeout or the client's disconnect.
     pub waiter: Waiter<'a>,
+    /// The session's failed runs. After several, its statement gets a turn without new global transactions (`starvation`).
     pub turn: &'a mut Turn,
 }
 
@@ -182,7 +188,9 @@ impl LockCheck<'_> {
         if self.undecided.view().read_leased(|view| view.is_free(&request)) == Some(true) {
             return Ok(());
         }
-        // The leader's own check costs no more than a question, and its answer is never late about a release.
+
+        // The leader checks the locks itself. That costs no more than asking it whether the view is current, and its answer is
+        // never late about a release.
         let tables = tables_of(&request);
         let check = self.undecided.unless_unenlisted(tables.as_deref(), self.coordinator.check(request));
         Box::pin(self.ask_leader(WaitKind::Check, Instant::now(), wait, check)).await.map(drop)
@@ -205,8 +213,9 @@ impl LockCheck<'_> {
         Ok(())
     }
 
-    /// Waits up to `wait` for the decisions of these transactions. A cycle or the end of the wait is no error. A cancel request
-    /// counts from when the statement has `begun`.
+    /// Waits up to `wait` for the decisions of these transactions. `before` is what the session does next, which
+    /// decides how the wait treats a rollback. A cycle or the end of the wait is no error. A cancel request counts
+    /// from when the statement has `begun`.
     pub async fn await_decisions(
         &mut self,
         writers: Vec<Xid>,
@@ -242,7 +251,7 @@ impl LockCheck<'_> {
         Ok(self.waiter.wait(kind, begun, request).await??)
     }
 
-    /// A replica's name has no locks, so every check would pass.
+    /// Fails on a replica. The locks are under the primary's name, so every check would pass.
     pub(crate) fn refuse_on_replica(&self) -> Result<(), CheckError> {
         if self.waiter.backend.is_read_only() { Err(read_only(self.waiter.backend).into()) } else { Ok(()) }
     }
@@ -257,6 +266,8 @@ impl LockCheck<'_> {
         let mut positions: BTreeMap<LockKey, usize> = rows.into_iter().zip(0..).collect();
         let mut rows = Vec::new();
         let mut first = None;
+
+        // A check reports only one conflict. So it is repeated without that key, until it passes.
         while rows.len() < limit {
             let error = match self.await_free(wanted.clone(), Duration::ZERO).await {
                 Ok(()) => break,
@@ -289,6 +300,7 @@ pub(crate) fn read_only(backend: &Backend) -> CallError {
     CallError::Refused(Refusal::Invalid(backend.read_only_error().to_string()))
 }
 
+/// Awaits a request, unless the client disconnects first.
 async fn unless_gone<T>(
     client: &mut Packets,
     request: impl Future<Output = Result<T, CallError>>,

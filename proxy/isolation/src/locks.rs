@@ -4,6 +4,10 @@
 //! equal. A write locks its row's key and unique values exclusively. For foreign keys, it locks the values that others may
 //! reference exclusively, and the parent values that it references in shared mode. A *counter update* only adds to columns that
 //! were declared as counters, so several transactions may hold its lock at once.
+//!
+//! A `Captured` is a row's image with its canonical values: its key, its unique values, and its *references*. Those are the
+//! values that other rows may reference, and the parent values that it references itself. A lock on such a value is an *existence
+//! lock*. A *fence* key stands for a whole table. An `Intent` says what a statement does with its rows.
 
 use super::key_set::KeySet;
 use atone_protocol::{EXISTENCE, LockKey};
@@ -49,9 +53,10 @@ impl Locks {
         self.exclusive.len() + self.shared.len() + self.counter.len()
     }
 
-    /// The exclusive and the shared keys for the coordinator. On the rows of a table with counters, its shared mode belongs
-    /// to the counter updates, so readers need the exclusive one.
+    /// The exclusive and the shared keys for the coordinator, which knows only those two modes. On the rows of a table with
+    /// counters, the shared mode belongs to the counter updates. So a reader of such a row needs the exclusive mode.
     pub fn into_keys(mut self, counters: &DeclaredCounters) -> [Vec<LockKey>; 2] {
+        // The counter locks become the shared ones, and each former shared key is placed again.
         for key in std::mem::replace(&mut self.shared, std::mem::take(&mut self.counter)) {
             let stays_shared =
                 key.is_fence() || key.index().starts_with(EXISTENCE) || !counters.covers(key.table());
@@ -129,7 +134,8 @@ impl Locks {
         self.exclusive.extend(keys.map(|key| lock_key(table, key)));
     }
 
-    /// Adds the references and referenced values that differ between two states of a row.
+    /// Adds the references and referenced values that differ between two states of a row. `None`: the row does not
+    /// exist in that state.
     pub fn changed(&mut self, table: &str, was: Option<&Captured>, is: Option<&Captured>) {
         let none = References::default();
         let [was, is] = [was, is].map(|row| row.map_or(&none, |row| &row.references));
@@ -153,6 +159,7 @@ impl Locks {
 
 /// The lock key for a key value of this table.
 pub fn lock_key(table: &str, key: &Canonical) -> LockKey {
+    // The values of this index cannot be compared, so they all share one lock.
     if key.index.ends_with(ANY_VALUE) {
         return LockKey::new(table, &key.index, &[], "*");
     }

@@ -14,6 +14,9 @@
 //! A branch *hides* a row if the row's before image meets the statement's condition, and the branch has changed or deleted it.
 //! The *view* is the proxy's copy of the global locks, and a *mark* is a time on its clock. A *reservation* is a place in the
 //! leader's queue for a key.
+//!
+//! `TableUses` has the statement's tables with its conditions on them. `examine` answers the question with a `Met`, and `find`
+//! wraps that in a `Finding`, on which `writer_wait` acts. `planted` is true only in test builds, which plant a bug on purpose.
 
 use super::{
     examine::{Depth, Met, Part, PartKeys, Question, examine},
@@ -57,7 +60,7 @@ enum Rows {
     Unknown,
 }
 
-/// The keys of rows and unique values. A lock on a row's existence hides nothing.
+/// The keys of rows and unique values. An existence lock, which protects a value that foreign keys reference, hides nothing.
 pub(crate) fn row_keys(locks: &Locks) -> Vec<LockKey> {
     let keys = locks.exclusive.iter().chain(locks.shared.iter()).chain(locks.counter.iter());
     keys.filter(|key| !key.identity().1.starts_with(EXISTENCE.as_bytes())).cloned().collect()
@@ -69,7 +72,7 @@ pub fn named_rows(given: &Locks, table: &Table) -> Vec<LockKey> {
     keys.filter(|key| key.identity().1 == table.key.name.as_bytes()).cloned().collect()
 }
 
-/// The key does not show its value, because a routine's caller may have no right to read that.
+/// The same key, but one that does not show its value in an error. A routine's caller may have no right to read that value.
 fn without_value(key: &LockKey) -> LockKey {
     LockKey::new(key.table(), key.index(), key.value(), "hidden row")
 }
@@ -132,8 +135,9 @@ impl MissCheck {
                 || self.uses.was_undone(undecided, mark) != Some(false))
     }
 
-    /// The statement's snapshot is as old as this mark. Returns whether a row that it should find may be hidden there. If it names
-    /// its rows, only its result can tell, and the check afterwards decides.
+    /// For a statement whose snapshot is as old as this mark, as at REPEATABLE READ. Returns whether a row that it should find
+    /// may be hidden in that snapshot by a change that has been undone since. If the statement names its rows, only its result
+    /// can tell, so the check afterwards is extended back to the mark.
     pub async fn uses_old_snapshot(
         &mut self,
         undecided: &UndecidedRows,
@@ -154,6 +158,7 @@ impl MissCheck {
     pub fn has_found_all(&self, found: Option<u64>) -> bool {
         match &self.rows {
             Rows::Named(keys) => found.unwrap_or(0) >= keys.len() as u64,
+            // If no row matched and none was hidden, there is nothing to miss.
             Rows::Read(keys) => keys.is_empty(),
             Rows::Unknown => self.uses.is_empty(),
         }
@@ -170,11 +175,14 @@ impl MissCheck {
     pub async fn find(&self, undecided: &UndecidedRows, constants: &dyn Constants) -> Finding {
         let (depth, parts) = match &self.rows {
             _ if planted(Bug::IgnoreHiddenRows) => (Depth::Keys, Vec::new()),
+            // Without keys, each change of its tables is compared with its conditions.
             Rows::Unknown => (Depth::Images, self.uses.searched_parts()),
+            // Without conditions, any change of a row with one of these keys counts.
             Rows::Named(keys) | Rows::Read(keys) if self.uses.is_empty() => {
                 let of_table = |keys| Part::of_keys(keys);
                 (Depth::Keys, keys.chunk_by(|one, next| one.table() == next.table()).map(of_table).collect())
             }
+            // With conditions, only a change of a column that they mention counts.
             Rows::Named(keys) | Rows::Read(keys) => {
                 (Depth::Keys, self.uses.parts(Role::Locked, |_| PartKeys::Listed(keys)))
             }

@@ -29,6 +29,8 @@ pub struct MissingParent<'a> {
 impl<'a> MissingParent<'a> {
     /// `value` is the text in which the server shows the missing key, if it does.
     pub fn new(child: &'a Entry, value: Option<&str>) -> Self {
+        // The words are compared only if each foreign key has columns that a lock key shows as the server does. A *derived* key,
+        // on expressions or generated columns, rules that out.
         let is_alike = child.table.as_ref().is_ok_and(|table| {
             let mut parts = table.parents.iter().flat_map(|parent| &parent.key.parts);
             table.derived.is_empty() && parts.all(|part| is_shown_alike(&table.columns[part.column].kind))
@@ -55,7 +57,8 @@ impl<'a> MissingParent<'a> {
 }
 
 impl KeyTest for MissingParent<'_> {
-    /// Whether this key of a parent table may be the missing value. Only a value that appears or disappears has such a key.
+    /// Whether this key of a parent table may be the missing value. It must be an existence lock. If the words cannot be
+    /// compared, every such lock counts.
     fn may_be(&self, key: &LockKey) -> bool {
         let shown = Some(key.shown()).filter(|shown| shown.len() <= MAX_SHOWN).and_then(words_of);
         key.index().starts_with(EXISTENCE)

@@ -18,6 +18,10 @@
 //! For example, a branch has changed the note of order 7. That cannot affect `SELECT total FROM orders` by the first proof, or
 //! `SELECT * FROM orders WHERE id = 8` by the second. A change is *undecided* while its global transaction may still roll back.
 //! An `Effect` is one row's before and after image, and a `Shape` is its table's columns as the undo record has them.
+//!
+//! A `Predicate` is the condition as the parser has read it, with column names and the text of its operands. `Binder` turns it
+//! into a `Tree`, with column indexes and the values of one run in the form that images have. A *counter update* only adds to
+//! declared counter columns, which several undecided transactions may do at once.
 
 use super::restricted::{Constants, Restricted};
 use crate::locks::lock_key;
@@ -72,6 +76,8 @@ pub fn prove_harmless(
     effect: Effect<'_>,
 ) -> Option<Proof> {
     let after = effect.row.after.as_ref();
+
+    // The first proof. It also covers a change that has replaced no row or no value that the statement depends on.
     let changes_nothing = match versions {
         Versions::Before => effect.hidden().is_none(),
         Versions::Both => effect.is_counter_update || effect.before == after,
@@ -80,7 +86,7 @@ pub fn prove_harmless(
         return Some(Proof(()));
     }
 
-    // Others may have added to the same counter, so that column need not have the value of either image.
+    // The second proof. Others may have added to the same counter, so a changed counter need not have the value of either image.
     let is_reliable = |at: usize| {
         !effect.is_counter_update
             || effect.before.zip(after).is_some_and(|(one, other)| one.0[at] == other.0[at])
@@ -121,6 +127,7 @@ impl<'a> Condition<'a> {
         let each = |part: &Tree| self.evaluate(part, shape, image, is_reliable);
         match tree {
             Tree::Unknown => Match::Perhaps,
+            // `Match` is ordered as no, perhaps, yes. So AND is the minimum, and OR the maximum.
             Tree::All(parts) => parts.iter().map(each).min().unwrap_or(Match::Yes),
             Tree::Any(parts) => parts.iter().map(each).max().unwrap_or(Match::No),
             Tree::Column(column, domain, comparison) => {
@@ -141,6 +148,8 @@ impl Restricted {
         let table = self.table().filter(|table| !table.is_keyless())?;
         let binder = Binder { entry: &self.entry, table, constants };
         let mut row = Row::of_nulls(table);
+
+        // Each column of the key needs a test for one value, among the parts that AND joins at the top of the condition.
         for part in &table.key.parts {
             let mut tests = self
                 .predicate
@@ -193,10 +202,12 @@ enum Comparison {
 }
 
 impl Domain {
+    /// The number that an image stands for. `None` unless this is a domain of integers.
     fn integer(self, value: &[u8]) -> Option<i128> {
         match self {
             Self::Digits => std::str::from_utf8(value).ok()?.parse().ok(),
             Self::BigEndian => {
+                // Start with -1 for a negative number, which extends its sign.
                 let sign = i128::from(value.first()?.cast_signed() >> 7);
                 Some(value.iter().fold(sign, |number, byte| number << 8 | i128::from(*byte)))
             }
@@ -227,6 +238,7 @@ impl Comparison {
         let passes = match (self, value) {
             (Self::IsNull, _) => value.is_none(),
             (Self::IsNotNull, _) => value.is_some(),
+            // NULL passes no comparison.
             (_, None) => false,
             (Self::In(values), Some(value)) => values.contains(&domain.normalized(value)?),
             (Self::Within(range), Some(value)) => range.contains(&domain.integer(value)?),
@@ -234,6 +246,7 @@ impl Comparison {
         };
         Some(match domain {
             _ if !passes => Match::No,
+            // The normalized form ignores differences that the collation may not, so only a mismatch is certain.
             Domain::Text | Domain::AsciiText => Match::Perhaps,
             Domain::Digits | Domain::BigEndian | Domain::Bytes | Domain::Numeric => Match::Yes,
         })
@@ -326,7 +339,10 @@ impl Binder<'_> {
         }
     }
 
-    /// The operands as images have them. `None` if a routine's parameter may have changed one.
+    /// The operands in the form that images have. `None` unless each is a constant.
+    ///
+    /// A constant may have reached stored code through parameters, whose types are in `passed_as`. A type can change a value, as
+    /// a `CHAR(2)` cuts off `'abc'`. So the result is also `None` unless each of those types keeps its value.
     fn values<'o>(
         &self,
         column: usize,
@@ -361,7 +377,8 @@ impl Binder<'_> {
     }
 }
 
-/// Whether a text may come from a number that the server writes in another way, as it does `007` when it stores that as text.
+/// Whether a text may be a number that the server would write in another way. The number `007` becomes `7` when it is
+/// stored as text.
 fn may_be_respelled(value: &[u8]) -> bool {
     let text = String::from_utf8_lossy(value);
     text.parse::<f64>().is_ok() && !text.parse::<i64>().is_ok_and(|number| number.to_string() == text)

@@ -1,10 +1,11 @@
 //! The decoded undo records of one database, with which statements compare their conditions.
 //!
-//! A statement asks only for the records of branches that the view of the global locks has: the undecided ones, and those that have
-//! ended lately. So a record is dropped when the view forgets its branch.
+//! A statement asks only for the records of branches that the *view*, the proxy's copy of the global locks, has: the undecided
+//! ones, and those that have ended lately. So a record is dropped when the view forgets its branch.
 //!
-//! A quiet view remembers a branch for ever, and a decoded record of 100,000 narrow rows takes about 45 MiB. So a record of many rows
-//! is also dropped a minute after its branch's end. That is safe: without the record, any row of the branch counts as read.
+//! Without new branches, the view remembers an ended one for ever, and a decoded record of 100,000 narrow rows takes about 45
+//! MiB. So a record of many rows is also dropped a minute after its branch's end. That is safe: without the record, any row of
+//! the branch counts as read.
 
 use atone_protocol::{BranchId, Xid};
 use atone_proxy_io::memory::{self, BUDGET};
@@ -19,7 +20,7 @@ use std::{
 };
 use tokio::sync::OwnedMutexGuard;
 
-/// The approximate size of the values in all cached records is at most this part of the memory budget.
+/// The cache may take the memory budget divided by this.
 const BUDGET_DIVISOR: usize = 2;
 
 /// The size of the cache under a small budget. It shrinks if others need the room.
@@ -32,7 +33,7 @@ const LARGE_ROWS: usize = 10_000;
 /// How long a large record outlasts its branch.
 const LARGE_RETENTION: Duration = Duration::from_secs(60);
 
-/// The size above which a new record may exceed the budget.
+/// After a new record of more than this size, the caches are shrunk to fit the budget.
 const LARGE_BYTES: u64 = 1 << 20;
 
 fn capacity() -> u64 {
@@ -79,7 +80,7 @@ pub(crate) struct RecordCache {
     oversized: Cache<BranchId, ()>,
     /// The branches in `records`, in the order in which [`Self::prune`] looks at them.
     queue: Mutex<VecDeque<Cached>>,
-    /// The branches whose records a session is reading from the database.
+    /// A lock for each branch whose record a session is reading from the database.
     loading: Mutex<BTreeMap<BranchId, Weak<tokio::sync::Mutex<()>>>>,
 }
 

@@ -1,4 +1,6 @@
 //! How often the proxy may run one statement again, in either dialect.
+//!
+//! A statement runs again, for example, if a transaction whose rows it has read is undone. All reasons share one budget.
 
 /// How often a statement runs again without having waited for a key, for all reasons together.
 pub const MAX_REPEATS: u32 = 32;

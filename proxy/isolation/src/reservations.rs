@@ -36,6 +36,10 @@ pub const MAX_KEYS: usize = 10_000;
 const OUTAGE_SECONDS: u32 = 4;
 
 /// One session's reservations. Dropping them releases them.
+///
+/// They come in three sets. `reserve` adds a statement's keys to `expected`. When the statement has finished, `keep` releases
+/// those, and puts the keys that it has really locked into `kept`, which lasts until the row locks are freed (`release`).
+/// `entered` is separate, and lasts until the local transaction ends (`leave_tables`).
 pub struct Reservations {
     coordinator: Client,
     view: DatabaseView,
@@ -60,6 +64,7 @@ pub struct Reservations {
     keeps_turn: bool,
 }
 
+/// Some requests, and all their keys.
 #[derive(Default)]
 struct Reserved {
     tickets: Vec<Ticket>,
@@ -94,6 +99,7 @@ impl Progress {
 /// A request that waits.
 pub struct Queued {
     request: Reserve,
+    /// The leader's answer: whether others had the keys first.
     answer: BoxFuture<'static, Result<bool, CallError>>,
     coordinator: Client,
     monitor: Arc<DeadlockMonitor>,
@@ -124,7 +130,7 @@ impl Reservations {
         }
     }
 
-    /// Whether it is worth finding a statement's keys.
+    /// Whether it is worth finding a statement's keys. It is always true, unless a test has turned reservations off.
     pub fn are_possible(&self) -> bool {
         failpoint::fail("proxy.reserve").is_ok()
     }
@@ -146,7 +152,8 @@ impl Reservations {
         }
     }
 
-    /// Requests the keys that are not reserved yet, and waits briefly. `parents`: see [`Reserve::parents`].
+    /// Requests the keys that are not reserved yet, and waits briefly. `parents` are the rows that only the database will lock,
+    /// to check foreign keys. They delay the request, but never fail it.
     pub async fn reserve(&mut self, xid: Option<Xid>, locks: Locks, parents: &[LockKey]) -> Progress {
         let progress = self.request_new(xid, locks, parents).await;
         self.coordinator.release(std::mem::take(&mut self.superseded));
@@ -159,7 +166,8 @@ impl Reservations {
         self.expected.locks.subtract(locks);
     }
 
-    /// The running statement has a limit. See [`DatabaseView::reserve_first_rows`].
+    /// Notes that the running statement has a limit. The workers of a queue all choose the same first rows at once, so such keys
+    /// count as contended. See [`DatabaseView::reserve_first_rows`].
     pub(crate) fn expect_first_rows(&mut self) {
         self.takes_first_rows = true;
     }
@@ -169,8 +177,10 @@ impl Reservations {
         self.expected.tickets.len()
     }
 
-    /// The requests since `position`, which were for the keys `old`, give way to one for `new`. If both have keys in
-    /// common, they last until that has had its chance, so that no waiter gets in between.
+    /// Prepares a request for the keys `new`, in place of the requests since `position`, which were for the keys `old`.
+    ///
+    /// If both have keys in common, the old requests last until the new one has been sent and briefly awaited, so that no waiter
+    /// gets in between. Otherwise they are released at once.
     pub(crate) fn supersede(&mut self, position: usize, old: &Locks, new: &Locks) {
         self.keeps_turn = !old.is_empty();
         let mut dropped = old.clone();
@@ -202,7 +212,8 @@ impl Reservations {
         let request = Reserve { parents: parents.shared.into_vec(), keeps_turn, ..self.request(xid, locks) };
         self.expected.tickets.push(request.ticket);
 
-        // The view decides whether another session may want the keys. Only then does the statement wait at the leader.
+        // The view decides whether another session may want the keys. Only then does the statement wait at the leader. After an
+        // election, other proxies may be locking keys at a leader that this one has not reached yet, so the view cannot tell.
         let awaits_leader = self.view.may_lag_behind_peers() && Box::pin(self.needs_leader(&request)).await;
         let reserving = if awaits_leader {
             self.view.reserve_at_new_leader(request)
@@ -217,7 +228,8 @@ impl Reservations {
         }
     }
 
-    /// Whether the requesting transaction cannot commit without a leader. Other writes must not stall during an election.
+    /// Whether the requesting transaction cannot commit without a leader. That holds for a branch, and for a local write to an
+    /// *enlisted* table, which may have global locks. Other writes must not stall during an election.
     async fn needs_leader(&self, request: &Reserve) -> bool {
         if request.xid.is_some() {
             return true;
@@ -289,6 +301,8 @@ impl Reservations {
         locked.subtract(&self.kept.locks);
         if !locked.is_empty() && self.kept.locks.len() < MAX_KEYS && self.are_possible() {
             self.kept.locks.extend(&locked);
+
+            // The statements have locked exactly what they expected, so their tickets stay. Otherwise a new one replaces them.
             if locked == expected.locks {
                 self.coordinator.note_granted(&expected.tickets);
                 return self.kept.tickets.append(&mut expected.tickets);
@@ -300,14 +314,14 @@ impl Reservations {
         self.coordinator.release(expected.tickets);
     }
 
-    /// Like [`Self::keep`], with all keys that the local transaction still has.
+    /// Like [`Self::keep`], but `locked` has all keys that the local transaction still holds. Any others are released.
     pub fn keep_only(&mut self, xid: Option<Xid>, locked: Locks) {
         let former = std::mem::take(&mut self.kept);
         self.keep(xid, locked);
         self.coordinator.release(former.tickets);
     }
 
-    /// Makes DDL on the tables of these fence keys wait until [`Self::leave_tables`].
+    /// Lets the local transaction go on in the closed tables with these fence keys. Their DDL waits until [`Self::leave_tables`].
     pub fn enter_tables(&mut self, xid: Xid, mut keys: Locks) {
         self.expected.locks.subtract(&keys);
         keys.subtract(&self.entered.locks);
@@ -323,12 +337,12 @@ impl Reservations {
         self.entered.locks.shared.contains(&LockKey::fence(table, false))
     }
 
-    /// The session is outside any local transaction.
+    /// Releases the entered tables, because the session is outside any local transaction.
     pub fn leave_tables(&mut self) {
         self.coordinator.release(std::mem::take(&mut self.entered).tickets);
     }
 
-    /// The local transaction holds no row locks any more.
+    /// Releases all reservations of rows, because the local transaction holds no row locks any more.
     pub fn release(&mut self) {
         self.monitor.freed(self.session);
         self.keep_only(None, Locks::default());
@@ -343,7 +357,8 @@ impl Drop for Reservations {
 }
 
 impl Queued {
-    /// Waits until `limit` after the statement has `begun`. Returns whether its turn has come. It may run in either case.
+    /// Waits until `limit` after the statement has `begun`. `Ok` means that the statement may run, and says whether the keys were
+    /// granted after others had them. It is false if the wait was given up, and the check after the statement then decides.
     pub async fn wait(self: Box<Self>, begun: Instant, limit: Duration) -> Result<bool, Box<Refusal>> {
         let Self { request, answer, coordinator, monitor } = *self;
         if limit.is_zero() {

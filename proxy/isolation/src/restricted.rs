@@ -10,7 +10,7 @@ use atone_sql::{
 };
 use std::sync::Arc;
 
-/// One use of a table. A clone is cheap.
+/// One use of a table in a statement, restricted to the rows that meet its condition. A clone is cheap.
 #[derive(Debug, Clone)]
 pub struct Restricted {
     pub entry: Arc<Entry>,
@@ -49,11 +49,15 @@ impl Constants for NoConstants {
 }
 
 impl Restricted {
+    /// Binds what the parser has found to a table: the condition, and the columns that it `mentions`. The columns that the
+    /// table's policies read count as mentioned too.
     pub fn new(entry: &Arc<Entry>, Restriction { predicate, mentions }: Restriction) -> Self {
         let columns =
             entry.table.as_ref().ok().and_then(|table| mentions.columns(table, &entry.generated_columns()));
         let columns = columns.and_then(|mentioned| entry.with_policy_columns(mentioned));
-        // A client can time a wait, so a range would let it search the values of a row that a policy hides.
+
+        // A client can time a wait, and so learn whether a row matches. With a range, it could search the values of a row that a
+        // policy hides. So only equalities count under row security.
         let predicate = if entry.has_row_security() { predicate.equalities() } else { predicate };
         Self { entry: entry.clone(), predicate: Arc::new(predicate), depends_on: columns.map(Arc::from) }
     }

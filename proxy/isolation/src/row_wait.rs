@@ -15,6 +15,8 @@
 //!
 //! To *reserve* a key is to take a place in the leader's queue for it (`reservations`). The *view* is the proxy's copy of the
 //! global locks. A statement's *given* keys are those whose values its text has, as in `WHERE id = 7`.
+//!
+//! A *counter update* only adds to declared counter columns. Several transactions may hold its lock at once, and it hides no row.
 
 use super::{
     examine::{Met, Unknown},
@@ -126,7 +128,8 @@ impl LockMode {
         }
     }
 
-    /// Whether a statement in this mode must see if its row matches, when that row has counters.
+    /// Whether the statement may do without the exclusive lock on a row with counters, if that row does not match. It must then
+    /// read whether the row matches, even if it gives the key.
     pub fn may_spare_counter(self, intent: Intent) -> bool {
         self == Self::Exclusive && intent != Intent::Insert
     }
@@ -143,8 +146,9 @@ impl LockMode {
 }
 
 impl RowWait<'_> {
-    /// Whether the statement's transaction has a counter lock on the row that it names. No change can be hidden there, so if the row
-    /// does not match, it needs no exclusive lock. Two transactions that asked for one would deadlock.
+    /// Whether the statement's transaction has a counter lock on the row that the statement names. No change can be
+    /// hidden there, so if the row does not match, it needs no exclusive lock. Two transactions with that counter
+    /// lock that both asked for one would deadlock.
     async fn shares_its_row(&self, reservations: &Reservations) -> bool {
         let keys = &self.given.exclusive;
         if !self.mode.may_spare_counter(self.intent) || !reservations.may_be_counter(&self.given) {
@@ -152,6 +156,8 @@ impl RowWait<'_> {
         } else if keys.iter().any(|key| reservations.has_counter(key)) {
             return true;
         }
+
+        // An earlier branch of the same global transaction may have the counter lock, which the coordinator lists as shared.
         let Some(xid) = self.xid else { return false };
         let tables = Scope::Tables(self.given.tables().into_iter().map(str::to_owned).collect());
         // Without a list it asks for the exclusive lock, which is always safe.
@@ -160,11 +166,13 @@ impl RowWait<'_> {
         own.any(|branch| branch.shared.iter().any(|key| keys.contains(key)))
     }
 
-    /// Whether the statement writes or references more rows than it can reserve, and global transactions seem to write those too. Where that is
-    /// not known, a DELETE is taken to remove old rows.
+    /// Whether the statement writes or references more rows than it can reserve, and global transactions seem to
+    /// write such rows too. If that is not known, it is assumed for an UPDATE or INSERT. A DELETE is then taken to
+    /// remove old rows, which nobody writes.
     async fn is_large(&self, locks: &Locks) -> bool {
         let keys = match self.intent {
             Intent::Update | Intent::Delete if self.mode == LockMode::Exclusive => &locks.exclusive,
+            // The shared keys of an INSERT are the parents that its rows reference.
             Intent::Insert => &locks.shared,
             Intent::Update | Intent::Delete | Intent::Share => return false,
         };
@@ -194,6 +202,8 @@ impl RowWait<'_> {
         for round in 1..=rounds {
             let since = self.undecided.mark();
             let locks = self.read_keys(waiter, &mut progress).await?;
+
+            // A large local write, such as a backfill, first keeps new global transactions out of its tables.
             if round == 1 && self.xid.is_none() && !self.is_nowait && self.is_large(&locks).await {
                 waiter.reservations().close_tables(locks.tables()).await;
             }
@@ -221,6 +231,8 @@ impl RowWait<'_> {
         progress.has_all_keys =
             self.names_all_rows || read.as_ref().is_some_and(|keys| keys.len() < MAX_KEYS);
         let mut locks = read.unwrap_or_default();
+
+        // The given keys are left out only if no row matches, and the transaction has a counter lock there.
         if !locks.is_empty() || !self.shares_its_row(waiter.reservations()).await {
             locks.extend(&self.given);
         }
@@ -239,6 +251,10 @@ impl RowWait<'_> {
         // Without a limit the statement keeps its earlier keys, so that those behind it cannot bring a matching row back first.
         // It does not queue again for the same keys, since it may have got them by overtaking in a cycle.
         let locks = self.mode.applied_to(locks);
+
+        // Without a limit the statement keeps its earlier keys, so that those behind it cannot bring a matching row back first.
+        // With a limit, its new keys replace the old ones. It does not queue again for the same keys, since it may have got them
+        // by overtaking in a cycle.
         if !self.conditions.has_limit() {
             progress.reserved.extend(&locks);
         } else if locks != progress.reserved {
@@ -272,7 +288,7 @@ impl RowWait<'_> {
             .hidden(self.undecided, self.constants, self.xid, now, &mut progress.harmless)
             .await;
         let mut hidden = match met {
-            // A gap counts as an undo below, which begins the next round.
+            // A gap is a time that the view has missed. It counts as an undo below, which begins the next round.
             Met::Nobody | Met::Unknown(Unknown::Gap) => Hidden::default(),
             Met::Writers(rows) | Met::Undone(rows) => Hidden::among(rows),
             Met::Unknown(Unknown::NoLeader(error)) => return Err(waiter.unavailable(&error)),
@@ -312,7 +328,9 @@ impl RowWait<'_> {
         if self.intent == Intent::Insert {
             return None;
         }
-        // The keys of a table that inherits from another are not read.
+
+        // A check by keys suffices only if every row that could match is reserved. It does not if some keys were not read, or if
+        // hidden rows were passed. The keys of *heirs*, the tables that inherit from the statement's, are never read.
         let has_heirs = self.conditions.restricted().any(|rows| !rows.entry.heirs().is_empty());
         let keys_suffice = self.conditions.is_empty()
             || progress.has_all_keys && !progress.has_passed_hidden_rows && !has_heirs;
@@ -340,7 +358,8 @@ struct Progress {
     has_all_keys: bool,
     /// The branches that the last round has found harmless, or undone. The check after the statement skips them.
     harmless: BTreeSet<BranchId>,
-    /// Under steady traffic there may always be another hidden row, so waiting for all would starve.
+    /// How often it may still wait for hidden rows. Under steady traffic there may always be another, so waiting for
+    /// all would starve.
     hidden_waits_left: usize,
     /// Every row that could match in the first round is reserved. A row that is hidden later has come after the statement.
     has_reserved_all: bool,

@@ -100,8 +100,8 @@ impl Waiter<'_> {
         waited.and_then(|()| answer.ok_or(Stopped::Cancelled))
     }
 
-    /// Like [`Self::wait`], for a request that a cancel request must not interrupt at first. It is the Register of a branch, whose
-    /// interruption leaves the global transaction with a failed branch.
+    /// Like [`Self::wait`], but a cancel request has no effect during the first `BRIEF_WAIT`. This is for the registration of a
+    /// branch, whose interruption leaves the global transaction with a failed branch.
     pub async fn wait_unless_brief<T: Send>(
         &mut self,
         request: impl Future<Output = T> + Send,
@@ -114,6 +114,7 @@ impl Waiter<'_> {
         }
     }
 
+    /// The steps of the module header. It is not generic, so `request` stores its answer elsewhere.
     #[dyn_future]
     async fn wait_until(
         &mut self,
@@ -150,6 +151,8 @@ impl Waiter<'_> {
                 drop(lock);
                 return end.await;
             }
+
+            // `Some` if the real wait ends first, and `None` if the server replies first.
             let ended = tokio::select! {
                 ended = &mut end => Some(ended),
                 // An error of the connection comes again below.
@@ -157,7 +160,9 @@ impl Waiter<'_> {
             };
             drop(lock);
             server.end_wait().await?;
-            // If the statement has returned early without an error, the service account has lost its connection.
+
+            // If the statement has returned early without an error, the service account has lost its connection. The loop then
+            // takes a new wait lock.
             if let Some(ended) = ended {
                 return ended;
             }

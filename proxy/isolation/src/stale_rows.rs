@@ -4,6 +4,10 @@
 //! and saves all columns. If the payment has committed by then, that save would reopen the order. So it fails with a retryable error.
 //!
 //! A row is remembered for the connection that has read it, and for that read's global transaction on this proxy.
+//!
+//! `TableUses` has a statement's tables, each with its condition, its columns and a `Role`. A table has the role `Read` if the
+//! statement reads it without a lock, and `Saved` if the statement may store values there that its client has read earlier. An
+//! `Effect` is one row's before and after image, and a `Shape` is its table's definition in the undo record.
 
 use crate::{
     proof::{Condition, Match},
@@ -59,6 +63,7 @@ pub(crate) struct StaleRow {
 }
 
 impl StaleRow {
+    /// The change of the row with this `index` among the rows of the writer's undo record.
     pub(crate) fn new(writer: Xid, record: Arc<UndoRecord>, index: usize) -> Self {
         let first_change = record
             .changes
@@ -74,7 +79,8 @@ impl StaleRow {
         (&self.record.tables[row.table as usize], Effect { row, before, is_counter_update: false })
     }
 
-    /// Whether this use of a table may have the row, and one of its changed columns.
+    /// Whether this use of a table reads or saves a changed column, and its condition may match the row before or
+    /// after the change.
     fn is_used_by(&self, used: &UsedTable, condition: &Condition<'_>) -> bool {
         let (shape, effect) = self.change();
         used.rows.entry.is(shape)
@@ -92,6 +98,8 @@ impl StaleRow {
         let names = shape.columns.iter().map(|column| &column.name);
         let unread =
             Vec::from_iter(names.filter(|name| columns.is_some_and(|read| !read.contains(name))).cloned());
+
+        // Any read of the row shows an insert or a delete. An update is covered if it has changed no unread column.
         effect.before.is_none() || effect.row.after.is_none() || !effect.changes(shape, Some(&unread))
     }
 }
@@ -101,6 +109,7 @@ impl StaleRow {
 pub struct StaleRows(DashMap<Owner, VecDeque<StaleRow>, DefaultHashBuilder>);
 
 impl StaleRows {
+    /// Adds the changes that a read has hidden. Beyond `MAX_CHANGES`, the oldest are dropped.
     pub(crate) fn remember(&self, reader: Reader, rows: Vec<StaleRow>) {
         for owner in reader.owners().filter(|_| !rows.is_empty()) {
             let mut known = self.0.entry(owner).or_default();
@@ -132,7 +141,8 @@ impl StaleRows {
         known.flat_map(|rows| Vec::from_iter(rows.iter().filter(may_save).map(|row| row.writer))).collect()
     }
 
-    /// A read has returned committed data. Its values replace those that earlier reads have given for the same rows.
+    /// Forgets the changes that a new read covers. That read has returned committed data, so its values replace those that
+    /// earlier reads have given for the same rows.
     pub fn forget_read(&self, reader: Reader, uses: &TableUses, constants: &dyn Constants) {
         if self.has_any(reader) {
             let read = conditions(uses, Role::Read, constants);
@@ -144,7 +154,8 @@ impl StaleRows {
         }
     }
 
-    /// These transactions have rolled back, or have failed a write once. The client may have its next value from elsewhere.
+    /// Forgets the changes of transactions that have rolled back, or that have already made a write fail once. The client may
+    /// have the value of its next write from elsewhere.
     pub fn forget_writers(&self, reader: Reader, writers: &[Xid]) {
         self.forget(reader, |row| writers.contains(&row.writer));
     }

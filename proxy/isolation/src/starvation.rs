@@ -5,6 +5,9 @@
 //! tables are [closed](super::closure) to new global transactions, and the present ones get time to finish.
 //!
 //! Runs are counted by the statement's text without its values. The client may retry on another connection, so the proxy counts too.
+//!
+//! A *streak* is the failed runs of one statement in a row, and the statement is *starved* once its streak is long enough. Each
+//! session has its own streak in its `Turn`, and `Streaks` has those of all sessions.
 
 use super::closure::{BRIEF_CLOSURE, Closure};
 use atone_protocol::FENCE;
@@ -70,11 +73,14 @@ impl Streaks {
 }
 
 /// One session's failed runs, and its turn.
+///
+/// A check that fails a run calls `note_failure`. That failure is added to both streaks by `begin_repeat` or `end_statement`,
+/// whichever comes next. The streaks end when `begin_statement` finds that the previous statement has not failed.
 #[derive(Default)]
 pub struct Turn {
     /// The session's latest statement. It may have a large text, which an idle session must not keep.
     statement: Option<Weak<dyn RunningStatement>>,
-    /// Its [`Self::counted_text`] when it ended.
+    /// That statement's [`Self::counted_text`] when it ended. It serves once the statement itself has been freed.
     ended_text: Option<String>,
     /// The tables of the check that has failed the statement's latest run.
     failed_on: Option<BTreeSet<String>>,
@@ -92,6 +98,8 @@ impl Turn {
     pub fn begin_statement(&mut self, streaks: &Streaks, statement: Arc<dyn RunningStatement>) -> bool {
         // PostgreSQL's session may check a statement only when its pipeline runs, so its success is known only now.
         self.end_statement(streaks);
+
+        // The previous statement has succeeded, which ends its streaks.
         if !std::mem::take(&mut self.has_failed)
             && let Some(last) = self.counted_text(streaks)
         {
@@ -108,7 +116,7 @@ impl Turn {
         self.closure.is_none() && self.starved_of(streaks).is_some()
     }
 
-    /// The statement has not run yet, so the undos that it has waited for have not failed it.
+    /// Drops a noted failure. The statement has not run yet, so the undos that it has waited for have not failed it.
     pub fn forget_undos(&mut self) {
         self.failed_on = None;
     }
@@ -118,6 +126,7 @@ impl Turn {
         self.own.as_ref().is_some_and(|(_, streak)| streak.last.elapsed() < RETRY_TIME)
     }
 
+    /// Whether the running statement has its turn.
     pub fn is_taken(&self) -> bool {
         self.closure.is_some()
     }
@@ -130,6 +139,7 @@ impl Turn {
         self.closure = None;
     }
 
+    /// Records that a check on these tables has failed the current run.
     pub(crate) fn note_failure(&mut self, tables: &[String]) {
         self.failed_on = Some(tables.iter().cloned().collect());
     }
@@ -143,6 +153,8 @@ impl Turn {
         session: u64,
     ) -> Option<Vec<String>> {
         let tables = self.starved_of(streaks)?;
+
+        // A statement that may use any table closes the whole database, for which `FENCE` stands.
         let closed = match tables.contains(ANY_TABLE) {
             true => vec![FENCE],
             false => tables.iter().map(String::as_str).collect(),
@@ -153,7 +165,7 @@ impl Turn {
         Some(tables.into_iter().collect())
     }
 
-    /// The statement's text, unless no statement has a streak.
+    /// The statement's text without its values. `None` if no statement has a streak, which saves building that text.
     fn counted_text(&self, streaks: &Streaks) -> Option<String> {
         let is_counted = self.own.is_some() || streaks.may_have_any.load(Ordering::Relaxed);
         is_counted.then(|| self.text())?
@@ -164,6 +176,7 @@ impl Turn {
         statement.map(|statement| statement.text_for_operators()).or_else(|| self.ended_text.clone())
     }
 
+    /// Adds the noted failure, if there is one, to the session's own streak and to the shared one.
     fn count_failure(&mut self, streaks: &Streaks) {
         let Some(tables) = self.failed_on.take() else { return };
         let Some(text) = self.text() else { return };

@@ -6,6 +6,14 @@
 //! The *outline* is what the SQL parser has found in the statement: its tables and their conditions. A check asks which undecided
 //! rows the statement has met, and that *question* has one *part* for each use of a table (`examine`). A table's *heirs* are the
 //! PostgreSQL tables that inherit from it.
+//!
+//! A table is known to one of three degrees. A `UsedTable` has its definition, and a `Restricted` with the
+//! statement's condition on it. An *unresolved* table has only its full name. Of *namesakes* only the bare name is
+//! known, so every table with that name counts.
+//!
+//! A *search* is a use of a table in which the statement chooses rows to write or lock. In
+//! `UPDATE orders SET … WHERE customer IN (SELECT id FROM customers WHERE vip)`, both tables are searched: `orders` is *locked*,
+//! and `customers` is *consulted*. An undecided change *hides* a row if the row met the condition only before that change.
 
 use super::{
     examine::{Part, PartKeys},
@@ -43,7 +51,7 @@ pub struct UsedTable {
     pub rows: Restricted,
     /// The columns whose changes matter: those that are read, that choose the locked rows, or that are saved. `None` stands for all.
     pub(crate) columns: Option<Arc<[String]>>,
-    /// For a read at `read_committed`: its [`TableUse::position`].
+    /// For a read at `read_committed`: which use of a table in the statement's text this is ([`TableUse::position`]).
     pub(crate) position: Option<usize>,
 }
 
@@ -66,7 +74,7 @@ pub struct Namesakes {
     pub name: Option<String>,
     /// In lower case, if it is known.
     pub schema: Option<String>,
-    /// One that is left out because more is known of it, as lock keys name it.
+    /// A table that is left out because more is known of it, as lock keys name it.
     pub except: Option<String>,
     pub row_use: RowUse,
 }
@@ -116,7 +124,7 @@ impl TableUses {
         Self { tables: uses.into_iter().filter_map(saved).collect(), ..Self::default() }
     }
 
-    /// For a statement that reads nothing but these tables, and is checked as soon as it has run.
+    /// The tables of a statement that reads nothing but these, and is checked as soon as it has run.
     pub fn read<'a>(uses: impl IntoIterator<Item = (TableUse<'a>, Arc<Entry>)>) -> Self {
         let used = |(place, entry): (TableUse<'_>, Arc<Entry>)| {
             // A partition's bounds may depend on any column.
@@ -150,11 +158,15 @@ impl TableUses {
         is_use_of: impl Fn(&[String], &Table) -> bool,
     ) -> Self {
         let mut all = Self { has_limit: conditions.is_some_and(Conditions::has_limit), ..Self::default() };
-        // A hidden row is locked, so it would be skipped anyway.
+
+        // With SKIP LOCKED there is nothing to check. In a single database a hidden row would be locked, and so be
+        // skipped anyway.
         let locked = locked.filter(|_| !conditions.is_some_and(Conditions::skips_locked));
         for (entry, table) in locked.filter_map(|entry| Some((entry, entry.table.as_ref().ok()?))) {
             let uses =
                 conditions.into_iter().flat_map(Conditions::uses).filter(|one| is_use_of(&one.path(), table));
+
+            // Each use of the table is one search. If the conditions have none, any row of the table may match.
             let mut restrictions = uses.map(|one| one.restriction());
             for by in
                 restrictions.next().or_else(|| Some(Restriction::default())).into_iter().chain(restrictions)
@@ -172,7 +184,8 @@ impl TableUses {
         self.tables.push(UsedTable::new(role, rows, columns));
     }
 
-    /// The changes that may affect its choice of rows.
+    /// The changes that may affect the statement's choice of rows. In a locked table, only a change that hides a row escapes it.
+    /// In a consulted table, a row that matches only after its change counts too.
     pub(crate) fn searched_changes(&self) -> Changes {
         let consults = self.with_role(Role::Consulted).next().is_some()
             || self.namesakes.iter().any(|all| all.row_use == RowUse::Consulted);
@@ -194,7 +207,7 @@ impl TableUses {
         })
     }
 
-    /// Makes the searches in it count as plain reads.
+    /// Makes all its uses of tables count as plain reads.
     pub fn into_reads(mut self) -> Self {
         self.tables.iter_mut().for_each(|table| table.role = Role::Read);
         self

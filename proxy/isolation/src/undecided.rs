@@ -76,11 +76,14 @@ pub struct UndecidedRows {
     pub(crate) backend: Arc<Backend>,
     coordinator: Client,
     view: DatabaseView,
-    /// The view has had its first snapshot. It keeps the latest one from then on.
+    /// The view has got its first list of branches from a leader. It is never without one again.
     has_view: AtomicBool,
     records: Arc<RecordCache>,
+    /// The changes that reads have hidden by before images, which their clients must not overwrite (`stale_rows`).
     stale_rows: StaleRows,
+    /// The statements that rollbacks have failed several times in a row (`starvation`).
     pub streaks: Streaks,
+    /// What the undo table has shown while no coordinator answers (`outage`).
     pub(crate) outage: Outage,
 }
 
@@ -144,12 +147,15 @@ impl UndecidedRows {
         self.view.peek(|view| view.has_holders(table, xid)).unwrap_or(false)
     }
 
-    /// Whether a read that has run has certainly met no undecided row, by the `names` of its tables alone. See [`Database::is_quiet`].
+    /// Whether a read that began at `since` has certainly met no undecided row, by the `names` of its tables alone. False if that
+    /// cannot be shown. See [`Database::is_quiet`].
     pub async fn was_quiet(&self, since: Moment, xid: Option<Xid>, names: &[String]) -> bool {
         let is_quiet = |view: &Database| view.is_quiet(since, xid, names);
         if let Some(is_quiet) = self.view.read_leased(is_quiet) {
             return is_quiet;
         }
+
+        // Without a lease, the leader must confirm the view. That round trip is made only if the view seems quiet.
         self.backend.is_read_only()
             || self.seems_quiet(since, xid, names)
                 && Box::pin(self.view.read_confirmed(is_quiet)).await.unwrap_or(false)
@@ -315,7 +321,7 @@ impl UndecidedRows {
         Ok(listed.unwrap_or_default())
     }
 
-    /// Keeps the record of one of this proxy's own branches, so that no statement has to read it from the database.
+    /// Caches the record of one of this proxy's own branches, so that no statement has to read it from the database.
     pub fn remember(&self, xid: Xid, branch: BranchId, record: Arc<UndoRecord>) {
         // Look at two older branches for each new one, so that the records of committed branches do not pile up.
         self.prune_records(2);
@@ -416,7 +422,7 @@ impl UndecidedRows {
         }
     }
 
-    /// Checks and decodes a stored record, and caches it.
+    /// Verifies the signature of a stored record, decodes it and caches it. `status` is that of its row in the undo table.
     fn decode(&self, branch: &UndecidedBranch, (status, parts): Stored) -> Images {
         let key = branch.undo_key.map_or(SigningKey::Unsigned, SigningKey::Known);
         let signer = Signer { xid: branch.xid, branch: branch.id, resource: self.backend.name(), key };

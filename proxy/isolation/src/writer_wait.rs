@@ -6,6 +6,13 @@
 //!
 //! A row is *undecided* while the global transaction that has changed it, its *writer*, may still roll back. The *view* is the
 //! proxy's copy of the global locks. `examine` finds the rows that a statement has *met*: those on which its result may depend.
+//!
+//! That answer, a `Met`, is nobody, the rows of undecided writers, rows of which one has been undone, or unknown. It is unknown
+//! without a leader, or if the view has a *gap*: a time that it has missed. A `Window` is two moments on the view's clock between
+//! which a snapshot was taken, and its end is `Moment::FUTURE` while it is still open. A *split commit* is a committed
+//! transaction of whose branches the snapshot may have only some. It counts like an undo.
+//!
+//! `planted` is true only in test builds, which plant a bug to show that the tests find it.
 
 use super::{
     closure::OPTIONAL_WAIT,
@@ -28,8 +35,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How often a wait may end without any decision in the view. The leader's answer can precede the view's event by a moment.
+/// How many waits in a row may be *idle*: the leader ends the wait, but the view still lists as many undecided rows. The leader's
+/// answer can precede the view's event by a moment.
 const MAX_IDLE_WAITS: u32 = 5;
+/// The pause after an idle wait. It grows with their number.
 const EVENT_DELAY: Duration = Duration::from_millis(1);
 
 /// What the view has said about a statement that has run. Pass it to [`LockCheck::await_writers`].
@@ -108,6 +117,8 @@ impl Finding {
         locks: RowLocks,
     ) -> Self {
         let parts = uses.parts(Role::Read, |rows| PartKeys::only_row(rows, constants));
+
+        // Undo records are read only if they can help. A read of all columns without a condition meets every change anyway.
         let may_have_proof =
             |table: &UsedTable| table.columns.is_some() || !table.rows.predicate.columns().is_empty();
         // Only its images show that a change has just added to a counter.
@@ -121,7 +132,7 @@ impl Finding {
         Self::new(met, Purpose::Read(window, locks), &parts)
     }
 
-    /// The transactions other than `xid` that hold rows of these tables now.
+    /// The transactions other than `xid` that have global locks in these tables now.
     pub async fn of_holders(undecided: &UndecidedRows, uses: &TableUses, xid: Option<Xid>) -> Self {
         let mut finding =
             Self::new(Met::Nobody, Purpose::Holders, &uses.parts(Role::Read, |_| PartKeys::All));
@@ -140,7 +151,8 @@ impl Finding {
         matches!(self.met, Met::Nobody)
     }
 
-    /// Whether a client may get the rows that this read has returned so far.
+    /// Whether a client may get the rows that this read has returned so far. It may not if its own global transaction has rolled
+    /// back, because the reader's own changes may have been undone.
     pub fn lets_rows_pass(&self, undecided: &UndecidedRows, xid: Option<Xid>) -> bool {
         self.is_clear()
             && xid.is_none_or(|own| undecided.view().peek(|view| view.is_rolled_back(own)) != Some(true))
@@ -156,13 +168,14 @@ impl Finding {
                 Purpose::Holders => (Window::since(undecided.mark()), Changes::Storable),
             };
             if window.until != Moment::FUTURE {
-                // The view is not asked about a window that has ended, and must have the decision.
+                // For a window that has ended, `examine` takes the view as it is. But here the view must have the
+                // latest decisions.
                 undecided.catch_up().await;
             }
             let question = Question { xid, window, changes, depth: Depth::Keys, parts: &parts };
             let met = examine(undecided, &NoConstants, &question, &mut BTreeSet::new()).await;
             match (met, self.purpose) {
-                // The gap has ended, so it is before the next mark.
+                // Only the present matters here. The gap has ended, so the next question, with a new mark, is past it.
                 (Met::Unknown(Unknown::Gap), Purpose::Holders) => {}
                 (met, Purpose::Holders) => return met.retain(|row| row.state == BranchState::Undecided),
                 (met, Purpose::Keys(..) | Purpose::Read(..)) => return met,
@@ -178,7 +191,9 @@ impl LockCheck<'_> {
             self.waiter.backend.metrics().reads_without_images.inc();
         }
         let waited = self.follow_writers(&mut finding, wait).await;
-        // A check without a wait only probes, and an undo is harmless to a check for holders.
+
+        // Count the failure towards a turn. A check without a wait only probes, and an undo is harmless to a check for holders,
+        // so neither counts.
         let decides = !wait.is_zero() && !matches!(finding.purpose, Purpose::Holders);
         if decides && finding.is_wide && waited.as_ref().is_err_and(MissError::is_transient) {
             self.turn.note_failure(&finding.tables);
@@ -252,6 +267,8 @@ impl LockCheck<'_> {
             // Wait at the leader, which finds deadlocks.
             let left = deadline.saturating_duration_since(Instant::now());
             let writers = BTreeSet::from_iter(rows.iter().map(|row| row.writer));
+
+            // A check by keys waits for those rows. The others wait for the decisions of their writers.
             let waited = if let Purpose::Keys(..) = finding.purpose {
                 let locks = Locks {
                     shared: rows.iter().take(MAX_KEYS).map(|row| row.key.clone()).collect(),
@@ -300,12 +317,16 @@ impl LockCheck<'_> {
             read_wait.saturating_sub(age.unwrap_or_default()).min(lock_wait)
         };
         let writers = BTreeSet::from_iter(rows.iter().map(|row| row.writer));
+
+        // Only the young writers are waited for, whose first branch is less than `read_wait` old.
         let (young, old): (Vec<Xid>, Vec<Xid>) =
             writers.into_iter().partition(|writer| !left(writer).is_zero());
         let Some(wait) = young.iter().map(left).max() else { return Err(MissError::Undone) };
         let before = if locks == RowLocks::Held { NextStep::ReadWithRowLocks } else { NextStep::Read };
         let decisions =
             self.await_decisions(young, before, Instant::now(), wait).await.map_err(MissError::Lock)?;
+
+        // The default means that all of them have committed.
         if old.is_empty() && decisions == Default::default() {
             self.follow_writers(&mut finding, lock_wait).await
         } else {
@@ -313,7 +334,7 @@ impl LockCheck<'_> {
         }
     }
 
-    /// Waits until one of these transactions is decided, or all.
+    /// Waits until all these transactions have committed, or one has made the read invalid. The view then shows which.
     async fn await_decided(
         &mut self,
         finding: &Finding,

@@ -5,6 +5,9 @@
 //!
 //! The *guard* is the insert into the undo table that finds out whether the branch has committed locally (`guard`). An `Entry` is
 //! a table's definition in the catalog cache.
+//!
+//! In these functions, `at` is the index of a table in the record. To *rebase* a record is to rewrite its images as if its
+//! counter updates had come last, so that the undo subtracts what the branch has added. `planted` is true only in test builds.
 
 use super::rows::{keeps_columns, keeps_keys, keys_of, place_rows};
 use atone_protocol::planted::{Bug, planted};
@@ -24,6 +27,9 @@ const MAX_BYTES: usize = 128 << 10;
 /// The entries of the record's tables, if it can be undone in batches.
 pub(crate) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Vec<Arc<Entry>>> {
     let bytes: usize = record.changes.iter().filter_map(|change| change.before.as_ref()).map(Row::size).sum();
+
+    // Large branches, large objects and *orphans* need the stepwise undo. An orphan is a row whose parent was missing already
+    // before the branch.
     if !(1..=MAX_CHANGES).contains(&record.changes.len())
         || bytes > MAX_BYTES
         || !record.orphans.is_empty()
@@ -35,6 +41,9 @@ pub(crate) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Ve
     for (at, shape) in record.tables.iter().enumerate() {
         let entry = backend.entry_for_batched_undo(&shape.schema, &shape.name).await.ok()??;
         let table = entry.restorable().ok()?;
+
+        // The stepwise undo is needed to verify values that depend on the session, to count the rows of a table without a key, to
+        // adapt the record to an altered table, and to keep a step from cascading to other rows.
         if entry.depends_on_session()
             || table.is_keyless()
             || Shape::of(table) != **shape
@@ -44,6 +53,8 @@ pub(crate) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Ve
         }
         entries.push(entry);
     }
+
+    // Only the stepwise undo checks the keys that the server leaves unchecked while triggers are suppressed.
     let suppresses_triggers = entries.iter().any(|entry| entry.has_suppressed_triggers());
     if suppresses_triggers
         && entries.iter().enumerate().any(|(at, entry)| needs_trigger_checks(record, at, entry))
@@ -70,7 +81,8 @@ fn needs_trigger_checks(record: &UndoRecord, at: usize, entry: &Entry) -> bool {
     }
 }
 
-/// Restores the rows and marks the record undone. After `false`, the transaction must be rolled back.
+/// Restores the rows and marks the record undone. After `false`, the transaction must be rolled back, and the undo starts again
+/// step by step. That is also the result of an error of the server, except PostgreSQL's lock timeout.
 pub(crate) async fn undo(
     tx: &mut Tx,
     signer: Signer<'_>,
@@ -97,7 +109,8 @@ async fn attempt(
         KeyedRows { entry, table, keys: keys_of(&record, at), keeps_keys: keeps_keys(&record, at, table) }
     }));
 
-    // Lock the rows. If they are not read yet, plan as if nobody had changed them, and compare them below.
+    // Lock the rows. The steps of a counter depend on its current value, so its rows must be read first. Otherwise the backend
+    // may lock only the tables. The plan then assumes that nobody has changed the rows, which is checked below.
     let declared = |at: usize| counters.for_undo(&entries[at]);
     let needed = if record.needs_rebase(declared) { Needed::Rows } else { Needed::Tables };
     let (current, is_assumed) = match tx.lock_rows(&wanted, needed).await? {
@@ -117,7 +130,8 @@ async fn attempt(
     let Verdict::Undo(steps) = reverse(&record, &tables, &current) else { return Ok(false) };
     let Ok(steps) = statements(&record, &tables, &steps) else { return Ok(false) };
 
-    // Take them, and verify the rows on both sides.
+    // Run the steps. The same round trip returns the rows as they are afterwards, and, if they were only assumed, as they were
+    // just before.
     let taken = tx.take_all(&steps, (signer.xid, signer.branch), &wanted).await?;
     if is_assumed && in_order(&record, taken.before).as_ref() != Some(&current) {
         return Ok(false);

@@ -32,7 +32,8 @@ impl Copies {
         Ok(Some(Self(counts)))
     }
 
-    /// Fills in the current state of the table's rows: each copy that the branch added is there, while copies last.
+    /// Fills in `current`, the present state of each of the record's rows, for its table `at`. Each row that the branch has added
+    /// counts as present and uses up one counted copy. Once those run out, the further ones count as missing.
     pub(crate) fn assign(mut self, record: &UndoRecord, at: usize, current: &mut [Option<Row>]) {
         for (row, current) in record.rows.iter().zip(current).filter(|(row, _)| row.table as usize == at) {
             if let (Some(after), Some(count @ 1..)) = (&row.after, self.0.get_mut(&row.canonical)) {
@@ -42,7 +43,7 @@ impl Copies {
         }
     }
 
-    /// The counts after these steps.
+    /// The counts that the table `at` must have after these steps of an undo. An insert adds a copy, and a delete removes one.
     pub(crate) fn after(mut self, record: &UndoRecord, at: usize, steps: &[Step<'_>]) -> Self {
         for step in steps {
             let row = &record.rows[step.rows[0]];

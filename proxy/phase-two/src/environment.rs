@@ -10,8 +10,11 @@ use atone_undo_log::record::{Environment, UndoRecord};
 use std::sync::Arc;
 
 impl Undo<'_> {
-    /// Handles the MySQL tables that need a time zone which the record does not have. In a wrong zone the undo could damage an index
-    /// without any error, so only an operator may choose the server's default.
+    /// Chooses the time zone for a record without an environment, if an expression of its MySQL tables depends on the zone.
+    ///
+    /// If the server keeps that expression's result in a row or an index, a wrong zone could damage the index without any error.
+    /// The undo is then blocked, unless an operator has `forced` it. Otherwise it runs in the zone that the record has for its
+    /// triggers, or else in the server's default.
     pub(crate) async fn assume_time_zone(
         &mut self,
         record: &UndoRecord,

@@ -15,6 +15,8 @@ pub(crate) async fn forget(
     backend: &Backend,
     branches: &[(Xid, BranchId)],
 ) -> Result<Arc<str>, BackendError> {
+    // The database first records the time of this deletion. After a failover, the coordinator can then tell a deleted
+    // record from a lost branch.
     let writability = backend.advance_progress().await?;
     backend.delete_records(branches, writability).await
 }

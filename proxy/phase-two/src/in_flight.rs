@@ -21,7 +21,7 @@ pub(crate) struct InFlight {
     at_once: usize,
 }
 
-/// Removes its entry on drop, however the task ends.
+/// An entry of `InFlight::tasks`. It is removed on drop, however the task ends.
 struct Slot(Arc<DashMap<Work, TaskId>>, Work);
 
 impl Drop for Slot {

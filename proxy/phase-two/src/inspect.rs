@@ -23,7 +23,7 @@ struct Images<'r> {
     before: Option<&'r Row>,
     after: Option<&'r Row>,
     current: Option<&'r Row>,
-    /// The row after a resolution, if there is one.
+    /// The row after a resolution. `None`: no resolution is shown. `Some(None)`: it leaves no row.
     becomes: Option<Option<&'r Row>>,
 }
 
@@ -42,6 +42,7 @@ impl Selection {
 /// A branch's record, and its rows as they are now.
 pub(crate) struct Found {
     pub record: UndoRecord,
+    /// Each of the record's rows as it is now. `None` if it does not exist, or could not be read.
     pub current: Vec<Option<Row>>,
     /// The catalog entries of the record's tables. `None` if the rows of one cannot be compared.
     pub entries: Vec<Option<Arc<Entry>>>,
@@ -69,7 +70,8 @@ pub(crate) async fn inspect(
 }
 
 impl Found {
-    /// Reads a branch's record and its current rows. The inner error says why the branch has no rows.
+    /// Reads a branch's record and its current rows. `dropped` says what to do about a column that the table no longer has. The
+    /// inner error is the inspection of a branch without rows to show: its record is missing, a guard, undone or unreadable.
     pub(crate) async fn read(
         tx: &mut Tx,
         signer: Signer<'_>,
@@ -100,12 +102,12 @@ impl Found {
         Ok(Ok(Self { record, current, entries, trouble: troubles.join("; ") }))
     }
 
-    /// See [`remedy::digest`].
+    /// A hash of the rows as they are now, by which a resolution notices a change since its preview. See [`remedy::digest`].
     pub(crate) fn digest(&self, backend: &Backend) -> String {
         remedy::digest(backend, &self.record, &self.entries, &self.current)
     }
 
-    /// Takes the other transactions' counter updates into the images.
+    /// Rewrites the images to include what other transactions have added to the same counters, which is no dirty write.
     pub(crate) fn rebase(&mut self, backend: &Backend) {
         let declared = |at: usize| self.entries[at].as_ref().map(|entry| backend.counters().for_undo(entry));
         if let Err(why) = self.record.rebase(&self.current, |at| declared(at).unwrap_or_default()) {
@@ -217,6 +219,9 @@ async fn inspected_row(
     for (at, column) in shape.columns.iter().enumerate() {
         let mut word = |image| image_value(image, at).and_then(|_| words.next());
         let [before, after, current, becomes] = all.map(&mut word);
+
+        // A column differs if its value is not as the branch has left it. For a row that the branch has deleted, the
+        // before image counts.
         let against = images.after.or(images.before);
         let differs = state != "unknown"
             && images.current.is_some()

@@ -3,6 +3,9 @@
 //!
 //! It also has the queues in which the coordinator's tasks for that database wait. An undo that is slow while others wait is
 //! *postponed*: its next attempt runs in a queue of its own. A *guard* is a row that keeps a branch from committing (`guard`).
+//!
+//! Only one proxy of a database need do most of the periodic work. A loop therefore calls `await_upkeep` before each round, which
+//! waits until this proxy has such work. `await_wake` waits while the database is *dormant*, because nobody uses it.
 
 use super::{
     LIMIT, forget,
@@ -40,7 +43,7 @@ const COUNT_EVERY: Duration = Duration::from_secs(15);
 const EXPIRE_EVERY: Duration = Duration::from_secs(600);
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// Interval between updates of `atone.coordinators`.
+/// How often the coordinator's log position is recorded in `atone.coordinators`.
 const NOTE_EVERY: Duration = Duration::from_secs(3);
 
 /// A record to delete, and the task that waits for that, if one does.
@@ -175,6 +178,7 @@ async fn delete(backend: &Backend, coordinator: &Client, waiting: &mut mpsc::Rec
     }
 }
 
+/// Measures the undo table for the metrics, forever.
 async fn count_loop(backend: &Backend) {
     loop {
         backend.metrics().undo(backend.undo_rows().await.ok());
@@ -183,6 +187,7 @@ async fn count_loop(backend: &Backend) {
     }
 }
 
+/// Deletes the old entries of `atone.resolutions`, the account of the branches whose rows others had changed, forever.
 async fn expire_loop(backend: &Backend) {
     loop {
         tokio::time::sleep(EXPIRE_EVERY).await;
@@ -193,6 +198,7 @@ async fn expire_loop(backend: &Backend) {
     }
 }
 
+/// Records the coordinator's log position in the database, forever.
 async fn record_position_loop(backend: &Backend, coordinator: &Client) {
     loop {
         tokio::time::sleep(NOTE_EVERY).await;
@@ -200,7 +206,8 @@ async fn record_position_loop(backend: &Backend, coordinator: &Client) {
         if let Some(log) = coordinator.log_position() {
             match backend.record_position(&log).await {
                 Ok(true) => {}
-                // The reason is reported when the next stream to the coordinator checks the database.
+                // This cluster must not serve the database. The reason is reported when the next stream to the
+                // coordinator checks it.
                 Ok(false) => coordinator.reverify(),
                 Err(error) => {
                     tracing::debug!(resource = backend.name(), %error, "cannot record the coordinator's log position");
@@ -212,6 +219,8 @@ async fn record_position_loop(backend: &Backend, coordinator: &Client) {
     }
 }
 
+/// Deletes the guards and undone records that are no longer needed, forever. A round with more to do is followed by
+/// the next at once.
 async fn sweep_loop(backend: &Backend, coordinator: &Client) {
     let mut sweeper = Sweeper::default();
     let mut is_behind = false;

@@ -40,6 +40,8 @@ impl<'a> StoredBranch<'a> {
             .collect())
     }
 
+    /// What the undo record is bound to. Its signing key was lost with the coordinator's data, so the operator
+    /// vouches for the record.
     fn signer(&self) -> Signer<'a> {
         Signer { xid: self.xid, branch: self.id, resource: self.backend.name(), key: SigningKey::Lost }
     }
@@ -65,6 +67,8 @@ impl<'a> StoredBranch<'a> {
                 Restored::Done | Restored::DoneBesideWrites(_) => {}
             }
         }
+
+        // Delete the undone record, and the transaction's messages in the outbox.
         backend.sweep(&[self.xid]).await?;
         self.settle_messages(Settlement::Discard).await.map(|()| None)
     }

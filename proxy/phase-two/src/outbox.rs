@@ -3,6 +3,10 @@
 //! Every proxy of the database delivers, with one loop for each target. A **lane** is the messages of one key. A proxy claims
 //! the first message of a lane in the database, which keeps all proxies off that lane. It then has the coordinator deliver
 //! a **run** of the lane's messages in order, and deletes them together.
+//!
+//! A *target* is an HTTP service or a broker. A session *signals* a lane when it has committed a message there. A message of a
+//! global transaction waits until it is *settled*: released after the commit, or discarded after the rollback. The *barrier* is a
+//! table that makes a service's handler safe against repeated calls.
 
 mod delivery;
 mod run;
@@ -21,7 +25,9 @@ use futures_util::future::join_all;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
+/// How often the messages that still wait for their transaction's decision are looked at.
 const WAITING_INTERVAL: Duration = Duration::from_secs(2);
+/// How often old barrier rows are deleted.
 const PURGE_INTERVAL: Duration = Duration::from_secs(600);
 /// The first and the longest pause between attempts to migrate. Each may hold up publishers briefly.
 const MIGRATION_PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
@@ -81,7 +87,8 @@ async fn migrate(backend: &Backend) {
     }
 }
 
-/// Starts a loop for each target that has messages, and passes the signals of sessions on to it.
+/// Starts a loop for each target that has messages, and passes the signals of sessions on to it. `found` has the targets that
+/// `measure` has seen.
 async fn dispatch(backend: &Arc<Backend>, coordinator: &Client, mut found: mpsc::Receiver<String>) {
     let (mut loops, mut targets) = (JoinSet::new(), HashMap::<String, mpsc::Sender<_>>::new());
     loop {

@@ -2,6 +2,11 @@
 //!
 //! A *remedy* is a way to finish a branch that is rolled back. A *direct write* is a change of its rows that has bypassed the
 //! global locks. A row is *dirty* if such a write blocks its undo.
+//!
+//! * `Undo` keeps direct writes of columns that the branch has not changed, and is blocked by any other.
+//! * `Restore` overwrites the direct writes of the branch's columns.
+//! * `Difference` subtracts from each numeric column what the branch has added to it.
+//! * `KeepCurrent` undoes nothing.
 
 use atone_protocol::resolutions::Remedy;
 use atone_proxy_database::{Backend, Entry, automatic_columns, quantity_columns};
@@ -16,7 +21,8 @@ use std::sync::Arc;
 /// How many dirty rows a reason names.
 const NAMED_ROWS: usize = 5;
 
-/// What becomes of the columns that were dropped since the branch.
+/// What becomes of the columns that were dropped since the branch. Only `Restore` may skip them, since one may just
+/// have been renamed.
 pub(crate) fn dropped(remedy: Remedy) -> Dropped {
     if remedy == Remedy::Restore { Dropped::Skip } else { Dropped::Refuse }
 }
@@ -29,13 +35,16 @@ pub(crate) fn adjust(
     current: &[Option<Row>],
     remedy: Remedy,
 ) {
+    // The columns that both the branch and a direct write may have changed: those that the server sets in every update, and the
+    // numbers from which `Difference` subtracts.
     let shared = |entry: &Arc<Entry>| SharedColumns {
         automatic: automatic_columns(entry),
         quantities: if remedy == Remedy::Difference { quantity_columns(entry) } else { Default::default() },
     };
     match remedy {
+        // The current rows become the after images, so no row is dirty.
         Remedy::Restore => *record = as_found(record, current),
-        // Without its record, nobody would learn of the direct write.
+        // Without an entry in `atone.resolutions`, nobody would learn of the direct write. So it blocks the undo.
         Remedy::Undo if !backend.records_resolutions() => {}
         Remedy::Undo | Remedy::Difference => {
             record.keep_direct_writes(current, &Vec::from_iter(entries.iter().map(shared)))
@@ -60,6 +69,8 @@ pub(crate) fn digest(
         let cells = row.iter().flat_map(|row| row.0.iter().zip(&record.tables[table].columns));
         for (value, _) in cells.filter(|(_, column)| !counters[table].contains(&column.name)) {
             let value = value.as_deref();
+
+            // The length keeps the values apart. NULL has one that no value can have.
             hash.update(value.map_or(u64::MAX, |bytes| bytes.len() as u64).to_be_bytes());
             hash.update(value.unwrap_or_default());
         }
@@ -67,7 +78,7 @@ pub(crate) fn digest(
     format!("{:x}", hash.finalize())
 }
 
-/// The first of these rows, in words.
+/// A description of the first few of these rows, for a message.
 pub(crate) fn in_words(rows: &[Dirty]) -> String {
     let mut parts = Vec::from_iter(rows.iter().take(NAMED_ROWS).map(ToString::to_string));
     parts.extend((rows.len() > NAMED_ROWS).then(|| format!("and {} more", rows.len() - NAMED_ROWS)));

@@ -3,6 +3,9 @@
 //! An undo is blocked if somebody has changed its rows meanwhile. A *resolution* finishes such a transaction with a *remedy* that
 //! the operator chooses, such as to overwrite the rows or to keep them. The preview shows what each branch's rows would become,
 //! and gives a *digest* of the rows as they are. The resolution applies only while that digest still matches.
+//!
+//! An *obstacle* is the reason why a remedy would fail for a branch. The *lasting record* is the table `atone.resolutions`, which
+//! keeps an account of each branch whose rows others had changed.
 
 use super::{
     inspect::{self, Found, MAX_BYTES, Selection},
@@ -38,11 +41,13 @@ pub(crate) async fn answer(
     }
 }
 
+/// Everything that a branch's undo record is bound to by its signature. Without a key, the record is unsigned.
 pub(crate) fn signer(backend: &Backend, xid: Xid, branch: BranchId, key: Option<UndoKey>) -> Signer<'_> {
     Signer { xid, branch, resource: backend.name(), key: key.map_or(SigningKey::Unsigned, SigningKey::Known) }
 }
 
-/// Previews the branches, newest first, up to the first that has an obstacle. Each later one gets a plain undo if that is enough.
+/// Previews the branches, newest first, up to the first that has an obstacle. The newest gets the operator's remedy. Each older
+/// one gets a plain undo if that is enough.
 async fn preview(
     backend: &Backend,
     xid: Xid,
@@ -87,7 +92,8 @@ async fn preview_branch(
         }
     };
 
-    // Continue from the rows that the newer branches leave.
+    // The preview changes nothing, so this branch must continue from the rows that the newer ones would leave. That is not
+    // possible for a row without a key, or if the two records have different numbers of columns.
     let places = Vec::from_iter(found.record.rows.iter().map(|row| {
         let shape = &found.record.tables[row.table as usize];
         (!row.key.is_empty()).then(|| (shape.schema.clone(), shape.name.clone(), row.canonical.clone()))

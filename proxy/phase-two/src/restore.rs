@@ -8,6 +8,9 @@
 //! 4. Mark the record as undone, and commit.
 //!
 //! The *lasting record* is the table `atone.resolutions`. It keeps an account of each branch whose rows others had changed.
+//!
+//! An `Order` says what to do: a plain undo, or a *remedy* that an operator has chosen for a blocked one. It may have a *digest*
+//! of the rows that the operator has previewed. A `Signer` names the branch, and has the key of its record's signature.
 
 use super::{
     batched,
@@ -65,7 +68,7 @@ pub(crate) struct Turn {
 /// How the rows of a branch are restored.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Method {
-    /// In a few batches of statements if the branch allows that, and otherwise step by step.
+    /// With the statements sent together if the branch allows that, and otherwise step by step.
     BatchedIfPossible,
     Stepwise,
 }
@@ -150,7 +153,7 @@ async fn undo_without_commit(
     let Signer { xid, branch, .. } = signer;
     match guard::place(backend, tx, xid, branch).await? {
         Probe::Committed => {}
-        // The report of an earlier attempt may have been lost.
+        // An earlier attempt has undone it, and its report may have been lost. The new report must have the same summary.
         Probe::Undone if backend.records_resolutions() => {
             let (records, _) = Box::pin(backend.resolutions(Some(xid), MAX_BRANCHES)).await?;
             let own = records.into_iter().find(|record| record.branch == branch);
@@ -162,7 +165,8 @@ async fn undo_without_commit(
     let resolution = if order.remedy == Remedy::KeepCurrent {
         Some((order.summary(String::new()), Box::pin(kept_rows(backend, signer, order)).await?))
     } else {
-        // Step 2: read the record within the memory budget. The size of one in several parts is known only once it is read, so its undo runs alone.
+        // Step 2: read the record within the memory budget. The size of a record in several parts is known only once it is read,
+        // so its undo runs alone.
         let size = tx.record_size().unwrap_or(usize::MAX);
         let Ok(_turn) = tokio::time::timeout(MEMORY_WAIT, undo_turn(size)).await else {
             return Ok(Attempted::NeedsMemory);
@@ -215,7 +219,8 @@ async fn kept_rows(backend: &Backend, signer: Signer<'_>, order: &Order) -> Resu
     order.check_digest(|| digest).map(|()| rows)
 }
 
-/// Commits the undo. Deferred code of a table's owner can still block it here.
+/// Commits the undo. On PostgreSQL, deferred code of a table's owner can still block it here. A plain undo with a `summary` has
+/// kept direct writes, which is reported.
 async fn commit(tx: Tx, summary: Option<Summary>) -> Result<Restored, BackendError> {
     failpoint::reach("proxy.phase_two_before_commit").await;
     match tx.commit().await {

@@ -72,7 +72,8 @@ pub(crate) fn place_rows(
     found.is_empty()
 }
 
-/// Adapts the record and the current entry of its table `at` to each other, or describes why the rows cannot be compared.
+/// The current definition of the record's table `at`, with only the columns that the record has. It also converts the record's
+/// rows to the current types. The inner error describes why the rows cannot be compared.
 pub(crate) async fn adapt_table(
     tx: &mut Tx,
     record: &mut UndoRecord,
@@ -95,7 +96,8 @@ pub(crate) async fn adapt_table(
         Ok(adapted) => adapted,
         Err(why) => return altered(why),
     };
-    // The undo could not find the rows that reference a new column.
+
+    // The table has other columns than the record. The undo could not find the rows that reference a new one.
     let mut referenced = table.referenced.iter().flat_map(|key| &key.parts);
     if let Some(part) = referenced.find(|part| !used.contains(&part.column)) {
         return altered(format!(

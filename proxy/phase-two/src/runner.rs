@@ -83,8 +83,10 @@ impl Runner {
                 continue;
             };
             let backend = maintenance.backend.clone();
+
+            // A database that nobody has used for a while is *dormant*, with its pools closed.
             if backend.note_activity() {
-                // The monitor then wakes the database. The task need not wait for that.
+                // The probe makes its monitor wake it. The task need not wait for that.
                 backend.request_probe();
             }
 
@@ -129,8 +131,13 @@ impl Runner {
             let report = move |id: TaskId, (outcome, primary): (TaskOutcome, Arc<str>)| {
                 coordinator.report(id, outcome, &primary);
             };
+
+            // After an XA commit, the branch's row in the undo table is deleted in a batch.
             let forget =
                 (kind == TaskKind::CommitXa).then(|| maintenance.forget_later(task.xid, task.branch));
+
+            // A slow undo may have to give way to waiting tasks. It is then *postponed*, and its retry runs in a
+            // queue of its own.
             let (queue, gives_way) = maintenance.queue_for(named.0);
             let turn = Turn { queue: gives_way.then(|| queue.clone()), ..Turn::default() };
             let postponed = maintenance.postponed.clone();

@@ -8,6 +8,11 @@
 //! example, the undo of two inserts must delete the child before its parent, so a step that fails waits for the next round. A
 //! *quiet* step runs with the server's foreign key checks off, which on PostgreSQL also suppresses triggers. An *orphan* is a row
 //! whose parent was missing already when the branch wrote it.
+//!
+//! Some names recur. `entries` and `tables` are the current definitions of the record's tables, and `at` is an index into them. A
+//! `Reference` is a foreign key as its parent sees it, and `entry.cascades` has those with an action such as ON DELETE CASCADE. A
+//! table has `suppressible_foreign_keys` if a step on it can be quiet. A row's *first image* is its state before the branch. A
+//! *copy* is a row of a table without a key.
 
 use super::triggers;
 use super::{stepwise::Undo, stop::Stop};
@@ -43,6 +48,7 @@ impl Undo<'_> {
     ///
     /// A round without progress switches to the next strategy. After that, rows give up their unique values
     /// temporarily, one at a time: by NULL, or else by being deleted. If that fails too, the undo is blocked.
+    /// For example, if the branch has swapped the emails of two rows, neither can get its own back first.
     pub(crate) async fn take(
         &mut self,
         record: &UndoRecord,
@@ -63,7 +69,8 @@ impl Undo<'_> {
         });
         let mut how = Strategy::Plain;
         while !pending.is_empty() {
-            // One round. `later` gets the postponed steps, and `waiting` their rows.
+            // One round. `later` gets the postponed steps, `waiting` their rows, and `refusal` the reason to report
+            // if none succeeds.
             let (mut later, mut waiting, mut refusal) = (Vec::new(), BTreeSet::<usize>::new(), None);
             let count = pending.len();
             let mut deleted_next =
@@ -112,9 +119,13 @@ impl Undo<'_> {
                         .iter()
                         .any(|step| entry_of(record, entries, step).1.suppressible_foreign_keys.is_some());
                     how = match (how, &why) {
+                        // A cascade is in the way. Perhaps it reaches only rows that the undo restores or deletes anyway.
                         (Strategy::Plain, Stop::Blocked(_)) => Strategy::AllowOwnCascades,
+                        // No order suits the foreign keys, so their checks are turned off where that is possible.
                         (Strategy::Plain | Strategy::AllowOwnCascades, _) if quiet => Strategy::Unchecked,
                         _ => {
+                            // Unique values may be in a cycle. `apart` splits an update in two, with NULL in those
+                            // columns between.
                             let mut places = later.iter().enumerate();
                             let found = places.find_map(|(at, step)| {
                                 let nullable = entry_of(record, entries, step).1.nullable_columns()?;
@@ -129,6 +140,7 @@ impl Undo<'_> {
                         }
                     };
                 }
+                // Some step has succeeded, so the next round has all checks again.
                 _ => how = Strategy::Plain,
             }
             pending = later;
@@ -162,7 +174,9 @@ impl Undo<'_> {
                 self.unchecked.extend(quiet.then_some(at));
                 Ok(true)
             }
+            // A unique or foreign key is violated, which another order may avoid.
             Err(error) if error.is_order_dependent() => Ok(false),
+            // The merged upsert also checks columns that it does not change, so single updates may still succeed.
             Err(error) if entry.upsert_checks_all_columns() && error.refusal().is_some() => Ok(false),
             Err(error) => Err(Stop::Failed(error)),
         }
@@ -180,6 +194,9 @@ impl Undo<'_> {
         let mut waiting = BTreeSet::new();
         for step in steps {
             let (at, entry) = entry_of(record, entries, step);
+
+            // The step must be the next one on its rows. Its DELETE must go unnoticed by foreign keys and triggers, and its
+            // INSERT must be able to store each value exactly.
             let is_next = step.rows.iter().filter(|row| waiting.insert(**row)).count() == step.rows.len();
             let unnoticed = entry.suppressible_foreign_keys.is_some()
                 || tables[at].referenced.is_empty() && entry.cascades.is_empty();
@@ -202,7 +219,7 @@ impl Undo<'_> {
         Ok(false)
     }
 
-    /// Runs a step, or returns why it must be postponed.
+    /// Runs a step. `Some` has the error for which it must be postponed, and `Err` ends the undo.
     async fn step(
         &mut self,
         record: &UndoRecord,
@@ -219,6 +236,8 @@ impl Undo<'_> {
                 if quiet {
                     self.unchecked.insert(at);
                 }
+
+                // On MySQL, a trigger may have set other values in a row that was inserted again.
                 if let Some(correction) = triggers::correction(entry, record, step) {
                     self.tx.take(entry, &correction, quiet).await?;
                 }
@@ -233,8 +252,9 @@ impl Undo<'_> {
         }
     }
 
-    /// The reason to postpone a step that would cascade to rows that now reference its row. If the strategy
-    /// allows it, an UPDATE may cascade to the record's own rows.
+    /// The reason to postpone a step that would cascade to rows that now reference its row. `None` if it may run. Unless the
+    /// strategy is plain, an UPDATE may cascade to the record's own rows, and a DELETE to rows that the undo deletes anyway.
+    /// `deleted_next` has the record's rows whose next step deletes them.
     async fn cascade(
         &mut self,
         record: &UndoRecord,
@@ -245,6 +265,8 @@ impl Undo<'_> {
     ) -> Result<Option<String>, Stop> {
         let Some(row_entry) = step.rows.last().and_then(|row| record.rows.get(*row)) else { return Ok(None) };
         let entry = &entries[row_entry.table as usize];
+
+        // On MySQL and MariaDB, turning the checks off turns the cascades off too.
         if how == Strategy::Unchecked
             && entry.suppressible_foreign_keys.is_some()
             && self.tx.quiet_steps_never_cascade()
@@ -274,6 +296,7 @@ impl Undo<'_> {
                 continue;
             }
 
+            // An UPDATE may cascade if all the children are rows of the record, since those are restored afterwards.
             if let (true, Some(at)) =
                 (how != Strategy::Plain && step.to.is_some(), child_of(entries, reference))
             {
@@ -311,6 +334,8 @@ impl Undo<'_> {
         let new = BTreeSet::from_iter(new.map(|(_, (row, _))| (row.table as usize, &*row.canonical)));
         // A cascade fires the child's triggers, unless the step suppresses them.
         let is_quiet = how == Strategy::Unchecked && entries[table].undo_defers_foreign_keys();
+
+        // Follow the cascades. Each row that they reach must be a new one.
         let mut seen = BTreeSet::new();
         let mut open = vec![(table, row.clone())];
         while let Some((parent, row)) = open.pop() {
@@ -341,7 +366,8 @@ impl Undo<'_> {
         Ok(true)
     }
 
-    /// Checks the foreign keys of the tables for which the server did not.
+    /// Checks the foreign keys of the tables for which the server did not. Each restored row must have its parents, and no other
+    /// row may reference a value that the undo has removed.
     pub(crate) async fn check_references(
         &mut self,
         record: &UndoRecord,
@@ -363,7 +389,9 @@ impl Undo<'_> {
             let parents = |row: &Row| {
                 values(row, &mut keys.parents.iter().flat_map(|key| &key.columns).map(|(own, _)| own))
             };
-            // A reference that the branch did not change may never have held, and is not made worse.
+
+            // A reference that the branch did not change may never have held, and is not made worse. The same holds
+            // for an orphan.
             let unchanged =
                 first.zip(row_entry.after.as_ref()).is_some_and(|(a, b)| parents(a) == parents(b));
             let was_broken = record.orphans.binary_search(&(at as u32)).is_ok();
@@ -375,7 +403,8 @@ impl Undo<'_> {
                 )));
             }
 
-            // No other row may still reference a value that the undo has removed.
+            // No other row may still reference a value that the undo has removed. The exception is a new row that was the missing
+            // parent of orphans, which are then as they were before.
             let adopted_orphans = was_broken && first.is_none();
             let Some(after) = row_entry.after.as_ref().filter(|_| !adopted_orphans) else { continue };
             for (key, reference) in keys.children.iter().enumerate() {
@@ -384,6 +413,9 @@ impl Undo<'_> {
                     let own = record.rows.iter().zip(&firsts).filter(|(row, _)| row.table == row_entry.table);
                     own.filter_map(|(_, first)| first.map(referenced)).collect()
                 });
+
+                // The value is not gone if another restored row has it, or if the table has it in a spelling that its
+                // collation equates.
                 if !restored.contains(&referenced(after))
                     && self.tx.has_child(entry, reference, after).await?
                     && !self.tx.has_referenced_value(entry, reference, after).await?

@@ -3,6 +3,10 @@
 //! It locks and reads the rows, compares them with the undo record, runs the reverse statements, and reads the rows again to verify them.
 //! A *dirty write* is a change that bypassed the global locks. It blocks the undo, unless it is of other columns or an operator has
 //! chosen a remedy. The transaction around these steps belongs to `restore`.
+//!
+//! An `Order` has that remedy, and perhaps the *digest* of the rows that the operator has previewed. The remedy `Restore`
+//! *forces* the undo over dirty writes. A *step* reverses one change of a row (`steps`). The `Environment` has the writer's
+//! settings on which the tables' expressions depend, such as the time zone.
 
 use super::{
     copies::Copies,
@@ -62,6 +66,7 @@ impl Undo<'_> {
             // The row locks now prevent DDL, but the tables may have been altered during the wait.
             let now = self.entries(&mut record, dropped).await?;
             if let Some((entry, _)) = entries.iter().zip(&now).find(|(before, now)| !before.acts_like(now)) {
+                // This error makes the coordinator retry the undo, which then reads the new definitions.
                 return Err(Stop::Failed(BackendError::Timeout(entry.name.clone())));
             }
         }
@@ -71,7 +76,8 @@ impl Undo<'_> {
         order.check_digest(|| remedy::digest(backend, &record, &known(), &current))?;
         record.rebase(&current, |at| backend.counters().for_undo(&entries[at])).map_err(Stop::Blocked)?;
 
-        // Plan the steps. Only a branch with direct writes, or an operator's order, needs its images as they were.
+        // Plan the steps. `found` keeps the images as they were before the remedy has rewritten them, for `atone.resolutions`.
+        // Only a branch with direct writes, or an operator's order, needs that.
         let direct_writes = dirty_rows(&record, &tables, &current);
         let found = (order.remedy != Remedy::Undo || !direct_writes.is_empty()).then(|| Found {
             record: record.clone(),

@@ -49,7 +49,8 @@ impl Sweeper {
             backend.sweep(&batch.xids).await?;
         }
 
-        // Records of transactions that the coordinator does not know are kept, and the next round continues after them.
+        // List the next transactions that have a guard or an undone record. Those that the coordinator does not know keep theirs,
+        // so the next round continues after this page.
         let found = backend.with_leftovers(&self.cursor, BATCH).await?;
         self.cursor = found.last().filter(|_| found.len() == BATCH).cloned().unwrap_or_default();
         let xids = finished_among(&found, coordinator).await;

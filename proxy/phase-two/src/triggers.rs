@@ -2,6 +2,10 @@
 //!
 //! The write was checked against the triggers of its time, perhaps by an older release. So the undo relies on none of that. It fires
 //! every trigger whose changes it can see, corrects them by an UPDATE, and is blocked if a row then differs from its before image.
+//!
+//! A *step* of the undo goes `from` a row as it is `to` its before image. Without the first it is an INSERT, and without the
+//! second a DELETE. A trigger *advances* a column if it sets it to the current time or increases it by a constant. Such a column
+//! cannot be restored, so it is not compared.
 
 use super::stop::Stop;
 use atone_proxy_config::WriteRules;
@@ -27,6 +31,7 @@ pub(crate) fn check(
         }
         let events: &[Verb] = match (&step.from, &step.to) {
             (None, _) if entry.columns_set_in_undo(Verb::Insert).is_empty() => &[Verb::Insert],
+            // A trigger sets columns of the inserted row, so `correction` follows with an UPDATE.
             (None, _) => &[Verb::Insert, Verb::Update],
             (_, None) => &[Verb::Delete],
             (Some(_), Some(_)) => &[Verb::Update],

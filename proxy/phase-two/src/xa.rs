@@ -73,6 +73,8 @@ pub(crate) async fn roll_back(
     branch: BranchId,
 ) -> Result<(TaskOutcome, Arc<str>), BackendError> {
     failpoint::reach("proxy.before_xa_finish").await;
+
+    // Only test builds plant this bug, to show that the tests find it.
     if planted(Bug::XaRollbackCommits) {
         // No batch or sweep deletes the row of a transaction that has rolled back.
         let done = commit(backend, xid, branch).await?;
@@ -88,6 +90,7 @@ pub(crate) async fn roll_back(
         let primary = tx.primary().clone();
         let outcome = match guard::place(backend, &mut tx, xid, branch).await? {
             Probe::Guarded => TaskOutcome::Done,
+            // The branch's own row is there, so somebody has committed the prepared transaction.
             Probe::Committed | Probe::Undone => {
                 // This lets the sweep delete the row once the operator has given the branch up.
                 tx.mark_undone(xid, branch).await?;

@@ -1,4 +1,7 @@
 //! `atone-proxy --check-tables`: lists the writes that global transactions would refuse, table by table.
+//!
+//! A `Coverage` is the report on one database. Its *gaps* are the writes that would be refused. A table is *plain* if its undo is
+//! always exact, and *proven* if each write must first show that. An *excluded* table is never locked or undone.
 
 use crate::checks::coverage::{
     self, AccountCoverage, ConditionalTable, ConditionalTrigger, Coverage, InvalidCounter, Scan,
@@ -8,7 +11,8 @@ use atone_proxy_config::{Config, Database};
 use serde_json::json;
 use std::io::Write;
 
-/// Prints the report. Returns true if every table is fully protected, or all that an application's `account` may write.
+/// Prints the report. Returns true if every table is fully protected. With an application's `account`, only the
+/// tables that it may write count.
 pub async fn run(config: Result<Config, String>, as_json: bool, account: Option<&str>) -> bool {
     let config = match config {
         Ok(config) => config,

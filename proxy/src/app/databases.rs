@@ -6,6 +6,9 @@
 //!
 //! A *pattern* is a section's `also_serve`, which adds the matching databases of the same PostgreSQL server (`discovery`). A
 //! *backend* is the service account's access to one database. A *waiting* database is not served yet (`waiting`).
+//!
+//! A *tenant* is a group of databases with its own connection to the coordinator. A database's *lineage* is its random identity,
+//! which its replicas and backups inherit.
 
 use super::{
     address, bind,
@@ -63,6 +66,7 @@ pub(crate) struct SharedState {
 pub(crate) struct Databases {
     shared: SharedState,
     databases: BTreeMap<String, ServedDatabase>,
+    /// The databases that are not served yet, each with its listening socket.
     waiting: BTreeMap<String, (Arc<WaitingDatabase>, Weak<TcpListener>)>,
 }
 
@@ -109,6 +113,7 @@ enum Opened {
 /// The databases to remove and to add.
 #[derive(Default)]
 pub(crate) struct Reconfiguration {
+    /// The databases that stop being served or stop waiting. One that is replaced is also in `new` or `waiting`.
     gone: Vec<String>,
     new: Vec<(PreparedDatabase, Socket)>,
     /// Those that keep their sessions, each with a backend that has tried the new credentials, certificates and limits.
@@ -299,7 +304,8 @@ impl Databases {
         Ok(Opened::Waiting(WaitingDatabase::new((config.clone(), account), address, reason, stop), socket))
     }
 
-    /// Takes the embedded coordinator's lock in an opened database, if that is needed.
+    /// Prepares an opened database. With an embedded coordinator, it takes that coordinator's lock in the database, unless this
+    /// is a replica or the proxy already serves a database of the same lineage.
     async fn claim(
         &self,
         config: &Database,
@@ -506,7 +512,8 @@ impl Databases {
         let served = backend.clone();
         keep_running("catalog monitor", &stop, move || watch_catalog(served.clone()));
         let (served, client) = (backend.clone(), connection.client.clone());
-        // The task name is released: the health page counts panics by it.
+
+        // The health page counts panics by the task name, so this name must stay.
         keep_running("outbox", &stop, move || {
             let (served, client) = (served.clone(), client.clone());
             async move {
@@ -578,6 +585,7 @@ impl PreparedDatabase {
 }
 
 impl ServedDatabase {
+    /// Gives the running database the credentials, certificates and limits with which `tried` has connected. Its sessions go on.
     fn renew(&mut self, config: Database, tried: &Backend) {
         self.ready.backend.reconnect_like(tried);
         self.accepting = accept(self.accepting.0.renewed(&config), self.listener.upgrade(), &self.stop);

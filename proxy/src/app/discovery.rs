@@ -57,6 +57,7 @@ pub(crate) struct Discovery {
     pub listings: watch::Sender<Listings>,
     /// When the query for each section's listing began.
     listed_at: watch::Sender<BTreeMap<String, Instant>>,
+    /// Asks for new listings at once.
     requested: Notify,
 }
 
@@ -64,6 +65,8 @@ impl Discovery {
     /// Keeps one section's listing up to date, forever.
     pub(crate) async fn run(self: Arc<Self>, backend: Arc<Backend>) {
         let section = backend.name();
+
+        // The OID of each database in the last listing.
         let mut previous = BTreeMap::new();
         loop {
             let requested = self.requested.notified();

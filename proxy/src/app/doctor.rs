@@ -97,6 +97,8 @@ fn weak_settings(config: &Config) -> Vec<Finding> {
 async fn ports(config: &Config) -> Vec<Finding> {
     let page = health_page(config.http).await;
     let reports = |what: &str| page.as_ref().is_some_and(|page| page.contains(&format!("\"{what}\"")));
+
+    // Each has the setting's name, its address, and whether the health page of a running proxy reports that address.
     let mut wanted = vec![("http".to_owned(), config.http, reports("listening"))];
     for database in &config.databases {
         let key = format!("database '{}': listen", database.name);
@@ -174,6 +176,7 @@ async fn coordinators(config: &Config) -> Vec<Finding> {
         let tenant = config.databases.first().and_then(|d| d.tenant(certificate.as_deref()).ok());
         match probe(address, certificate.clone(), &tenant.unwrap_or_default()).await {
             Ok(Probed { leader, ahead, blocked, .. }) => {
+                // Only a follower names a leader. That name is empty if it knows none.
                 let leads = leader.is_none();
                 led |= leads || leader.is_some_and(|leader| !leader.is_empty());
                 let how = if leads { "leader, accepts this proxy" } else { "follower, reachable" };

@@ -1,4 +1,6 @@
 //! The embedded coordinator, which runs when `coordinators` is not set.
+//!
+//! The `doctor` checks here give one result for each check: `Ok` has the text for a pass, and `Err` that for a problem.
 
 use atone_protocol::embedded;
 use atone_proxy_config::Config;

@@ -1,4 +1,9 @@
 //! The proxy's HTTP endpoints: health and metrics.
+//!
+//! * `/v1/health` is for operators, and names the first problem.
+//! * `/v1/health/alive` answers whenever the process runs.
+//! * `/v1/health/serving` is for load balancers.
+//! * `/v1/health/started` is for rollouts.
 
 use super::waiting::WaitingDatabase;
 use atone_protocol::{
@@ -126,8 +131,8 @@ async fn contain(request: Request, next: Next) -> Response {
 }
 
 /// Tells load balancers whether to send clients here. Unlike [`health`] it ignores an outage of the coordinator, which reads and
-/// many writes do not need. But a proxy leaves its clients to the others if it alone has no leader. One that has never reached a
-/// coordinator assumes that, until it has found otherwise.
+/// many writes do not need. But a proxy leaves its clients to the others if it alone has no leader. A proxy that has never
+/// reached a coordinator assumes that it is alone in that, until it finds that the others reach none either.
 async fn serving(State(page): State<HttpState>) -> impl IntoResponse {
     let status_view = page.status_view.borrow().clone();
     let (code, status) = if page.shutdown.is_cancelled() {

@@ -10,7 +10,7 @@ use std::{
     path::Path,
 };
 
-/// Fails if the file exists, or if a database cannot be examined. In that case the file stays.
+/// Fails if the file exists already. It also fails if a database cannot be examined, but the new file then stays.
 pub async fn run(flags: &Flags, schemas: &[String], file: &Path) -> Result<(), String> {
     let shown = file.display();
     let tokens_file = file.with_file_name("atone-tokens");
@@ -68,7 +68,7 @@ fn create_token(tokens_file: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// The file may hold passwords, so only its owner can read it.
+/// Writes a new file. It may hold passwords, so only its owner can read it.
 fn create(file: &Path, text: &str) -> io::Result<()> {
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(file)?.write_all(text.as_bytes())
 }

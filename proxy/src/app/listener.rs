@@ -2,6 +2,9 @@
 //!
 //! A PostgreSQL client names its database at login, and that need not be the one of the listener that it came through, its
 //! *entry*. It is then handed to a *sibling*: the listener of that database on the same server.
+//!
+//! A `Resource` is the state that all sessions of one database share, and a *frontend* logs its clients in. A *section* is one
+//! `[[database]]` of the configuration, and its *pattern* (`also_serve`) matches further databases of the same server.
 
 use super::discovery::Discovery;
 use atone_protocol::socket;
@@ -268,8 +271,8 @@ impl Listener {
         }
     }
 
-    /// A client that names another configured database of this server is served as that resource. Otherwise its
-    /// writes would pass that resource's global locks.
+    /// Serves a PostgreSQL client. One that names another configured database of this server is served as that resource.
+    /// Otherwise its writes would pass that resource's global locks.
     async fn postgres(
         self: &Arc<Self>,
         entry: &Arc<postgres::Frontend>,
@@ -281,6 +284,7 @@ impl Listener {
         let applicant = match request {
             Request::Session(applicant) => applicant,
             Request::Cancel(key, mut client) => {
+                // The session to cancel may have been handed to a sibling.
                 let owner = self.shared.sibling(entry, |frontend| frontend.cancels.knows(&key));
                 owner.as_ref().map_or(entry, |(_, frontend)| frontend).cancels.forward(&key).await;
                 // libpq reports an error unless TLS is shut down.

@@ -1,4 +1,7 @@
 //! The proxy process: start-up, configuration reload and graceful shutdown.
+//!
+//! Shutdown uses three tokens, in this order. `ending` makes the health pages fail, so that load balancers send no more clients.
+//! `accepting` stops the listeners, and ends sessions between their local transactions. `stop` ends all background tasks.
 
 pub(crate) mod check;
 mod coordinators;
@@ -42,7 +45,8 @@ use waiting::Arrival;
 const MAX_ARRIVALS: usize = 64;
 const ARRIVAL_DELAY: Duration = Duration::from_millis(200);
 
-/// How often the caches are compared with the memory budget. They grow by small entries, for which nobody asks it.
+/// How often the caches are compared with the memory budget. They grow by small entries, which are added without
+/// asking the budget.
 const CACHE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 async fn keep_caches_within_budget() {
@@ -156,7 +160,9 @@ pub async fn run(mut config: Config) -> Result<(), String> {
                 "shutting down: waiting up to {} s for clients to leave",
                 config.client_wait_s
             );
-            // An owner's connection never leaves by itself, and is opened again after the drain.
+
+            // An *owner*, a process that decides transactions, keeps one connection open to show that it lives. That connection
+            // never leaves by itself, and is opened again after the drain.
             let deadline = Instant::now() + Duration::from_secs(config.client_wait_s);
             while metrics.open() > coordinators.sessions.announcing() && Instant::now() < deadline {
                 tokio::time::sleep(Duration::from_millis(50)).await;

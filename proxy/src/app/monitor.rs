@@ -66,7 +66,8 @@ pub(crate) async fn watch_peers(backend: Arc<Backend>, coordinator: Client) {
     }
 }
 
-/// Keeps an unused database dormant until it is needed, or until its heartbeat finds work or fails.
+/// Keeps an unused database dormant until it is needed, or until its heartbeat finds work or fails. `round` and
+/// `claims` are as in `watch`.
 async fn stay_dormant(backend: &Backend, coordinator: &Client, round: u64, claims: bool) {
     let mut connection = None;
     let mut is_in_order = async || {
@@ -97,7 +98,8 @@ async fn stay_dormant(backend: &Backend, coordinator: &Client, round: u64, claim
 }
 
 /// Probes the primary every second, after a broken connection and at the coordinator's request. A probe opens a connection, so most
-/// are skipped while the database is idle or another proxy maintains it. `claims`: the proxy holds the embedded coordinator's lock there.
+/// are skipped while the database is idle or another proxy maintains it. `sessions` tells whether any session is in a global
+/// transaction. `claims`: the proxy holds the embedded coordinator's lock in the database.
 pub(crate) async fn watch(
     backend: Arc<Backend>,
     coordinator: Client,
@@ -106,6 +108,8 @@ pub(crate) async fn watch(
 ) {
     let (name, address) = (backend.name(), backend.address());
     let (mut last_activity, mut maintainer) = (Instant::now(), Maintainer::Unassigned);
+
+    // `last` and `round` are the time and the round of the last probe. `running` has the work that follows probes.
     let (mut last, mut round, mut running) = (Instant::now(), 0, tokio::task::JoinSet::new());
     loop {
         backend.close_idle();
@@ -131,7 +135,8 @@ pub(crate) async fn watch(
             backend.note_use();
         }
 
-        // A check on a pooled connection is often enough.
+        // There is a reason to probe if somebody has asked for it, the maintainer has changed, the leader has not decided whether
+        // this server is the primary, or the last probe has failed. Otherwise a check on a pooled connection is often enough.
         let has_reason = is_requested
             || maintainer.calls_for_probe(before)
             || matches!(coordinator.standing(name), Some(Standing::Undecided(_)))
@@ -143,6 +148,8 @@ pub(crate) async fn watch(
                     !sessions.has_bound_sessions() && backend.skip_probe(&coordinator).await
                 }
             };
+
+        // This proxy then does all background work itself, until a later check finds that it need not.
         if !is_in_order {
             backend.take_upkeep();
         }

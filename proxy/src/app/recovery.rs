@@ -72,6 +72,8 @@ async fn open(database: &Database) -> Result<Option<Backend>> {
     Ok(Some(Backend::open(&database, database.account()?).await?))
 }
 
+/// Gives a copy its new name and lineage, after a confirmation. It refuses if any cluster serves the copy, or it has
+/// prepared branches.
 async fn adopt(config: &Config, backend: &Backend, name: &str, confirmation: &Confirmation) -> Result<()> {
     let (address, old) = (backend.address(), backend.name());
     if let Some(cluster) = backend.other_cluster("").await? {
@@ -115,6 +117,8 @@ async fn orphans(
     let orphan = orphan
         .ok_or_else(|| format!("{xid} has no orphaned branch in the databases of {}", config.source()))?;
     show(&orphan, rows, invocation.json).await?;
+
+    // `overwrite` is `None` to keep the branches. For an undo, it says whether changed rows are overwritten.
     let (confirmation, verb, overwrite) = match action {
         OrphanAction::List | OrphanAction::Show { .. } => return Ok(()),
         OrphanAction::Undo { .. } if orphan.status.as_deref() == Some(TxStatus::Committed.as_str()) => {

@@ -1,5 +1,7 @@
 //! A database that is not served yet: it was down or broken when the proxy started, or a pattern has just matched it. Its port is open
 //! and refuses clients, until the database can be served.
+//!
+//! A *pattern* is a section's `also_serve`, which adds further databases of the same PostgreSQL server (`discovery`).
 
 use super::coordinators::keep_running;
 use atone_proxy_config::{Account, Database, Dialect};
@@ -100,6 +102,8 @@ impl WaitingDatabase {
                     let arrival = Arrival { database: self.clone(), backend: Arc::new(backend), refusal };
                     // If this fails, the proxy is shutting down, and `refused` is closed.
                     let _ = arrivals.send(arrival).await;
+
+                    // The sender is dropped without a reason once the database is served.
                     let Ok(reason) = refused.await else { return };
                     (reason, false)
                 }

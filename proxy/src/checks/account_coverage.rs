@@ -63,6 +63,8 @@ impl<'a> Writer<'a> {
                 };
                 open.extend(self.table(&key.child.0, &key.child.1).map(|child| (on_child, child)));
             }
+
+            // The kind of a trigger's write is not followed, so it counts as all three.
             for written in self.written_by_triggers(statement, entry) {
                 open.extend(WRITES.map(|any| (any, written)));
             }
@@ -70,6 +72,7 @@ impl<'a> Writer<'a> {
         seen.into_iter().map(|(table, _)| table).collect()
     }
 
+    /// The tables that the triggers of this table may write when this statement fires them.
     fn written_by_triggers(&self, statement: &str, entry: &Entry) -> Vec<&'a Entry> {
         let Ok(table) = &entry.table else { return Vec::new() };
         let event = match statement {

@@ -25,6 +25,8 @@ pub(crate) async fn examine_accounts(config: &Database, account: &Account) -> Ve
     let name = &config.name;
     let note = |text: &str| Finding::Note(format!("database '{name}': {text}"));
     let mut found: Vec<Finding> = account.warning.as_deref().map(note).into_iter().collect();
+
+    // `None`: the server cannot be reached. `Some(Ok(None))`: the service account may not read `pg_hba.conf`.
     let concerned = match account.dialect {
         Dialect::MySql => {
             let logins = MySql::all_logins(name, account).await;
@@ -73,7 +75,8 @@ pub(super) async fn unknown_required_accounts(
     Ok(listed)
 }
 
-/// A trigger knows the undo by `USER()`, which is the name that the client has given. These other accounts accept the same name.
+/// Notes on the MySQL accounts that could pass for the undo. A trigger that skips the undo recognizes it by `USER()`, which is
+/// the name that the client has given. Anonymous accounts, and those with the service account's user name, accept the same name.
 fn could_skip_triggers(logins: &[Login], service_user: &str) -> Vec<String> {
     let named = |user: &str| {
         let same = logins.iter().filter(|login| login.user == user).take(LISTED);

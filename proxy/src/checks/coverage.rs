@@ -2,6 +2,9 @@
 //!
 //! This is the report of `atone check`. A *gap* is a kind of write to one table that a global transaction would refuse, with its
 //! reason and a fix. To *capture* a write is to record its rows' images for the undo. An XA branch needs no capture.
+//!
+//! An *AT branch* is the usual kind, which commits at once and is undone from its images. `account` is the service account, and
+//! `application` names the account whose rights are checked. An `Entry` is a table's definition in the catalog.
 
 use crate::checks::{account_coverage::Writer, accounts::unknown_required_accounts};
 use atone_proxy_config::Mode;
@@ -46,7 +49,8 @@ pub(crate) struct TableVerdict {
 }
 
 impl TableVerdict {
-    /// `gaps` are the writes that an AT branch cannot take.
+    /// `gaps` are the table's writes that an AT branch cannot take. Those that are missing from `coverage.gaps` are not refused,
+    /// because they become XA branches.
     fn of(entry: &Entry, gaps: &[Gap], coverage: &Coverage, mode: Mode) -> Self {
         let proofs = entry.reasons_for_proof();
         let (verdict, reasons) = if !gaps.is_empty() {
@@ -93,22 +97,22 @@ pub(crate) struct Coverage {
     pub conditional_tables: Vec<ConditionalTable>,
     /// The tables that `exclude_tables` covers.
     pub excluded: Vec<String>,
-    /// Its entries that name no table.
+    /// The entries of `exclude_tables` that name no table.
     pub unknown_excluded: Vec<String>,
     /// The entries of `require_xid` that name no table.
     pub unknown_required: Vec<String>,
     /// The accounts in `require_xid` that the server does not have.
     pub unknown_required_accounts: Vec<String>,
-    /// Tables of well-known libraries that belong in it.
+    /// Tables of well-known libraries that belong in `exclude_tables`.
     pub suggested_excluded: Vec<Suggestion>,
-    /// PostgreSQL: tables whose triggers' writes are found by scans.
+    /// PostgreSQL: the tables with a trigger whose writes the commit can find only by a scan.
     pub scanned: Vec<String>,
     /// PostgreSQL: those scans.
     pub scans: Vec<Scan>,
     pub invalid_counters: Vec<InvalidCounter>,
     /// Hibernate's sequence tables, which are excluded without being listed.
     pub sequence_tables: Vec<String>,
-    /// PostgreSQL: protected tables that have the form of those.
+    /// PostgreSQL: protected tables that have the form of a sequence table.
     pub possible_sequence_tables: Vec<String>,
     /// The declared version columns that cannot be used.
     pub invalid_version_columns: Vec<InvalidCounter>,
@@ -270,6 +274,7 @@ impl Gap {
         }
     }
 
+    /// `refusal` is the text of the error, which may end with its fix.
     fn new(table: &str, statements: &[&'static str], refusal: &str) -> Self {
         let (reason, fix) = reason_and_fix(refusal).unwrap_or((refusal, LAST_RESORT));
         Self {
@@ -299,6 +304,8 @@ pub(crate) async fn report(
     // Judge each table by the catalog and the configuration.
     let names = || catalog.by_name.keys();
     let is_unknown = |listed: &&str| !names().any(|name| WriteRules::names(listed, name));
+
+    // Where XA is allowed, a write that cannot be captured becomes an XA branch, unless not even XA can take its table.
     let needs_capture = |entry: &&&Entry| !account.mode.may_prepare() || entry.non_transactional;
     let is_listed = |name: &str| rules.excludes(name) && !rules.excludes_as_sequence_table(name);
     let is_sequence_table = |name: &str| {
@@ -575,7 +582,12 @@ impl Catalog<'_> {
             for key in parent.cascades.iter().filter(acts) {
                 let name = format!("{}.{}", key.child.0, key.child.1);
                 let child = self.by_name.get(name.as_str()).copied();
+
+                // Whether the child's rows are deleted. Otherwise they are updated.
                 let next = deletes && !key.sets_null;
+
+                // On MySQL the proxy must follow the cascade itself, and the child's triggers must allow it. Otherwise it is
+                // enough that the child is protected.
                 let why = match (self.dialect, &parent.table) {
                     (Dialect::MySql, Ok(table)) => key.unfollowable(table, child).or_else(|| {
                         Some(key.unprotected(self.triggers(child?, &Firing::of_cascade(next)).first()?))

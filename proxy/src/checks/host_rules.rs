@@ -34,6 +34,7 @@ pub(crate) async fn check(config: &Database, account: &Account) -> Result<(), St
         return Ok(());
     }
     match Postgres::all_hba(&config.name, account).await {
+        // The server answers, but the service account may not read its rules.
         Some(Ok(None)) => Err(unreadable(config)),
         // A server that does not answer is reported when it is opened. Each login is checked in any case.
         Some(Ok(Some(_)) | Err(_)) | None => Ok(()),

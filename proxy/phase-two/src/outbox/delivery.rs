@@ -4,6 +4,9 @@
 //! A *lane* is the messages of one key, which are delivered in order. A *run* is some consecutive messages of a lane. A proxy
 //! *claims* a lane in the database, which keeps the other proxies off it. A session *signals* a lane when it has committed a
 //! message there. Each run takes one *slot* of the target's concurrency limit.
+//!
+//! The `Schedule` decides which lanes get a `Turn`, which is one run. A lane's *class* is `Retry` if its first message has failed
+//! before, and otherwise `Fresh`. The target's `Policy` has its timeout, its concurrency limit and its rules for retries.
 
 use super::{
     log,
@@ -131,7 +134,7 @@ impl Delivery {
     /// Writes the outcomes of the finished runs to the database: it postpones the failed messages, and deletes the delivered
     /// ones.
     async fn acknowledge(&mut self) -> Result<(), BackendError> {
-        // The first message of a run holds the claim, so it goes last.
+        // The first message of a run holds the claim, so it is deleted last.
         let setbacks =
             Vec::from_iter(self.finished.iter().filter_map(|(_, outcome)| outcome.setback.as_ref()));
         self.backend.postpone_messages(&setbacks).await?;
@@ -157,6 +160,9 @@ impl Delivery {
                 continue;
             }
             let page = self.backend.ready_messages(&self.target, scan.from, PAGE).await?;
+
+            // `end` is the creation time of a full page's last message, and `None` for the last page. `has_new`: the page has
+            // added a lane to the schedule.
             let (end, now, mut has_new) =
                 (page.get(PAGE - 1).map(|last| last.created_at), Instant::now(), false);
             for listed in page {
@@ -167,7 +173,8 @@ impl Delivery {
             }
             let has_progress = std::mem::take(&mut scan.delivered) >= MIN_PROGRESS && has_new;
             (scan.from, scan.next_page) = match end {
-                // Further messages may have the same time as the last.
+                // Further messages may have the same time as the last, so the next page begins at that time. It must advance,
+                // though, even if a whole page has one time.
                 Some(end) => (end.max(scan.from + 1), if has_progress { now } else { now + PAGE_PAUSE }),
                 None => (0, now + POLL_INTERVAL),
             };
@@ -182,6 +189,8 @@ impl Delivery {
         let mut claimed = self.claim(&mut turns, &mut claim).await;
         for turn in turns {
             let Some(run) = claimed.as_mut().ok().and_then(|runs| runs.remove(&turn.lane)) else {
+                // The lane has nothing due, another proxy has claimed it, or the query has failed. A later scan finds
+                // what is left.
                 self.schedule.end(turn, Next::Forget, claim.since);
                 continue;
             };
@@ -207,6 +216,8 @@ impl Delivery {
             runs.remove(&turn.lane);
             self.schedule.end(turn, Next::RetryAfter(Duration::ZERO), claim.since);
         }
+
+        // A lane is claimed by its first message, until a time on the server's clock.
         let Some(read_at) = runs.values().next().map(|run| run[0].read_at) else { return Ok(runs) };
         claim.until =
             read_at + lease(&claim.policy).as_micros() as i64 + rand::random_range(0..CLAIM_JITTER_US);

@@ -34,13 +34,13 @@ pub(crate) struct Claim {
     pub policy: Policy,
     /// When the messages were requested from the database.
     pub since: Instant,
-    /// Its end, in the server's microseconds.
+    /// The end of the claim, in microseconds on the server's clock.
     pub until: i64,
 }
 
 #[derive(Default)]
 pub(crate) struct Outcome {
-    /// The ids, in order.
+    /// The ids of the delivered messages, in order.
     pub delivered: Vec<String>,
     /// What ended the run early.
     pub setback: Option<Setback>,
@@ -52,6 +52,7 @@ impl Claim {
         for due in run {
             let (id, attempts, is_retry) = (due.message.id.clone(), due.attempts, due.message.is_retry);
             if let Err(failure) = self.attempt(due).await {
+                // Only the first real failure of a message frees its slot at once. Some failures do not count as an attempt.
                 if is_retry || !failure.is_attempt() {
                     sleep_until(self.since + MIN_FAILED_RETRY).await;
                 }
@@ -66,6 +67,7 @@ impl Claim {
         outcome
     }
 
+    /// Has the coordinator deliver one message. A payload that was too large to be read with the run is read first.
     async fn attempt(&self, Due { mut message, has_payload, .. }: Due) -> Result<(), Failure> {
         if !has_payload {
             match self.backend.message_payload(&message.id).await {

@@ -3,6 +3,9 @@
 //! A *lane* is the outbox messages of one key. It gets here by a *signal* from the session that has committed a message, or by a
 //! *scan* of the outbox. In its *turn*, a *run* of its messages is delivered. Each turn takes one *slot* of the target's
 //! concurrency limit.
+//!
+//! A lane is in one of three places: in the queue of its class, running, or paused until a retry. `take` moves lanes from the
+//! queues to running, and `end` decides where each goes next.
 
 use atone_protocol::targets::Policy;
 use atone_proxy_database::Lane;
@@ -48,11 +51,13 @@ pub(crate) enum Next {
     RetryAfter(Duration),
 }
 
+/// The lanes of one class.
 #[derive(Default)]
 struct Queue {
     turns: VecDeque<Turn>,
+    /// The number of its turns that have been taken and have not ended.
     running: usize,
-    /// The turns up to the last one that a scan has added.
+    /// How many turns must be taken until the last one that a scan has added is gone.
     scanned: usize,
 }
 
@@ -64,7 +69,7 @@ pub(crate) struct Schedule {
     queues: [Queue; 2],
     /// The lanes that wait for a retry, by its time.
     paused: BTreeSet<(Instant, Lane)>,
-    /// The classes take turns.
+    /// The next free slot goes to a retry, since the classes alternate.
     retry_is_next: bool,
 }
 
@@ -92,6 +97,7 @@ impl Schedule {
         self.queues[class as usize].scanned == 0
     }
 
+    /// Queues a lane, unless it is known already or its queue has `room` turns. Returns whether it was queued.
     fn add(&mut self, lane: Lane, class: Class, room: usize) -> bool {
         let turns = &mut self.queues[class as usize].turns;
         let is_new = turns.len() < room && self.known.insert(lane.clone());
@@ -105,12 +111,15 @@ impl Schedule {
 
     /// Takes as many turns as there are free slots.
     pub(crate) fn take(&mut self, policy: &Policy, now: Instant) -> Vec<Turn> {
+        // Queue the lanes whose pause is over.
         while self.next_retry().is_some_and(|at| at <= now)
             && let Some((_, lane)) = self.paused.pop_first()
         {
             self.known.remove(&lane);
             self.add(lane, Class::Retry, MAX_LANES / 2);
         }
+
+        // Fill the free slots. Retries have a lower limit of their own, so that some slots stay for first attempts.
         let ([fresh, retries], mut taken) = (&mut self.queues, Vec::new());
         while fresh.running + retries.running < policy.max_concurrency {
             let may_retry = !retries.turns.is_empty() && retries.running < policy.retry_concurrency();
@@ -131,7 +140,8 @@ impl Schedule {
     pub(crate) fn end(&mut self, Turn { lane, class, .. }: Turn, next: Next, now: Instant) {
         self.queues[class as usize].running -= 1;
         match next {
-            // Even after a short run: signals were ignored while the lane was claimed, on this proxy and on others.
+            // A lane with a key is read again even after a short run, because signals were ignored while it was claimed, on this
+            // proxy and on others. A message without a key is a lane of its own, which ends with it.
             Next::Continue(count) if matches!(lane, Lane::Key(_)) => {
                 let limit = (count * GROWTH).clamp(FIRST_RUN, MAX_RUN);
                 self.queues[Class::Fresh as usize].turns.push_back(Turn { lane, class: Class::Fresh, limit });
