@@ -9,6 +9,10 @@
 //!
 //! An *outline* is a statement's parsed structure (`crate::outline`). A *block* is one SELECT, INSERT, UPDATE or DELETE in it,
 //! and a *source* is one of a block's tables or subqueries. A *conjunct* is one of the parts that AND joins.
+//!
+//! Tokens are addressed by index. A list of words, as in `is(at, "A B")`, `follows(at, "A B")` or `has("A B")`, means any one of
+//! them. A dot is a token too, so the qualifier of the column at index `at` stands at `at - 2`. A *stored* column is one that is
+//! not generated. `Table::columns` has only those, while `Table::insert_order` also names the visible generated columns.
 
 mod choice;
 mod comparisons;
@@ -68,7 +72,10 @@ pub struct TableUse<'a> {
     source: &'a Source,
 }
 
-/// Whether a word in a condition is certainly no name: it is reserved, or stands next to an operand.
+/// Whether the word at this index of a condition is certainly a keyword, and so no column.
+///
+/// A reserved word always is. An unreserved word is a keyword where a column could not stand, which is mostly beside another
+/// operand: `DATE` in `DATE '2024-01-01'`, `DAY` in `INTERVAL 1 DAY`, or `YEAR` in `EXTRACT(YEAR FROM d)`.
 fn is_keyword(all: Cursor<'_>, at: usize) -> bool {
     let ends_operand = |at| {
         all.is_value(at)
@@ -83,7 +90,7 @@ fn is_keyword(all: Cursor<'_>, at: usize) -> bool {
 }
 
 impl Conditions {
-    /// `None` if the statement may use a table in a way that is not understood. Its text must be UTF-8.
+    /// Returns `None` if the statement may use a table in a way that is not understood. The statement's text must be UTF-8.
     pub fn new(outline: Arc<Outline<'static>>) -> Option<Self> {
         let blocks = outline.blocks().ok().filter(|blocks| choice::is_described(&outline, blocks))?;
         let upsert = |(index, block): (usize, &Block)| {
@@ -95,7 +102,7 @@ impl Conditions {
         Some(Self { outline, upserts })
     }
 
-    /// Each use of a table, in the order of the text. The target of an INSERT is none.
+    /// Each use of a table, in the order of the text. The target of an INSERT does not count as a use.
     pub fn uses(&self) -> impl Iterator<Item = TableUse<'_>> {
         self.blocks().iter().flat_map(move |block| {
             let tables = block.sources.iter().filter(|source| source.table().is_some());
@@ -115,7 +122,8 @@ impl Conditions {
 
     /// Whether the statement is a write that reads other rows than it writes, and so may store their values.
     pub fn has_sources(&self) -> bool {
-        // A write waits for the rows of its locking subqueries only as it does for its other sources, unless those have SKIP LOCKED.
+        // The table of a locking subquery counts as a source, because the write waits for its rows in the same way as for those
+        // of any other source. Only a table that is locked with SKIP LOCKED is exempt.
         let is_source = |one: TableUse<'_>| !(one.is_target() || one.is_locked() && one.skips_locked());
         self.blocks().iter().any(|block| block.verb.writes()) && self.uses().any(is_source)
     }
@@ -130,7 +138,8 @@ impl Conditions {
         self.blocks().iter().any(Block::skips_locked)
     }
 
-    /// Whether it has a limit anywhere, so that other rows may take the place of those that it would choose now.
+    /// Whether the statement has LIMIT or FETCH anywhere, so that other rows may take the place of those that it would choose
+    /// now.
     pub fn has_limit(&self) -> bool {
         self.outline.cursor().has("LIMIT FETCH")
     }
@@ -158,7 +167,8 @@ impl Conditions {
         table.columns.iter().position(|column| dialect.is_same_name(&name, &column.name))
     }
 
-    /// Whether a token may stand for any column of a table. A generated column may follow from any other.
+    /// Whether a token may depend on any column of a table. That is so for NATURAL, and for the name of a generated column, which
+    /// may be computed from any other column.
     fn may_mean_any_column(&self, at: usize, table: &Table) -> bool {
         let all = self.outline.cursor();
         let is_generated =
@@ -193,10 +203,14 @@ impl<'a> TableUse<'a> {
         self.name().indexes().step_by(2).filter_map(|at| self.name().name(at)).collect()
     }
 
-    /// Whether it is the first table that a write is known to change. In a join of MySQL, an assignment or a DELETE must name it.
+    /// Whether this is the first table that a write is known to change.
+    ///
+    /// Usually that is the first table of the block. A MySQL join may change any of its tables, so there it is the first one that
+    /// a qualified assignment (`SET b.n = 1`) or the target list of a DELETE (`DELETE b FROM a JOIN b`) names.
     pub fn is_target(&self) -> bool {
         let outline = &self.conditions.outline;
         let name = |at: usize| outline.cursor().lower_name(at);
+        // A qualified target ends in the three tokens `table . column`. Take the first of them.
         let assigned =
             self.block.assignments.iter().filter(|one| one.target.len() > 2).map(|one| one.target.end - 3);
         let is_named = |source: &&Source| {
@@ -210,6 +224,8 @@ impl<'a> TableUse<'a> {
         let mut tables = self.block.sources.iter().filter(|source| source.table().is_some());
         let is_join = outline.may_assign_joined_tables() && tables.clone().count() > 1;
         let target = if is_join { tables.find(is_named) } else { tables.next() };
+        // A block without tables is an upsert, whose target is not among its sources. In a join that names no table, the target
+        // is unknown.
         self.block.verb.writes() && target.map_or(!is_join, |target| std::ptr::eq(self.source, target))
     }
 
@@ -218,7 +234,8 @@ impl<'a> TableUse<'a> {
         self.block.skips_locked()
     }
 
-    /// Whether the statement only reads these rows. A claim writes those that it selects with SKIP LOCKED.
+    /// Whether the statement only reads these rows. That is false for the target of a write, and for the subquery of a *claim*,
+    /// which writes the rows that it selects: `UPDATE jobs SET … WHERE id IN (SELECT id FROM jobs … FOR UPDATE SKIP LOCKED)`.
     pub fn is_only_read(&self) -> bool {
         let is_written = |other: TableUse<'_>| other.is_target() && other.path() == self.path();
         !(self.is_target() || self.skips_locked() && self.conditions.uses().any(is_written))
@@ -241,7 +258,8 @@ impl<'a> TableUse<'a> {
         SourceUse { scope: self.conditions.scope(), block: self.block, source: self.source }.restriction()
     }
 
-    /// The rows that it may use. For the target of an upsert, those are the rows that its values may conflict with.
+    /// The rows of this table that the statement may use. For the target of an upsert, those are the rows that its values may
+    /// conflict with.
     pub fn predicate(&self, table: &Table) -> Predicate {
         match &self.block.insert {
             Some(insert) => self.conflicting_rows(insert, table).unwrap_or_default(),
@@ -258,6 +276,7 @@ impl<'a> TableUse<'a> {
                 self.conditions.column(at, table).is_some()
                     && (!all.follows_punct(at, b'.') || self.is_qualifier(at - 2))
             };
+            // SELECT is kept among the names. It is no column, so a conjunct with a subquery fails the test.
             let mut names =
                 conjunct.span.clone().filter(|at| is_name(at) || all.is(*at, "SELECT")).peekable();
             names.peek().is_some() && names.all(is_own)
@@ -293,6 +312,7 @@ impl<'a> TableUse<'a> {
         conditions.columns_among((1..all.len()).filter(|at| !has_other_qualifier(*at)), table)
     }
 
+    /// The tokens of the table's dotted name.
     fn name(&self) -> Cursor<'a> {
         self.conditions.outline.part(self.source.table().unwrap_or(&(0..0)))
     }
@@ -302,7 +322,8 @@ impl<'a> TableUse<'a> {
         self.conditions.outline.cursor().name(self.source.reference()?)
     }
 
-    /// Whether the token with this index may qualify its columns. On PostgreSQL that may also be a row in parentheses.
+    /// Whether the token with this index, which stands before a dot, may mean this table. A token that is no name may do so: on
+    /// PostgreSQL it can close a row in parentheses, as in `(t).c`.
     fn is_qualifier(&self, at: usize) -> bool {
         let all = self.conditions.outline.cursor();
         all.name(at).zip(self.reference()).is_none_or(|(name, own)| all.dialect().is_same_name(&name, &own))

@@ -17,8 +17,11 @@ pub struct Control {
 }
 
 impl Control {
-    /// Reads `SELECT function(arguments) [[AS] name]`, and refuses a call at any other token than the second. The dialect reads
-    /// the `name`, and each `argument`, for which it learns whether that may be bytes.
+    /// Reads `SELECT function(arguments) [[AS] name]`. `at` is the index of the function's name. A call anywhere but directly
+    /// after the leading SELECT is refused.
+    ///
+    /// The dialect supplies two readers. `argument` reads one argument, and is told whether that may be binary. `name` reads the
+    /// alias. If either returns `None`, the statement is refused.
     pub(crate) fn of_call(
         tokens: Cursor<'_>,
         (at, function): (usize, Function),

@@ -2,6 +2,10 @@
 //!
 //! An example is `UPDATE stock SET sold = sold + 1`. Such additions can be undone in any order, so the rows of a declared counter
 //! need no exclusive global lock.
+//!
+//! The analysis has two steps. `set_items` reads the SET list once for a statement. `SetItem::assignment` then adds the
+//! parameters of one run, and gives the direction in which each column moves. A sign is an `Ordering` against zero, so `Greater`
+//! is positive.
 
 use crate::{
     outline::{self, ClauseKind, Outline, Verb},
@@ -17,7 +21,8 @@ const CAST_WORDS: &str = "AS SIGNED UNSIGNED INTEGER INT INT2 INT4 INT8 SMALLINT
 pub struct Assignment {
     /// The column, without quotes or table.
     pub column: String,
-    /// For `c = c ± value` and `c = COALESCE(c, 0) ± value`, how the new value compares with the old.
+    /// For `c = c ± value` and `c = COALESCE(c, 0) ± value`, how the new value compares with the old. `None` for any other
+    /// expression, and if the sign of the value is unknown.
     pub direction: Option<Ordering>,
 }
 
@@ -35,6 +40,7 @@ pub struct SetItem {
     addition: Option<Addition>,
 }
 
+/// What an item `c = c ± amount` adds to its column.
 #[derive(Debug, PartialEq, Eq)]
 struct Addition {
     amount: Operand,
@@ -92,8 +98,10 @@ fn column(name: Cursor<'_>) -> Option<String> {
     Some(if name.kind(name.len() - 1) == Some(Kind::Word) { last.to_ascii_lowercase() } else { last })
 }
 
-/// Reads `column ± amount`, where the column may stand in COALESCE or IFNULL. `parameters` are the statement's.
+/// Reads `column ± amount`, where the column is the `assigned` one and may stand in COALESCE or IFNULL. `parameters` has the byte
+/// offset of each parameter of the statement.
 fn addition(assigned: &str, value: Cursor<'_>, parameters: &[usize]) -> Option<Addition> {
+    // Skip opening parentheses, and read the left summand: one call or one dotted name.
     let value = value.skip(value.indexes().find(|at| !value.is_punct(*at, b'('))?);
     let summand = value.before(if value.is_call(0) { value.next(1) } else { value.end_of_name(0) + 1 });
     let (read, instead_of_null) = match summand.arguments_of("COALESCE IFNULL").as_deref() {
@@ -102,7 +110,8 @@ fn addition(assigned: &str, value: Cursor<'_>, parameters: &[usize]) -> Option<A
         None => (summand, None),
     };
 
-    // The amount may have signs, parentheses and a cast around it.
+    // The amount is one token. It may have signs, parentheses and a cast around it, as in `- CAST(? AS DECIMAL(10, 2))` or
+    // `+ $1::int`. Any other token after it, such as a further operator, means that this is no plain addition.
     let rest = value.skip(summand.len());
     let amount = rest.indexes().find(|at| !rest.is_any_punct(*at, b"+-(") && !rest.is(*at, "CAST"))?;
     let is_suffix = |at: usize| {
@@ -122,6 +131,7 @@ fn operand(token: Cursor<'_>, parameters: &[usize]) -> Option<Operand> {
         Kind::Param if token.text().starts_with('$') => {
             parameter_index(token.spelling(0)).map(Operand::Parameter)
         }
+        // A `?` has no number, so its index is its rank among the statement's parameters.
         Kind::Param => parameters.binary_search(&token.bytes().start).ok().map(Operand::Parameter),
         Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => None,
     }

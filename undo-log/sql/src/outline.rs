@@ -15,6 +15,12 @@
 //! An expression may have any syntax, because the outline looks only for the subqueries in it. Anything else that does not fit
 //! the grammar is [`Unknown`], and [`Outline::blocks`] then returns that in place of the blocks. So a caller cannot take a table
 //! that was not understood for one that is not there.
+//!
+//! # Terms
+//!
+//! A *block* is one SELECT, TABLE, VALUES or write. A *source* is one of its tables, derived tables or table functions. A
+//! *conjunct* is one of the parts of a condition that AND joins. A `Span` or a `usize` counts tokens, unless it is said to be in
+//! bytes.
 
 mod block;
 mod clauses;
@@ -38,7 +44,7 @@ use queries::BlockReader;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// See [`blind_queries`].
+/// Whether [`blind_queries`] has been called. Only tests do that.
 static IS_BLIND: AtomicBool = AtomicBool::new(false);
 
 /// Makes each later query that names a table [`Unknown`]. Tests show with it that a part which cannot be read costs only a wait or
@@ -160,13 +166,16 @@ impl<'a> Outline<'a> {
         Ok(self.blocks_in(span)?.first().filter(|block| block.span == *span))
     }
 
-    /// The block of the only statement's own verb. `None` for several statements, a set operation, or another command.
+    /// The block of the only statement's own verb, as opposed to those of its WITH clause and subqueries. `Ok(None)` for several
+    /// statements, a set operation, or a command that is no query or write.
     pub fn main_block(&self) -> Result<Option<&Block>, &Unknown> {
         let Some(verb) = self.statement().and_then(|statement| statement.verb) else {
             return self.blocks().map(|_| None);
         };
         let block = self.blocks_in(&(verb..verb + 1))?.first();
         let all = self.cursor();
+        // If anything but `)` and `;` follows the block, it is only a part of the statement, such as the first operand of a
+        // UNION.
         Ok(block.filter(|block| (block.span.end..all.len()).all(|at| all.is_any_punct(at, b");"))))
     }
 
@@ -201,6 +210,7 @@ impl<'a> Outline<'a> {
     pub fn inserted_columns(&self, insert: &Insert) -> Option<Vec<String>> {
         let names = match (&insert.rows, &insert.columns) {
             (InsertedRows::Assigned(list), _) => list.iter().map(|one| self.part(&one.target)).collect(),
+            // The span includes the parentheses, so two tokens are an empty list.
             (_, Some(list)) if list.len() > 2 => self.part(list).tuple()?,
             (..) => Vec::new(),
         };
@@ -256,6 +266,7 @@ impl<'a> Outline<'a> {
         let wanted = all.name(name.start).filter(|_| name.len() == 1)?;
         let is_meant = |table: &CommonTable| {
             let rest = all.skip(table.name);
+            // The scope ends with the parenthesis or the statement that contains the WITH clause.
             let scope_end = rest.top_level().find(|at| rest.is_any_punct(*at, b");")).unwrap_or(rest.len());
             all.name(table.name).is_some_and(|own| all.dialect().is_same_name(&own, &wanted))
                 && (table.body.end..table.name + scope_end).contains(&name.start)
@@ -270,7 +281,7 @@ impl<'a> Outline<'a> {
         clause.top_level().filter(is_defined).filter_map(|at| clause.name(at)).collect()
     }
 
-    /// The number of locking clauses in its statements. It is known also if a part is not.
+    /// The number of locking clauses in its statements. It is counted from the tokens, so it is also known if the blocks are not.
     pub fn locking_clauses(&self) -> usize {
         let count = |tokens: Cursor<'_>| tokens.indexes().filter(|at| is_locking_clause(tokens, *at)).count();
         self.statements.iter().map(|statement| count(self.part(&statement.span))).sum()

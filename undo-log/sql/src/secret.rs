@@ -3,6 +3,8 @@
 //! Whoever has a whole xid can join or roll back its transaction. The server shows statements in its logs and its process list, so
 //! it gets `/*atone_xid='01MBKTVZFNZZY5xxxxxxxxxxxx'*/`. The text keeps its length, and thus its tokens and its error positions.
 //! An xid anywhere else in the statement is data, and stays.
+//!
+//! A *tag* is a comment or setting that gives a statement its xid. An xid has 26 characters, of which the last 12 are the secret.
 
 use crate::{carrier, template::Lexed};
 use smallvec::SmallVec;
@@ -16,7 +18,7 @@ const SECRET_LENGTH: usize = 12;
 /// The byte ranges of secrets in a text.
 pub type Secrets = SmallVec<[Range<usize>; 1]>;
 
-/// A value without its secret, and that secret. It is empty unless the value has the form of an xid.
+/// Splits a value into its public part and its secret. The secret is empty unless the value has the form of an xid.
 pub fn split(value: &str) -> (&str, &str) {
     let is_xid = value.len() == XID_LENGTH && value.bytes().all(|byte| byte.is_ascii_alphanumeric());
     value.split_at(value.len() - if is_xid { SECRET_LENGTH } else { 0 })
@@ -36,8 +38,9 @@ pub fn within<'t>(
     starts.map(move |at| part.start + at + XID_LENGTH).map(|end| end - SECRET_LENGTH..end)
 }
 
-/// The secrets of a text's `tags` in its comments.
+/// The secrets in a text's comments. `tags` are the xids that the text is tagged with.
 pub fn in_comments(sql: &[u8], lexed: &Lexed, tags: &[String]) -> Secrets {
+    // If the lexer has stopped at an error, it has not seen a comment at the end of the text.
     let last = lexed.error.as_ref().map(|_| carrier::last_comment(sql));
     let mut secrets = Secrets::new();
     for comment in lexed.comments.iter().map(|comment| comment.source.clone()).chain(last) {

@@ -2,6 +2,9 @@
 //!
 //! `UPDATE t SET n = 5 WHERE id IN (1, 2, 3)` has the shape `UPDATE t SET n = ? WHERE id IN (?)`. Reports for operators group
 //! statements by it.
+//!
+//! A list of words, as in `is(at, "A B")`, means any one of them. In a phrase, the words follow each other, and `|` separates
+//! alternatives.
 
 use crate::token::{Cursor, Dialect, Kind, LexError, Token, TokenList};
 
@@ -27,7 +30,8 @@ pub struct Shape {
     pub table: String,
     /// It may write or lock rows.
     pub writes: bool,
-    /// It is a query that the server runs, or fetches the rows of one.
+    /// It is a query that the server runs, or fetches the rows of one. A call of an `atone_` function is not, since the proxy
+    /// runs it.
     pub reads: bool,
     /// It asks for an error instead of a lock wait.
     pub is_nowait: bool,
@@ -44,6 +48,7 @@ impl Shape {
         // Its keywords are the same in both dialects.
         let list = TokenList::new(sql, tokens, Dialect::MySql);
         let all = list.cursor();
+        // These are no writes: the function `REPLACE(…)`, `FOR UPDATE`, `KEY UPDATE`, `ON DELETE` and `OR REPLACE`.
         let is_verb =
             |at: &usize| all.is(*at, VERBS) && !all.is_call(*at) && !all.follows(*at, "FOR KEY ON OR");
         // Only WITH has a write further on.

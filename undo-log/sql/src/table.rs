@@ -1,4 +1,14 @@
-//! Table definitions, keys and row images.
+//! Table definitions, keys and row images, for both dialects.
+//!
+//! A `Table` says what the proxy must know to capture, lock and restore a table's rows. A `Row` is one image, and `Captured` adds
+//! the values that get global locks. Three kinds of values are locked:
+//!
+//! * the *row key*, which identifies the row;
+//! * the values of the other unique keys, so that nobody takes a value which an undo must put back;
+//! * the values on both sides of a foreign key, so that an undo cannot violate it.
+//!
+//! A value is locked in its *canonical* form (`Canonical`): bytes that are equal exactly when the database considers the values
+//! equal. A *stored* column is one that is not generated. A column's number is its index in `Table::columns`.
 
 mod column;
 mod conflicts;
@@ -32,7 +42,7 @@ pub struct Table {
     pub key: Key,
     /// The other unique keys: their values are locked as well.
     pub uniques: Vec<Key>,
-    /// Keys of any kind that involve more than stored columns.
+    /// Keys of any kind that involve more than stored columns, such as a unique index on an expression or on a generated column.
     pub derived: Vec<Derived>,
     /// Keys that foreign keys reference. A value is locked only when it appears or disappears, so a row can
     /// be updated while others reference it.
@@ -102,7 +112,7 @@ pub struct Column {
 /// A column's default, as SQL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ColumnDefault {
-    /// A literal that finds the stored value.
+    /// A literal that is equal to the value which the column stores for it, so that a lookup by it finds the row.
     Literal(String),
     /// Anything else. The server must evaluate it.
     Expression(String),
@@ -191,8 +201,8 @@ pub struct References {
 }
 
 /// The key that locks the existence of a referenced value. Each column is the name in the referenced table, with an index into
-/// this table's columns. They are sorted by that name, so that both sides of a foreign key agree. `same_case` puts the names in
-/// lower case.
+/// this table's columns. They are sorted by that name, so that both sides of a foreign key agree. With `same_case`, the names are
+/// compared without regard to case, and are put in lower case.
 pub fn referenced_key(mut columns: Vec<(String, usize)>, same_case: bool) -> Key {
     if same_case {
         columns.iter_mut().for_each(|(name, _)| *name = name.to_lowercase());

@@ -116,6 +116,7 @@ impl Lexed {
 
     /// Maps an offset by the last replacement before it. Between two replacements the template is a copy of the text.
     fn source_offset(&self, offset: usize, side: Side) -> usize {
+        // Each replacement gives a pair of offsets at which it ends: in the template, and in the text.
         let values = self.values.iter().map(|value| (value.marker.end, value.source.end));
         // A comment at the end has no replacement. It lies after the end of the last token, although their offsets are equal.
         let is_before = |comment: &&Comment| side == Side::Start || comment.replacement.start < offset;
@@ -134,12 +135,14 @@ enum Side {
     End,
 }
 
-/// What the last token was.
+/// Where the lexer is in the statement.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Place {
-    /// There was none.
+    /// No token has been read.
     Start,
+    /// The last token was no semicolon.
     Within,
+    /// The last token was a semicolon. Any further token but a semicolon begins a second statement.
     AfterSemicolon,
 }
 

@@ -180,7 +180,7 @@ pub struct Token {
     pub start: usize,
     /// One past the last byte.
     pub end: usize,
-    /// It is inside a version comment.
+    /// It is inside a version comment of MySQL, such as `/*!80000 … */`, whose text only some servers run.
     pub conditional: bool,
 }
 
@@ -196,7 +196,7 @@ impl Token {
         &sql[self.start..self.end]
     }
 
-    /// See [`Cursor::name`].
+    /// The name that the token spells, without its quotes. See [`Cursor::name`].
     pub fn name(&self, sql: &[u8], dialect: Dialect) -> Option<String> {
         if !matches!(self.kind, Kind::Word | Kind::Quoted) {
             return None;

@@ -1,7 +1,11 @@
-//! Reads a condition as a [`Predicate`]. Only the listed forms are comparisons, and all else is unknown.
+//! Reads a condition as a [`Predicate`], which is a tree of AND and OR over comparisons of one table's columns with constants.
 //!
-//! The forms compare a column with constants: `=`, `<`, `<=`, `>`, `>=`, `<>`, `BETWEEN`, `IN`, `= ANY`, `IS [NOT] NULL`, `IS
-//! TRUE` and `IS FALSE`. A row of columns may stand before `=` or `IN`.
+//! These comparisons are understood: `=`, `<`, `<=`, `>`, `>=`, `<>`, `BETWEEN`, `IN`, `= ANY`, `IS [NOT] NULL`, `IS TRUE`,
+//! `IS FALSE`, and a boolean column alone or after NOT. A row of columns may stand before `=` or `IN`. Anything else becomes
+//! `Predicate::Unknown`, which may be true for any row. A `None` from the functions here ends up as that.
+//!
+//! An operator is *loose* if it binds no more tightly than `=`. A list of `LISTED` or more items may be *abridged*: the token
+//! list then lacks some of the items (`crate::token`).
 
 use super::{Comparator, Operand, Predicate, Test};
 use crate::{
@@ -14,9 +18,10 @@ const MAX_DEPTH: usize = 200;
 
 /// Reads conditions for one use of a table.
 pub(super) struct ComparisonReader<'f> {
-    /// The table's column that a dotted name certainly means.
+    /// Returns the name of the table's column, if a dotted name certainly means one.
     pub column: &'f dyn Fn(Cursor<'_>) -> Option<String>,
-    /// The constants of which an expression is one. Usually there is only one.
+    /// Returns the constants that an expression may be equal to. Usually that is the expression itself. A column of a derived
+    /// table such as `(VALUES (1), (2)) s (id)` has several.
     pub values: &'f dyn Fn(Cursor<'_>) -> Option<Vec<Operand>>,
 }
 
@@ -115,6 +120,9 @@ impl ComparisonReader<'_> {
     }
 
     /// Reads `(a, b) = (1, 2)` or `(a, b) IN ((1, 2), …)` as one list for each column.
+    ///
+    /// `(a, b) IN ((1, 2), (3, 4))` becomes `a IN (1, 3) AND b IN (2, 4)`. That admits more rows than the original, which is
+    /// safe.
     fn row_comparison(&self, columns: &[Cursor<'_>], rest: Cursor<'_>) -> Option<Predicate> {
         let rows = match rest.skip(1) {
             row if rest.is_punct(0, b'=') => vec![row],
@@ -152,7 +160,8 @@ impl ComparisonReader<'_> {
         if kept.len() < LISTED {
             return Some(Test::In(kept));
         }
-        // The tokens lack some items of a long list. Those differ from kept ones only in their literals.
+        // The list may be abridged, so its text is kept instead of its items. An omitted item differs from a kept one only in its
+        // literals, so it is a constant if all kept ones are.
         let are_constants = kept.iter().all(|item| matches!(item, Operand::Constant { .. }));
         // With a backslash or another character set, the session's settings decide where a string ends.
         let text = list.text();
@@ -163,6 +172,7 @@ impl ComparisonReader<'_> {
     /// The table's column that these tokens name, if they do.
     fn column(&self, name: Cursor<'_>) -> Option<String> {
         let name = name.unwrapped();
+        // These words look like names, but are values.
         let is_value = name.is(0, "NULL TRUE FALSE USER CURRENT_USER CURRENT_DATE");
         (name.is_dotted_name() && !is_value).then(|| (self.column)(name))?
     }

@@ -2,6 +2,9 @@
 //!
 //! For example, `WHERE id IN (1, 2)` gives `id` the values 1 and 2. A *marker* is a placeholder, such as `?` or `$1`, that stands
 //! for a value.
+//!
+//! A *conjunct* is one of the parts of a condition that AND joins. Lists of `LISTED` or more items are not read, because the
+//! token list may lack some of their items.
 
 use super::{Conditions, TableUse};
 use crate::{
@@ -12,7 +15,7 @@ use crate::{
 /// A cast to one of these types keeps an integer, a text or a UUID as it is.
 const PLAIN_TYPES: &str = "SMALLINT INT INTEGER BIGINT INT2 INT4 INT8 UUID TEXT VARCHAR";
 
-/// A column, and the values of which it has one.
+/// A column, and the constants that it may be equal to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ColumnValues<'a> {
     /// Its name in lower case. For an INSERT without a column list, it is `#` and the position, counted from 0.
@@ -40,8 +43,9 @@ impl<'a> TableUse<'a> {
 }
 
 impl Conditions {
-    /// For an INSERT with a VALUES list: the constants of each row. `None` for any other statement, and for one that may change
-    /// existing rows.
+    /// For an INSERT with a VALUES list: the constants of each row. A column whose value is no constant is left out of its row.
+    /// `None` for any other statement, for one that may change existing rows, and for one with OVERRIDING, under which the server
+    /// may ignore a value.
     pub fn inserted_constants(&self) -> Option<Vec<Vec<ColumnValues<'_>>>> {
         let outline = &self.outline;
         let insert = outline.main_block().ok()??.insert.as_ref()?;
@@ -60,7 +64,7 @@ impl Conditions {
     }
 }
 
-/// The text of an operand that is one marker or literal.
+/// The text of an operand that is one marker or literal. It may have a cast such as `$1::int`, which is four tokens.
 fn constant(operand: Cursor<'_>) -> Option<&str> {
     let has_cast = operand.len() == 4 && operand.is_operator(1, b"::") && operand.is(3, PLAIN_TYPES);
     (operand.is_value(0) && (operand.len() == 1 || has_cast)).then(|| operand.one(0).text())

@@ -10,14 +10,15 @@ use crate::{
 /// The rows that an INSERT lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct InsertedValues {
-    /// Empty if it has no column list.
+    /// The names in the INSERT's column list. Empty if it has none.
     pub columns: Vec<String>,
-    /// The values of each row. One is `None` unless it may be a constant, or a variable of stored code.
+    /// The values of each row. A value is `None` if it is certainly neither a constant nor a variable of a routine or trigger.
     pub rows: Vec<Vec<Option<Operand>>>,
 }
 
 impl InsertedValues {
-    /// `None` if the rows come from a query, or if the server may ignore some of their values.
+    /// Reads the rows. Returns `None` if they come from a query, if there are so many that the token list may lack some, or if
+    /// the server may ignore some of their values (OVERRIDING).
     pub(crate) fn of(scope: Scope<'_>, insert: &Insert) -> Option<Self> {
         let rows = scope
             .outline
@@ -33,7 +34,10 @@ impl InsertedValues {
         names.iter().position(|name| table.column(name) == Some(column))
     }
 
-    /// The rows that may have the value of a new row in one of these keys.
+    /// The existing rows that may have the same value as a new row in one of these unique keys.
+    ///
+    /// For the key `(a, b)` and `VALUES (1, 2), (3, 4)`, that is `a IN (1, 3) AND b IN (2, 4)`. A part of a key restricts nothing
+    /// if it indexes only a prefix of its column, or if its value is unknown in any row.
     pub(crate) fn conflicting<'k>(&self, table: &Table, keys: impl Iterator<Item = &'k Key>) -> Predicate {
         let of_part = |part: &KeyPart| {
             let position = self.position(table, part.column).filter(|_| part.prefix.is_none())?;
@@ -42,7 +46,7 @@ impl InsertedValues {
         };
         let of_key =
             |key: &Key| Predicate::all(key.parts.iter().map(|part| of_part(part).unwrap_or_default()));
-        // The values of an index on an expression are not known.
+        // `derived` has the keys on expressions or generated columns. Their values are not known, so any row may conflict.
         Predicate::any(keys.map(of_key).chain((!table.derived.is_empty()).then_some(Predicate::Unknown)))
     }
 }

@@ -6,7 +6,8 @@
 use crate::table::Table;
 use std::collections::BTreeSet;
 
-/// Names of the servers that stand for a row's version, its place, or a column under another name.
+/// The servers' built-in column names. They stand for a row's version or location (PostgreSQL), or for its key (MySQL's
+/// `_rowid`).
 pub(super) const SYSTEM_COLUMNS: [&str; 7] = ["xmin", "xmax", "cmin", "cmax", "ctid", "tableoid", "_rowid"];
 
 /// The names in the parts of a statement that choose a table's rows.
@@ -17,19 +18,22 @@ pub enum Mentions {
     All,
     /// These names, in lower case.
     Names {
-        /// Those that may be its columns, or anything else.
+        /// Every name that may be a column of the table. Keywords and the columns of other tables are among them.
         possible: BTreeSet<String>,
-        /// Those after the table's own name. One that is no stored column may be a function of the whole row.
+        /// The names that follow the table's name or alias, as in `t.c`. On PostgreSQL, such a name may call a function of the
+        /// whole row if it is no stored column, and the table's name alone is recorded here too.
         qualified: BTreeSet<String>,
     },
 }
 
 impl Mentions {
-    /// The stored columns among them. `None` stands for all. `invisible` has the generated columns that `SELECT *` leaves out.
+    /// The table's stored (not generated) columns among these names. `None` stands for all columns. `invisible` has the generated
+    /// columns that `SELECT *` leaves out.
     pub fn columns(&self, table: &Table, invisible: &[&str]) -> Option<Vec<String>> {
         let Self::Names { possible, qualified } = self else { return None };
         let is_stored = |name: &str| table.column(name).is_some();
-        // A generated column may follow from any other.
+        // A generated column may be computed from any other, and a system column may change with any. `insert_order` names all
+        // visible columns, so the generated ones remain once the stored ones are filtered out.
         let generated = table.insert_order.iter().map(String::as_str).chain(invisible.iter().copied());
         let mut others = generated.chain(SYSTEM_COLUMNS).filter(|name| !is_stored(name));
         if !qualified.iter().all(|name| is_stored(name))

@@ -57,7 +57,8 @@ pub enum Operand {
     Constant {
         /// Its SQL, with the markers of the client's statement.
         text: String,
-        /// The types of the parameters through which it has reached stored code. Each must keep it as it is.
+        /// The types of the parameters through which the constant has reached a routine or trigger. The comparison counts only if
+        /// each of these types holds the value unchanged.
         passed_as: Vec<ValueType>,
     },
     /// A parameter of stored code, or a trigger's `new.column`, to which no constant was given.
@@ -94,6 +95,7 @@ impl Predicate {
         let mut all = Vec::new();
         for part in parts {
             for conjunct in if let Self::All(inner) = part { inner } else { vec![part] } {
+                // One unknown part is kept, since it says that a row which passes the rest may still fail the condition.
                 if conjunct != Self::Unknown || !all.contains(&Self::Unknown) {
                     all.push(conjunct);
                 }
@@ -128,7 +130,8 @@ impl Predicate {
         })
     }
 
-    /// The predicate with these values for its variables.
+    /// The predicate with each operand replaced by `value_of`, which gives values to variables. A comparison becomes unknown if
+    /// that returns `None` for one of its operands.
     pub(crate) fn given(&self, value_of: impl Fn(&Operand) -> Option<Operand>) -> Self {
         self.map(&|column, test| {
             let mut test = test.clone();
@@ -149,7 +152,7 @@ impl Predicate {
         })
     }
 
-    /// Only its conjuncts `column = value`.
+    /// A weaker predicate with only the conjuncts `column = value`. An unknown part stands for all that is left out.
     pub fn equalities(&self) -> Self {
         let equalities = self.conjuncts().filter(|(_, test)| test.only_value().is_some());
         let equalities = equalities.map(|(column, test)| Self::Column(column.to_owned(), test.clone()));

@@ -2,6 +2,9 @@
 //!
 //! At `read_committed`, the proxy can answer a read from the before images of undecided rows. It does so by putting a query that
 //! yields the committed rows in the table's place: `FROM t` becomes `FROM (SELECT …) AS t`.
+//!
+//! A `TableUse` is one place in which the statement names a table. A *stored* column is one that is not generated. A list of
+//! words, as in `has("A B")`, means any one of them.
 
 use super::{TableUse, mentions::SYSTEM_COLUMNS, named_item};
 use crate::{
@@ -35,6 +38,7 @@ impl<'a> TableUse<'a> {
     /// `generated` has the table's generated columns, each of which may follow from any other.
     pub fn read_columns(&self, table: &Table, generated: &[&str]) -> Option<Vec<String>> {
         let all = self.conditions.outline.cursor();
+        // Find a name that is no stored column, and may still depend on this table's row.
         let is_unknown_column = |at: usize| {
             let Some(name) = all.lower_name(at).filter(|_| self.conditions.column(at, table).is_none())
             else {
@@ -46,6 +50,7 @@ impl<'a> TableUse<'a> {
                 || generated.iter().chain(&SYSTEM_COLUMNS).any(|other| other.to_lowercase() == name)
         };
         let is_unreadable = |at: usize| all.is_name(at) && all.name(at).is_none();
+        // `t AS x (a, b)` renames columns, and PARTITION or TABLESAMPLE makes a source partial.
         if self.source.renames_columns
             || self.source.is_partial
             || all.indexes().any(|at| is_unreadable(at) || is_unknown_column(at))
@@ -61,7 +66,8 @@ impl<'a> TableUse<'a> {
         self.can_be_query(|at| self.conditions.column(at, table).is_some())
     }
 
-    /// Whether the query of a view means the same in its place. A common table expression could take the name of one of its tables.
+    /// Whether this is a use of a view whose defining query means the same in its place. The statement must have no WITH, because
+    /// a common table expression could take the name of one of the view's tables.
     pub fn is_expandable(&self) -> bool {
         self.can_be_query(|_| false)
             && self.source.hints.is_empty()
@@ -70,12 +76,15 @@ impl<'a> TableUse<'a> {
 
     /// Whether a query in parentheses can take the table's place. `is_own_column` tells whether the token at this index names a
     /// stored column.
+    ///
+    /// The statement must be a plain read that locks nothing and stores nothing (INTO). It must not need what only a real table
+    /// has: a full-text index (MATCH), ONLY, PARTITION, TABLESAMPLE, or a system column such as `ctid`.
     fn can_be_query(&self, is_own_column: impl Fn(usize) -> bool) -> bool {
         let all = self.conditions.outline.cursor();
         let is_system_column = |at: usize| {
             !is_own_column(at) && all.lower_name(at).is_some_and(|name| SYSTEM_COLUMNS.contains(&&*name))
         };
-        // The replacement has no schema that could tell the two apart.
+        // In `FROM a.t, b.t` both tables are referred to as `t`. The replacement has no schema that could tell the two apart.
         let is_namesake =
             |other: TableUse<'_>| other.reference() == self.reference() && other.path() != self.path();
         self.conditions
@@ -112,6 +121,7 @@ impl<'a> TableUse<'a> {
         }
 
         edits.push((name.span(), format!("({query}) AS {}", name.skip(name.len() - 1).text())));
+        // A derived table has no schema, so `db.t.c` must become `t.c`.
         let has_schema = |at: &usize| {
             all.is_name(*at)
                 && all.is_punct(at + 1, b'.')
@@ -122,8 +132,9 @@ impl<'a> TableUse<'a> {
         edits
     }
 
-    /// PostgreSQL lets a query that groups by a table's primary key select its other columns. The replacement has no key, so this
-    /// edit adds these quoted `columns` to such a GROUP BY. That leaves the groups as they are.
+    /// Returns an edit if the block groups by the table's whole primary key. PostgreSQL lets such a query select the table's
+    /// other columns. The replacement has no key, so this edit adds these quoted `columns` to such a GROUP BY. That leaves the
+    /// groups as they are.
     pub fn group_by_also(&self, table: &Table, columns: &[String]) -> Option<Edit> {
         let outline = &self.conditions.outline;
         let body = outline.part(&self.block.clause(ClauseKind::GroupBy)?.body);
@@ -165,6 +176,8 @@ impl<'a> TableUse<'a> {
             .map(|clause| outline.part(&clause.body).items())
             .unwrap_or_default();
         let has_position = sorted.iter().chain(&grouped).any(|item| item.unwrapped().is_value(0));
+        // In these cases the statement may compare the column's values where it does not name the column: in an enclosing query,
+        // a set operation, `ORDER BY 1`, a natural join or DISTINCT.
         if !is_main || block.is_operand || has_position || all.has("NATURAL DISTINCT DISTINCTROW") {
             return ColumnUse::Computed;
         }
@@ -198,7 +211,10 @@ impl<'a> TableUse<'a> {
     }
 }
 
-/// Applies edits that do not overlap, unless they are equal. `source_of` finds the bytes of the `outline`'s template in the `text`.
+/// Applies edits to the client's `text`. They must not overlap, unless they are equal.
+///
+/// The spans refer to the `outline`, which was built from the statement's template: its text with markers in place of the values.
+/// `source_of` maps a byte range of the template to the matching range of `text`.
 pub fn edited(
     text: &[u8],
     outline: &Outline<'_>,

@@ -4,6 +4,9 @@
 //! change touches no column by which the statement chooses rows.
 //!
 //! A *block* is one SELECT, UPDATE, DELETE or MERGE within a statement, and a *source* is one of its tables (`crate::outline`).
+//!
+//! A `Scope` has the statement's outline and, in a routine or trigger, the names of its variables. A dot is a token, so `c` has
+//! one token, `t.c` has three and `s.t.c` has five. A list of words, as in `is(at, "A B")`, means any one of them.
 
 use super::{Mentions, Operand, Predicate, Test, comparisons::ComparisonReader, scope::Scope};
 use crate::{
@@ -52,13 +55,15 @@ impl SourceUse<'_> {
     fn restriction_by(self, parts: Vec<Span>) -> Restriction {
         let may_be_query =
             self.source.table().is_none_or(|name| self.scope.outline.may_be_common_table(name));
+        // The names in the condition need not mean the columns of the real table, so nothing is known.
         if may_be_query || self.source.renames_columns {
             return Restriction::default();
         }
         Restriction { predicate: self.predicate(), mentions: self.mentions(parts).unwrap_or_default() }
     }
 
-    /// The WHERE of its own block, and the ON of each join that drops its unmatched rows.
+    /// Builds the predicate from the WHERE of the table's own block, and the ON of each join that drops the table's unmatched
+    /// rows.
     fn predicate(self) -> Predicate {
         let Self { block, source, .. } = self;
         let on = |joined: &Source, names| match &joined.condition {
@@ -69,6 +74,8 @@ impl SourceUse<'_> {
         let merges_columns = block.sources.iter().any(|one| one.condition.merges_columns());
         let names = if merges_columns { Names::Qualified } else { Names::Any };
         if block.verb == Verb::Merge {
+            // Only the target of a MERGE is restricted, by the ON clause. `WHEN NOT MATCHED BY SOURCE` also acts on the target's
+            // rows that fail it.
             let keeps_unmatched = self.part(&block.span).has_phrase("BY SOURCE");
             return match &block.sources[..] {
                 [target, using] if std::ptr::eq(target, source) && !keeps_unmatched => {
@@ -78,7 +85,9 @@ impl SourceUse<'_> {
             };
         }
 
-        // On the optional side of an outer join, a row that fails `IS NULL` still keeps a row of NULLs out.
+        // Read WHERE. On the optional side of an outer join, `IS NULL` restricts nothing: in
+        // `a LEFT JOIN b … WHERE b.id IS NULL`, a row of `b` fails the test and still removes a row from the result. The other
+        // tests reject a row of NULLs, so they count. A block is *irregular* if any of its tables may be on an optional side.
         let has_optional_left_side =
             block.sources.iter().any(|one| matches!(one.join, Join::Right | Join::Full));
         let has_outer_join = block.sources.iter().any(|one| one.join != Join::Inner);
@@ -89,14 +98,15 @@ impl SourceUse<'_> {
             parts = parts.iter().map(|part| part.keep(|_, test| *test != Test::IsNull)).collect();
         }
 
+        // Add the table's own ON clause, and those of the inner joins that follow it.
         if !is_irregular && !block.has_nested_joins {
             parts.extend(on(source, names));
-            // A later join may have the table outside its scope, as after a comma.
+            // In `FROM t, a JOIN b ON …`, that ON cannot see `t`. So in a later join, only qualified names count as this table's.
             let later = block.sources.iter().skip_while(|one| !std::ptr::eq(*one, source)).skip(1);
             let inner_joins = later.filter(|one| one.join == Join::Inner && source.join == Join::Inner);
             parts.extend(inner_joins.filter_map(|one| on(one, Names::Qualified)));
         }
-        // A join, a limit or a partition may leave out rows that meet the predicate.
+        // A join, a limit or a partition may leave out rows that meet the predicate. The unknown part records that.
         let leaves_rows_out = block.sources.len() > 1 || block.has_limit() || source.is_partial;
         parts.extend(leaves_rows_out.then_some(Predicate::Unknown));
         Predicate::all(parts)
@@ -147,6 +157,7 @@ impl SourceUse<'_> {
         let SourceKind::Derived(query) = &source.kind else { return None };
         let block = self.scope.outline.block_of(query).ok()??;
         let rows = match block.verb {
+            // With any clause, such as FROM or WHERE, the query is more than a list.
             _ if !block.clauses.is_empty() => return None,
             Verb::Values => {
                 self.part(query).skip(1).items().into_iter().map(Cursor::tuple).collect::<Option<Vec<_>>>()?
@@ -178,6 +189,8 @@ impl SourceUse<'_> {
         let blocks = self.scope.outline.blocks().ok()?;
         let reference = all.lower_name(self.source.reference()?);
         let sources = || blocks.iter().flat_map(|block| &block.sources);
+        // Whether a token names or aliases a table, in FROM, in the targets of a DELETE or in a locking clause. It is no column
+        // then.
         let names_table = |at: usize| {
             let is_target = |block: &Block| {
                 block.deleted.contains(&at) || block.locking.iter().any(|clause| clause.span.contains(&at))
@@ -190,6 +203,8 @@ impl SourceUse<'_> {
         let mut possible = BTreeSet::new();
         let mut qualified = BTreeSet::new();
         for at in parts.into_iter().flatten() {
+            // `None` means that no dot comes before the token. `Some(None)` means that the dot follows something other than a
+            // name.
             let qualifier = (at > 1 && all.follows_punct(at, b'.')).then(|| all.lower_name(at - 2));
             // A row in parentheses has no name, and may be this table's.
             let may_be_own = qualifier.as_ref().is_none_or(|name| name.is_none() || *name == reference);
@@ -217,7 +232,8 @@ impl SourceUse<'_> {
         Some(Mentions::Names { possible, qualified })
     }
 
-    /// The tokens that take part in choosing its rows. What the statement only assigns or returns does not.
+    /// The spans of the tokens that take part in choosing this table's rows. What the statement only assigns or returns takes no
+    /// part.
     fn choosing_parts(self, blocks: &[Block]) -> Vec<Span> {
         let block = self.block;
         let is_main = matches!(self.scope.outline.main_block(), Ok(Some(main)) if std::ptr::eq(main, block));
@@ -232,7 +248,8 @@ impl SourceUse<'_> {
         };
         let clauses =
             block.clauses.iter().filter(|clause| chooses(clause.kind)).map(|clause| clause.body.clone());
-        // These clauses may refer to the select list by a name or a position.
+        // ORDER BY, GROUP BY and HAVING may refer to the select list by a name or a position. A modifier may be DISTINCT, which
+        // compares the whole list.
         let uses_results = block.verb == Verb::Select
             && (block
                 .first_clause(&[ClauseKind::OrderBy, ClauseKind::GroupBy, ClauseKind::Having])

@@ -2,6 +2,8 @@
 //!
 //! In `UPDATE account SET balance = 70`, the client may have computed the 70 from a balance that has changed since. `SET balance
 //! = balance - 30` saves nothing, because it does not depend on an earlier read.
+//!
+//! A *stored* column is one that is not generated. A list of words, as in `is(at, "A B")`, means any one of them.
 
 use super::{CLOCKS, TableUse};
 use super::{InsertedValues, Predicate};
@@ -14,8 +16,11 @@ use crate::{
 /// The deepest nesting of functions around an addition.
 const MAX_DEPTH: usize = 4;
 
-/// Whether an assignment's value may come from the client. It does not if it has no literal, parameter or variable, or only adds
-/// to its own column. `has_client_rows`: another column may hold such a value, as one of a VALUES list does.
+/// Whether the value that is assigned to `column` may come from the client.
+///
+/// It does not if it has no literal, parameter, variable or subquery, if it is one call of a clock such as `NOW(6)`, or if it
+/// only adds to its own column. `has_client_rows` says that the statement has rows which the client may have supplied, such as a
+/// VALUES list. Any name in the value may then be a column of such a row.
 fn may_be_saved_value(column: &str, value: Cursor<'_>, has_client_rows: bool) -> bool {
     let is_given = |at: usize| {
         value.is_value(at)
@@ -31,6 +36,7 @@ fn may_be_saved_value(column: &str, value: Cursor<'_>, has_client_rows: bool) ->
 /// Whether an expression is `column ± value`, also with COALESCE, GREATEST or LEAST around the column or around the sum.
 fn is_addition(column: &str, value: Cursor<'_>, depth: usize) -> bool {
     const BOUNDS: &str = "COALESCE IFNULL GREATEST LEAST";
+    // In an upsert, `excluded.c` is the value that the client has listed, and not the row's current one.
     let is_column = |name: Cursor<'_>| {
         name.is_dotted_name()
             && name.last_name().is_some_and(|name| name.eq_ignore_ascii_case(column))
@@ -51,6 +57,7 @@ impl TableUse<'_> {
     pub fn saved_columns(&self, table: &Table) -> Vec<String> {
         let Self { conditions, block, .. } = *self;
         let outline = &conditions.outline;
+        // REPLACE overwrites the whole row. The assignments of a MERGE are not read, so it may set any column.
         let may_set_all = block.verb == Verb::Replace
             || block.verb == Verb::Merge && outline.part(&block.span).has("UPDATE");
         if may_set_all && self.is_target() {
@@ -61,6 +68,8 @@ impl TableUse<'_> {
                 SourceKind::Table(name) => outline.may_be_common_table(name),
                 SourceKind::Derived(_) | SourceKind::Function => true,
             });
+        // On MySQL an UPDATE may assign to any of its tables, so the column's qualifier decides. On PostgreSQL all assignments
+        // belong to the target.
         let is_own = |assignment: &&Assignment| {
             if outline.may_assign_joined_tables() {
                 self.may_own(&assignment.target)

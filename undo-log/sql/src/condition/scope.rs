@@ -2,6 +2,9 @@
 //!
 //! In a routine or trigger, the `id` in `WHERE order_id = id` may be a variable. The comparison then restricts the rows only once
 //! the variable's value is known.
+//!
+//! *Stored code* means such a routine or trigger. An `Operand` is what a column is compared with: a constant, or one of those
+//! variables.
 
 use super::Operand;
 use crate::{
@@ -32,6 +35,9 @@ pub(crate) fn folded_name(name: Cursor<'_>) -> Option<String> {
 
 impl Scope<'_> {
     /// Whether a name may mean a variable although a table has such a column.
+    ///
+    /// Only the first part of a dotted name is looked up, since a variable may be a record. A name that cannot be read may be
+    /// one.
     pub(crate) fn is_variable(self, name: Cursor<'_>) -> bool {
         let first = folded_name(name.one(0));
         self.variables.is_some_and(|variables| first.is_none_or(|first| variables.contains(&first)))
@@ -43,13 +49,15 @@ impl Scope<'_> {
             return None;
         }
         let is_truth_value = tokens.len() == 1 && tokens.is(0, "TRUE FALSE");
+        // In stored code, a name or a `$1` alone is a variable, unless it may be a column.
         if self.variables.is_some()
             && !is_truth_value
             && let Some(name) = folded_name(tokens.unwrapped())
         {
             return (!self.may_be_column(tokens.unwrapped())).then_some(Operand::Variable(name));
         }
-        // In stored code, `$1` is not a marker of the client's statement. With ANSI_QUOTES, `"a"` is not a string.
+        // The rest is kept as text, and is evaluated later as a constant of the client's statement. Two tokens would be misread
+        // then: a `$1` of stored code as the client's parameter, and a quoted name, such as `"a"` under ANSI_QUOTES, as a string.
         let is_misread = |at: usize| match tokens.kind(at) {
             Some(Kind::Param) => self.variables.is_some(),
             Some(Kind::Quoted) => true,
@@ -68,9 +76,11 @@ impl Scope<'_> {
         let all = self.outline.cursor();
         let mut sources = blocks.iter().flat_map(|block| &block.sources);
         match name.qualifier() {
+            // `q.name` is a column if `q` is one of the statement's tables.
             Some(qualifier) => sources
                 .filter_map(|one| all.name(one.reference()?))
                 .any(|one| one.eq_ignore_ascii_case(&qualifier)),
+            // With several tables, nothing checks later whether one of them has such a column.
             None => name.is_name(0) && all.dialect().may_prefer_columns() && sources.nth(1).is_some(),
         }
     }

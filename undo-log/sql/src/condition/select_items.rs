@@ -9,6 +9,7 @@ pub(crate) fn named_item(item: Cursor<'_>) -> (Cursor<'_>, Option<String>) {
     if item.follows(last, "AS") {
         return (item.before(last - 1), item.name(last));
     }
+    // AS is optional. A last name that directly follows a complete operand, as in `a + 1 total`, is an alias.
     let ends_operand = |at: usize| {
         item.is_value(at)
             || item.is_any_punct(at, b")]")
@@ -18,5 +19,6 @@ pub(crate) fn named_item(item: Cursor<'_>) -> (Cursor<'_>, Option<String>) {
     if last > 0 && item.is_name(last) && !item.is(last, RESERVED) && ends_operand(last - 1) {
         return (item.before(last), item.name(last));
     }
+    // Without an alias, only a plain column has a known name.
     (item, item.unwrapped().last_name().filter(|_| item.unwrapped().is_dotted_name()))
 }

@@ -44,7 +44,8 @@ pub enum ValueType {
 }
 
 impl ValueType {
-    /// `declared` is a type as `information_schema` spells it, such as `int(10) unsigned`. `None` for a type that is not listed.
+    /// `declared` is a type as `information_schema` spells it, such as `int(10) unsigned`. Returns `None` for any type but
+    /// integers, text under one of the `PLAIN_COLLATIONS`, BINARY, VARBINARY and UUID.
     pub fn of_mysql(declared: &str, collation: Option<&str>) -> Option<Self> {
         let mut words = declared.split(['(', ')', ' ']);
         let name = words.next()?;
@@ -74,6 +75,7 @@ impl ValueType {
         Some(match oid {
             // bool, int8, int2, int4
             16 | 20 | 21 | 23 => Self::Integer(i64::MIN.into(), i64::MAX.into()),
+            // bytea
             17 => Self::Bytes(0, usize::MAX),
             // text, varchar
             25 | 1043 => Self::Text(usize::MAX),

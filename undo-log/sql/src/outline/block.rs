@@ -1,4 +1,8 @@
-//! The parts of an outline. A [`Span`] or a `usize` refers to the tokens of [`super::Outline::cursor`].
+//! The parts of an outline, which is the parsed structure of a statement: its query blocks, with their tables, conditions and
+//! clauses.
+//!
+//! The types store no text. A [`Span`] is a range of token indexes, and a `usize` is one such index, unless its comment says
+//! otherwise. Both refer to the tokens of [`super::Outline::cursor`].
 
 use crate::token::Span;
 

@@ -2,6 +2,9 @@
 //!
 //! The *outline* is the structure of a statement: its query blocks, with their tables, conditions and clauses (`crate::outline`).
 //! `is(at, "A B")` on a `Cursor`, which is a run of tokens, tests whether the token at that index is one of those keywords.
+//!
+//! `K` is short for `ClauseKind`. The `BlockReader` collects the blocks of the whole text, and `reader.expression(…)` hands it
+//! the subqueries of an expression. `Unknown` is the error for syntax that is not understood.
 
 use super::{
     Assignment, Block, Clause, ClauseKind, LockClause, LockStrength, LockWait, Unknown, Verb,
@@ -43,7 +46,7 @@ pub(crate) fn is_locking_clause(tokens: Cursor<'_>, at: usize) -> bool {
     }
 }
 
-/// The clause that begins at this token. `current` is the one before it.
+/// The kind of clause that begins at this token, if one does. `current` is the clause that has been read up to here.
 pub(super) fn clause_at(tokens: Cursor<'_>, at: usize, current: Option<ClauseKind>) -> Option<ClauseKind> {
     const KEYWORDS: &str =
         "INTO SET FROM WHERE GROUP HAVING WINDOW ORDER LIMIT OFFSET FETCH PROCEDURE FOR LOCK RETURNING";
@@ -57,6 +60,7 @@ pub(super) fn clause_at(tokens: Cursor<'_>, at: usize, current: Option<ClauseKin
         b"INTO" => K::Into,
         // On PostgreSQL it may also name a column.
         b"SET" if current.is_none() && tokens.is(0, "UPDATE") => K::Set,
+        // FROM is also a part of `IS [NOT] DISTINCT FROM`, and of the table function `ROWS FROM (…)`.
         b"FROM" if tokens.follows(at, "DISTINCT") && tokens.follows(at - 1, "IS NOT") => return None,
         b"FROM" if tokens.follows(at, "ROWS") && tokens.is_call(at) && current.is_some() => return None,
         b"FROM" => K::From,
@@ -79,6 +83,7 @@ pub(super) fn clause_at(tokens: Cursor<'_>, at: usize, current: Option<ClauseKin
 /// The clauses of a block, from the token `first` on. Fails unless `grammar` allows them in that order.
 fn split(tokens: Cursor<'_>, first: usize, grammar: &[&[ClauseKind]]) -> Result<Vec<Clause>, Unknown> {
     let mut clauses: Vec<Clause> = Vec::new();
+    // The index in `grammar` of the latest clause's group. It can only move forward.
     let mut group = 0;
     let mut has_join = false;
     for at in tokens.top_level().filter(|at| *at >= first) {
@@ -146,7 +151,8 @@ pub(super) fn block<'a>(
     let from = clause(K::From);
     let using = clause(K::Using);
 
-    // Find the tables, and what else stands between the verb and the first clause.
+    // Find the list of tables, and PostgreSQL's second list after FROM or USING. `head` is what stands between the verb's
+    // modifiers and the first clause.
     let (tables, further_tables) = match (verb, tokens.dialect(), using) {
         (Verb::Select, ..) => {
             block.results = results(reader, head)?;
@@ -162,17 +168,22 @@ pub(super) fn block<'a>(
         (Verb::Update, ..) if block.clause(K::Set).is_none() => {
             return Err(Unknown::at(head, "an UPDATE without SET"));
         }
+        // `UPDATE t SET … [FROM more]`, or `TABLE t`
         (Verb::Table | Verb::Update, ..) => (Some(head), from),
         (Verb::Delete, ..) if from.is_none() => return Err(Unknown::at(head, "a DELETE without FROM")),
+        // `DELETE FROM t [USING more]`
         (Verb::Delete, Dialect::Postgres, _) if head.is_empty() => (from, using),
+        // `DELETE [targets] FROM tables`
         (Verb::Delete, Dialect::MySql, None) => {
             block.deleted = delete_targets(head)?;
             (from, None)
         }
+        // `DELETE FROM targets USING tables`
         (Verb::Delete, Dialect::MySql, Some(_)) if head.is_empty() => {
             block.deleted = from.map_or(Ok(Vec::new()), delete_targets)?;
             (using, None)
         }
+        // `MERGE INTO t USING source ON … WHEN …`
         (Verb::Merge, ..) => {
             let using = head.find("USING").ok_or_else(|| Unknown::at(head, "a MERGE without USING"))?;
             let is_action = |at: &usize| head.is(*at, "WHEN") && *at > using;
@@ -245,7 +256,7 @@ pub(super) fn is_list_of_rows(list: Cursor<'_>) -> bool {
     !list.is_empty() && list.top_level().all(|at| list.is_any_punct(at, b"(,") || list.is(at, "ROW"))
 }
 
-/// Reads `[schema.]table[.*], …`.
+/// Reads `[schema.]table[.*], …`, and returns the index of each table's own name.
 fn delete_targets(list: Cursor<'_>) -> Result<Vec<usize>, Unknown> {
     let target = |item: Cursor<'_>| {
         let has_star = item.follows_punct(item.len(), b'*') && item.follows_punct(item.len() - 1, b'.');
@@ -282,6 +293,7 @@ pub(super) fn assignments<'a>(
 
 /// Reads `FOR strength [OF table, …] [NOWAIT | SKIP LOCKED | WAIT n]`, or the same with `LOCK IN SHARE MODE`.
 fn lock_clause(tokens: Cursor<'_>) -> Result<LockClause, Unknown> {
+    // The number is the count of keywords before the options, as 4 for `FOR NO KEY UPDATE`.
     let (strength, mut at) = match &tokens.spelling(1).to_ascii_uppercase()[..] {
         b"UPDATE" => (LockStrength::Update, 2),
         b"NO" if tokens.is(3, "UPDATE") => (LockStrength::Update, 4),

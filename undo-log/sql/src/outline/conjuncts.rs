@@ -1,6 +1,7 @@
 //! Splits a condition at its AND operators, and reads the conjuncts that compare a column with something.
 //!
-//! In doubt a condition stays in one piece, and a conjunct is no comparison. Both only make a caller assume more rows.
+//! When in doubt, a condition stays in one piece, and a conjunct is not taken for a comparison. Both are safe, because they only
+//! make a caller assume that more rows may match.
 //!
 //! A *conjunct* is one of the parts that AND joins. An operator is *loose* if it binds no more tightly than `=`.
 
@@ -54,10 +55,12 @@ fn and_operators(condition: Cursor<'_>) -> Option<Vec<usize>> {
     let mut operators = Vec::new();
     let mut open_betweens = 0;
     for at in condition.outside_cases() {
+        // On MySQL, `||` may mean OR.
         let is_loose_sign = condition.is_operator(at, b"||") || condition.is_operator(at, b":=");
         if condition.is(at, "OR UNION") || is_mysql && (condition.is(at, "XOR") || is_loose_sign) {
             return None;
         } else if condition.is(at, "BETWEEN") {
+            // The next AND belongs to this BETWEEN.
             open_betweens += 1;
         } else if condition.is(at, "AND") && open_betweens > 0 {
             open_betweens -= 1;
@@ -71,6 +74,7 @@ fn and_operators(condition: Cursor<'_>) -> Option<Vec<usize>> {
 /// Reads a conjunct that has a column, or a row of columns, on one side of its only loose operator.
 fn comparison(conjunct: Cursor<'_>) -> Option<Comparison> {
     let start = first_loose_operator(conjunct)?;
+    // Each sign is a token of its own, so `<=` has two. `length` is the number of tokens in the operator.
     let signs = (start..).take_while(|at| conjunct.is_any_punct(*at, b"<=>")).count();
     let (operator, length) = match signs {
         0 if conjunct.is(start, "IN") => (Operator::In, 1),
@@ -88,7 +92,7 @@ fn comparison(conjunct: Cursor<'_>) -> Option<Comparison> {
     if let Some(columns) = column_names(left) {
         return Some(Comparison { columns, operator, value: right.span() });
     }
-    // The left side may end with the first sign of another operator, as in `a := b`.
+    // Try `value = column`. That is no equality if the `=` is the end of another operator, as in `a := b`.
     let is_reversible = operator == Operator::Equal && !left.is_any_punct(left.len() - 1, b":~@#&^?*/%+-");
     Some(Comparison { columns: column_names(right).filter(|_| is_reversible)?, operator, value: left.span() })
 }

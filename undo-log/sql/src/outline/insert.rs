@@ -116,6 +116,7 @@ fn on_conflict<'a>(
     block: &mut Block,
 ) -> Result<OnConflict, Unknown> {
     if clause.dialect() == Dialect::MySql {
+        // Skip the four words `ON DUPLICATE KEY UPDATE`.
         block.assignments = assignments(reader, clause.skip(4))?;
         return Ok(OnConflict { target: clause.before(0).span(), updates: true, is_conditional: false });
     }

@@ -4,6 +4,9 @@
 //! fixed number of times.
 //!
 //! A *block* is one SELECT, TABLE, VALUES or write.
+//!
+//! `Unknown` is the error for syntax that is not understood. A list of words, as in `is(at, "A B")`, means any one of them.
+//! `is_phrase` wants them in sequence.
 
 use super::{
     Block, ClauseKind, LockClause, Statement, StatementKind, Unknown, Verb,
@@ -20,7 +23,7 @@ const WITHOUT_TABLES: &str = "ABORT BEGIN CALL CLOSE COMMIT DEALLOCATE DISCARD D
 /// Commands that may end with a query or a write.
 const PREFIXES: &str = "DECLARE DESC DESCRIBE EXPLAIN PREPARE";
 
-/// The blocks of a text, and the name of each common table expression.
+/// The blocks of a text, and the token index of each common table expression's name.
 type Found = (Result<Vec<Block>, Unknown>, Vec<usize>);
 
 /// Collects the blocks of one text.
@@ -85,7 +88,7 @@ impl<'a> BlockReader<'a> {
                 at = tokens.next(at);
                 continue;
             }
-            // After AS, PostgreSQL takes any keyword for a name.
+            // Outside a subquery's parentheses, these words mean that the structure was misread.
             let is_stray = tokens.is(at, "SELECT TABLE UNION JOIN") || is_locking_clause(tokens, at);
             if is_stray && !tokens.follows(at, "AS") {
                 return Err(Unknown::at(tokens.skip(at), "a query in an unexpected place"));
@@ -98,11 +101,12 @@ impl<'a> BlockReader<'a> {
     /// Reads a statement that is neither a query nor a write.
     fn command(&mut self, tokens: Cursor<'a>) -> Result<(), Unknown> {
         if tokens.is(0, "SHOW") {
-            // Its keywords are none of a query, as in SHOW CREATE TABLE.
+            // The keywords of SHOW begin no query, as TABLE in SHOW CREATE TABLE. Only its WHERE clause may have a subquery.
             self.expression(tokens.skip(tokens.find("WHERE").unwrap_or(tokens.len())))
         } else if tokens.is_phrase(0, "SET STATEMENT") && !tokens.is_punct(2, b'=') {
             Err(Unknown::at(tokens.skip(2), "SET STATEMENT with anything but a timeout or a row limit"))
         } else if tokens.is_empty() || tokens.is(0, WITHOUT_TABLES) && !tokens.is_phrase(0, "BEGIN NOT") {
+            // MariaDB's `BEGIN NOT ATOMIC` opens a block of statements, so it is not among these.
             self.expression(tokens)
         } else if tokens.is(0, PREFIXES) || tokens.is(0, "ANALYZE") && tokens.has("SELECT UPDATE DELETE") {
             self.prefixed(tokens.skip(1))
@@ -115,6 +119,8 @@ impl<'a> BlockReader<'a> {
 
     /// Reads tokens that may end with a query or a write, such as `c CURSOR FOR SELECT …`.
     fn prefixed(&mut self, tokens: Cursor<'a>) -> Result<(), Unknown> {
+        // A query or write begins at its verb, at a WITH clause, or at a parenthesis as in `(SELECT …) UNION …`. `INSERT(…)` and
+        // `REPLACE(…)` are string functions.
         let begins = |at: &usize| {
             let is_function = tokens.is(*at, "INSERT REPLACE") && tokens.is_punct(at + 1, b'(');
             (tokens.is(*at, QUERIES) || tokens.is(*at, WRITES) || tokens.is(*at, "PERFORM")) && !is_function
@@ -170,7 +176,8 @@ impl<'a> BlockReader<'a> {
         Ok(())
     }
 
-    /// Reads one block, or a query in parentheses with the clauses after them.
+    /// Reads one block, or a query in parentheses with the clauses after them. `is_operand` says that the tokens stand beside a
+    /// set operator. `locking` has the locking clauses that follow enclosing parentheses.
     fn operand(
         &mut self,
         tokens: Cursor<'a>,
@@ -178,6 +185,7 @@ impl<'a> BlockReader<'a> {
         mut locking: Vec<LockClause>,
     ) -> Result<(), Unknown> {
         if let Some(inner) = tokens.inside(0) {
+            // Read the clauses after the parentheses into a scratch block. Only its locking clauses are kept, and passed inward.
             let mut around = Block::new(Verb::Table, tokens.span());
             clauses::last_clauses(self, tokens.skip(tokens.next(0)), &mut around)?;
             locking.extend(around.locking);

@@ -2,6 +2,9 @@
 //!
 //! Each of them becomes a `Source` of its query block. `is(at, "A B")` on a `Cursor`, which is a run of tokens, tests whether the
 //! token at that index is one of those keywords.
+//!
+//! The result is a flat list. Each source has the join operator before it, and gets that join's condition once it is read. In
+//! `a LEFT JOIN (b JOIN c ON x) ON y`, the first condition `x` goes to `c`, and `y` goes to `b`.
 
 use super::{
     Block, Join, JoinCondition, Source, SourceKind, Unknown,
@@ -28,7 +31,8 @@ pub(super) fn read<'a>(
         return Ok(());
     }
     let mut operator = JoinOperator { join: Join::Inner, is_natural: false, end: 0 };
-    // The sources whose join still lacks its condition, and the first source in each open parenthesis.
+    // Two stacks of indexes into `block.sources`. `open_joins` has the sources whose join still lacks its condition. `groups` has
+    // the first source in each open parenthesis.
     let mut open_joins = Vec::new();
     let mut groups = Vec::new();
     loop {
@@ -52,6 +56,7 @@ pub(super) fn read<'a>(
         // Read the conditions that follow it. A second one, or one after a parenthesis, belongs to an enclosing join.
         loop {
             let condition = if list.is_punct(at, b')') {
+                // A join inside the parenthesis can get no condition after its end.
                 let first = groups.pop().unwrap_or(index);
                 open_joins.retain(|open| *open <= first);
                 at += 1;
@@ -96,6 +101,7 @@ fn join_operator(list: Cursor<'_>, at: usize) -> Option<JoinOperator> {
         Dialect::MySql => ("NATURAL INNER CROSS LEFT RIGHT OUTER", "JOIN STRAIGHT_JOIN"),
         Dialect::Postgres => ("NATURAL INNER CROSS LEFT RIGHT OUTER FULL", "JOIN"),
     };
+    // At most three words come before JOIN, as in `NATURAL LEFT OUTER JOIN`.
     let last = (at..at + 4).find(|at| !list.is(*at, kinds)).filter(|last| list.is(*last, last_words))?;
     let words = list.part(at..last);
     let sides = [("LEFT", Join::Left), ("RIGHT", Join::Right), ("FULL", Join::Full)];
@@ -197,6 +203,7 @@ fn kind<'a>(reader: &mut BlockReader<'a>, list: Cursor<'a>, at: &mut usize) -> R
         return Ok(SourceKind::Function);
     }
     let name = list.part(first..*at);
+    // PostgreSQL's `t *` includes the inheriting tables, which is the default anyway.
     *at += usize::from(is_postgres && list.is_punct(*at, b'*'));
     Ok(SourceKind::Table(name.span()))
 }

@@ -1,4 +1,7 @@
 //! Splits a text into statements, and removes what is wrapped around a query or write.
+//!
+//! Such wrappers are opening parentheses, a WITH clause, and MariaDB's `SET STATEMENT … FOR`. A list of words, as in
+//! `is(at, "A B")`, means any one of them.
 
 use crate::token::{Cursor, Dialect, Kind, Span, Token};
 
@@ -43,6 +46,7 @@ fn statement(mut tokens: Cursor<'_>) -> Statement {
     if tokens.dialect() == Dialect::MySql {
         tokens = tokens.skip(statement_options(tokens.sql(), tokens.tokens().iter().copied()).unwrap_or(0));
     }
+    // `rest` becomes `None` if a WITH clause cannot be read. The statement then counts as a query without a verb.
     let mut rest = Some(tokens);
     while let Some(wrapped) = rest.filter(|rest| rest.is_punct(0, b'(') || rest.is(0, "WITH")) {
         let after_with = || Some(with_clause(wrapped)?.1);
@@ -75,6 +79,7 @@ pub fn statement_options(sql: &[u8], tokens: impl Iterator<Item = Token>) -> Opt
         if !is_accepted {
             return None;
         }
+        // The variable, `=`, the number, and the comma or FOR.
         count += 4;
         match tokens.next()? {
             comma if comma.is_punct(sql, b',') => {}
@@ -90,12 +95,13 @@ pub fn statement_options(sql: &[u8], tokens: impl Iterator<Item = Token>) -> Opt
 /// Reads `WITH [RECURSIVE] name [(columns)] AS [[NOT] MATERIALIZED] (statement) [SEARCH …] [CYCLE …], …`. Returns the token of
 /// each name with its statement, and what follows the clause.
 pub(super) fn with_clause(tokens: Cursor<'_>) -> Option<(Vec<(usize, Cursor<'_>)>, Cursor<'_>)> {
-    // The word after a name, if a common table expression begins with that name.
+    // If `name [(columns)] AS` begins at this index, this returns the index after the AS.
     let after_head = |name: usize| {
         let after = if tokens.is_punct(name + 1, b'(') { tokens.next(name + 1) } else { name + 1 };
         (tokens.is_name(name) && tokens.is(after, "AS")).then_some(after + 1)
     };
     let mut tables = Vec::new();
+    // A common table expression may itself be named `recursive`.
     let mut name = 1 + usize::from(tokens.is(1, "RECURSIVE") && after_head(1).is_none());
     loop {
         let mut at = after_head(name)?;
@@ -105,6 +111,7 @@ pub(super) fn with_clause(tokens: Cursor<'_>) -> Option<(Vec<(usize, Cursor<'_>)
         tables.push((tokens.span().start + name, tokens.inside(at)?));
         at = tokens.next(at);
         if tokens.is(at, "SEARCH CYCLE") {
+            // Skip these clauses, up to the next common table expression or the main statement.
             let ends = |at: &usize| {
                 tokens.is_punct(*at, b',') && after_head(at + 1).is_some()
                     || tokens.is_punct(*at, b'(')
@@ -120,8 +127,11 @@ pub(super) fn with_clause(tokens: Cursor<'_>) -> Option<(Vec<(usize, Cursor<'_>)
     }
 }
 
-/// Whether every supported server runs the version comment that this token is in, if it is the comment's first token. `previous` is
-/// where the token before it ends.
+/// Whether every supported server runs the version comment that this token is in. `previous` is the offset at which the token
+/// before it ends.
+///
+/// The comment's opening, such as `/*!40001`, is in the gap between the two. A later token of the same comment has only
+/// whitespace there, and passes.
 pub(super) fn runs_everywhere(sql: &[u8], previous: usize, token: &Token) -> bool {
     // MariaDB skips the comments for MySQL 5.7 and later, and MySQL skips those that begin with `/*M!`.
     const FIRST_SKIPPED: u32 = 50_700;

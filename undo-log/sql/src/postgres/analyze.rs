@@ -5,6 +5,9 @@
 //!
 //! The *counters* are the server's counts of changed rows for each table. The *outline* is the structure of a statement: its
 //! query blocks, with their tables, conditions and clauses (`crate::outline`).
+//!
+//! `standard` is always the session's `standard_conforming_strings`. A list of words, as in `is(at, "A B")` or `has("A B")`,
+//! means any one of them.
 
 use super::write::Write;
 use super::{
@@ -113,8 +116,10 @@ impl Class {
             return control.map_or_else(Self::Unsupported, Self::Control);
         }
         match statement.kind {
+            // Its WITH clause cannot be read, so it may write.
             StatementKind::Query if statement.verb.is_none() => COUNTED,
             StatementKind::Query => query(outline, || locking(outline)),
+            // Only MySQL has REPLACE, so it is an unknown command here.
             StatementKind::Write if tokens.is(0, "REPLACE") => command(outline, tokens),
             StatementKind::Write => write(outline).map_or(COUNTED, Self::Write),
             StatementKind::Command => command(outline, tokens),
@@ -149,7 +154,7 @@ fn command(outline: &Outline<'_>, tokens: Cursor<'_>) -> Class {
         "RELEASE" => named(1 + usize::from(tokens.is(1, "SAVEPOINT")), Class::Release),
         "RESET" if tokens.is(1, "ALL") => Class::ResetAll,
         "SET" | "RESET" | "DEALLOCATE" | "UNLISTEN" | "LISTEN" | "NOTIFY" => Class::Session,
-        // The service account must be able to read the before images.
+        // The service account must be able to read the before images. Without a MODE, LOCK is ACCESS EXCLUSIVE too.
         "LOCK" if !tokens.has("MODE") || tokens.has("ACCESS") && tokens.has("EXCLUSIVE") => {
             unsupported("LOCK TABLE in ACCESS EXCLUSIVE MODE, which keeps the proxy from reading the table,")
         }
@@ -188,7 +193,7 @@ fn query(outline: &Outline<'_>, locking: impl FnOnce() -> Option<Locking>) -> Cl
             blocks.iter().any(|block| block.verb.writes()),
             blocks.iter().any(|block| block.clause(ClauseKind::Into).is_some()),
         ),
-        // Then any word that may begin a write counts as one.
+        // Without an outline, any word that may begin a write counts as one. UPDATE in `FOR [NO KEY] UPDATE` does not.
         Err(_) => (
             all.indexes().any(|at| all.is(at, "INSERT UPDATE DELETE MERGE") && !all.follows(at, "FOR KEY")),
             all.indexes().any(|at| all.is(at, "INTO") && !all.follows(at, "INSERT MERGE")),

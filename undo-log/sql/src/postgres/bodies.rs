@@ -1,4 +1,8 @@
-//! Word-level scans of routine bodies. They can be in any language, so nothing is parsed.
+//! Word-level scans of routine bodies and statements. A body can be in any language, so most scans parse nothing.
+//!
+//! They answer four questions: which names the code uses or calls, whether it may change what names mean, whether it has locking
+//! reads, and whether it may search a table. Dynamic SQL stands in strings, so the contents of a body's strings count as code.
+//! `standard` is the session's `standard_conforming_strings`.
 
 use super::lexer::{token_list, tokens};
 use crate::{outline::Outline, token::Kind};
@@ -35,7 +39,8 @@ pub(super) fn calls(text: &str) -> impl Iterator<Item = String> {
 
 /// Whether a routine's body may change the role or the search path, or create a temporary table. Its strings count as code.
 pub fn may_choose_names(body: &str) -> bool {
-    // The name of a custom setting, such as `app.tenant`, has a dot.
+    // `set_config` is harmless only if its first argument is a literal that names a custom setting. Such a name, as `app.tenant`,
+    // has a dot.
     let is_custom = |arguments: &str| {
         let name = arguments.trim_start_matches([' ', '\n', '\r', '\t', '(']).strip_prefix('\'');
         name.and_then(|name| name.split('\'').next()).is_some_and(|name| name.contains('.'))
@@ -43,6 +48,7 @@ pub fn may_choose_names(body: &str) -> bool {
     if !body.to_ascii_lowercase().split("set_config").skip(1).all(is_custom) {
         return true;
     }
+    // Look at pairs of words. `EXECUTE 'SET …'` and `format('SET …')` may build the setting's name at run time.
     let all = Vec::from_iter(words(body).filter(|word| word != "local" && word != "session"));
     all.windows(2).any(|pair| {
         matches!(
@@ -61,8 +67,8 @@ pub(super) fn locks(body: &str) -> Locks {
     locks_by(body, true)
 }
 
-/// The tables that a statement or routine reads with SKIP LOCKED, as written. Of such a statement that cannot be read, every name
-/// is listed.
+/// The tables that a statement or routine reads with SKIP LOCKED, as written. If a statement with SKIP LOCKED cannot be parsed,
+/// every name in it is listed.
 pub fn skipped_tables(sql: &str, standard: bool) -> Vec<String> {
     let Ok(list) = token_list(sql, standard) else { return Vec::new() };
     let mut names = BTreeSet::new();
@@ -87,7 +93,8 @@ pub fn locks_beside_write(sql: &str) -> bool {
     locks_by(sql, false) != Locks::Nothing
 }
 
-/// A statement without its strings, its comments and the name of its `target`. The body of a DO stays.
+/// A statement's text for these scans, without its strings and comments, and with `_` in place of the tokens in the byte range
+/// `target`. The body of a DO is a string, but stays.
 pub fn code_without(sql: &str, standard: bool, target: Range<usize>) -> String {
     let Ok(all) = tokens(sql.as_bytes(), standard) else { return sql.to_owned() };
     let is_block = all.first().is_some_and(|first| sql[first.span()].eq_ignore_ascii_case("do"));
@@ -104,11 +111,13 @@ pub fn may_search(sql: &str, table: &str) -> bool {
     let is_searched = |at: usize| names[at] == table && !names[..at].ends_with(&["insert", "into"]);
     names.contains(&"execute")
         || (0..names.len()).any(is_searched)
+        // A name with other characters would have been split, so look for it as a substring.
         || !table.chars().all(in_name) && sql.contains(&table)
 }
 
-/// Like `locks`. `strings` says whether the contents of strings count.
+/// How some code uses locking reads. `strings` says whether the contents of strings count.
 fn locks_by(body: &str, strings: bool) -> Locks {
+    // Rebuild the text without comments, quotes and case. A text that is too large to lex gets the worst grade.
     let mut text = String::new();
     match tokens(body.as_bytes(), true) {
         Ok(all) => all
@@ -139,18 +148,22 @@ fn locks_by(body: &str, strings: bool) -> Locks {
 struct Statement<'t> {
     /// It has a locking clause on a table, or in dynamic SQL.
     locks: bool,
+    /// The names after FROM or JOIN, without their schemas.
     read: BTreeSet<&'t str>,
+    /// The names after UPDATE, DELETE FROM, INSERT INTO or MERGE INTO, without their schemas.
     written: Vec<&'t str>,
 }
 
 impl<'t> Statement<'t> {
     fn read(text: &'t str) -> Self {
         let names = text.split(|c| !in_name(c) && c != '.').filter_map(|name| name.rsplit('.').next());
+        // Dropping these words turns `FOR NO KEY UPDATE` into `for update`, and `FROM ONLY t` into `from t`.
         let all: Vec<&str> = names.filter(|name| !matches!(*name, "" | "only" | "no" | "key")).collect();
         let (mut found, executes) = (Self::default(), all.contains(&"execute"));
         for at in 0..all.len() {
             match all[..=at] {
                 [.., "for", "update" | "share"] => found.locks |= !found.read.is_empty() || executes,
+                // The word after a locking clause is not the target of an UPDATE.
                 [.., "for", "update", _] => {}
                 [.., "update", table]
                 | [.., "delete", "from", table]

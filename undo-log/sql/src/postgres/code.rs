@@ -1,4 +1,7 @@
 //! Reads [stored code](crate::stored_code) by PostgreSQL's rules.
+//!
+//! *Stored code* is the body of a routine, trigger or view. A `Code` says in which tables such a body chooses rows, and by which
+//! conditions. `Code::unreadable()` stands for a body about which nothing is known.
 
 use super::lexer::token_list;
 use crate::{

@@ -5,8 +5,9 @@ use crate::outline::Outline;
 use crate::token::{Cursor, Kind};
 use std::collections::BTreeMap;
 
-/// An expression of constants, the current date and the built-in functions from which keys are usually made. Each function gets
-/// its schema, so that no user's function of the same name runs.
+/// Copies an expression for use in the proxy's own query. Returns `None` unless it has only constants, casts, the current date or
+/// time, and the built-in functions from which keys are usually made. Each function gets its schema, so that no user's function
+/// of the same name runs.
 pub fn built_in_value(value: Cursor<'_>) -> Option<Fragment> {
     const FUNCTIONS: &str =
         "btrim concat date_trunc decode encode lower md5 now replace sha256 to_char upper";
@@ -31,6 +32,8 @@ pub fn built_in_value(value: Cursor<'_>) -> Option<Fragment> {
 
 /// Whether an expression has only literals and parameters, perhaps in lists and arrays and with casts.
 pub fn is_constant(value: Cursor<'_>) -> bool {
+    // Names are allowed only in a type. A type begins after `::` or AS, and may go on, as in `pg_catalog.int4` or
+    // `double precision`.
     let mut in_type = false;
     let is_part = |at: usize| match value.tokens()[at].kind {
         Kind::String | Kind::Number | Kind::Param => true,
@@ -52,6 +55,7 @@ pub fn is_constant(value: Cursor<'_>) -> bool {
 /// The token at which each parameter is first used. That use decides its type, and so how the client encodes it.
 pub fn first_uses<'o>(outline: &'o Outline<'_>) -> BTreeMap<&'o [u8], usize> {
     let all = outline.cursor();
+    // In reverse order, so that the first use overwrites the later ones in the map.
     let parameters = all.indexes().rev().filter(|at| all.kind(*at) == Some(Kind::Param));
     parameters.map(|at| (all.spelling(at), at)).collect()
 }

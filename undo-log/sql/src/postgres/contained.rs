@@ -25,8 +25,9 @@ const TYPES: &str = "bigint bool boolean bytea char character date decimal doubl
 static KEYWORD: LazyLock<HashSet<&str>> = LazyLock::new(|| KEYWORDS.split_ascii_whitespace().collect());
 static TYPE: LazyLock<HashSet<&str>> = LazyLock::new(|| TYPES.split_ascii_whitespace().collect());
 
-/// The names that must be columns of the written table for the write to be self-contained. `None` if it is not, anyway. `rest` follows
-/// the table's name, and `reference` qualifies its columns. The caller checks the function calls.
+/// The names that must be columns of the written table for the write to be self-contained. `None` if it is not self-contained in
+/// any case. `rest` is the statement after the table's name, and `reference` is the name or alias that qualifies its columns. The
+/// caller checks the function calls.
 pub(super) fn column_names(rest: Cursor<'_>, reference: Option<String>) -> Option<Vec<String>> {
     let mut names = BTreeSet::new();
     for at in rest.indexes().filter(|at| rest.is_name(*at)) {
@@ -34,6 +35,7 @@ pub(super) fn column_names(rest: Cursor<'_>, reference: Option<String>) -> Optio
         let is_word = rest.kind(at) == Some(Kind::Word);
         let qualified = rest.follows_punct(at, b'.');
         let among = |words: &HashSet<&str>| is_word && !qualified && words.contains(&*name);
+        // A type stands after `::`, or before a literal as in `date '2024-01-01'`. A user's type may run that user's code.
         let is_type =
             rest.follows_punct(at, b':') || rest.kind(at + 1) == Some(Kind::String) && !among(&KEYWORD);
         if is_word && REACHING.contains(&&*name) || is_type && !among(&TYPE) || names.len() > MOST_NAMES {

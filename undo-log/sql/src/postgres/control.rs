@@ -1,5 +1,8 @@
 //! Parses control statements: `SELECT atone_begin(…)` and the other functions, and `SET atone.xid = …`. Only
 //! the plain forms are accepted. Any other use is refused, so that a mistyped call never passes silently.
+//!
+//! A *template* is a statement's text with a marker in place of each value. It is parsed once, and `control_with_values` fills in
+//! the values of each run. A list of words, as in `is(at, "A B")`, means any one of them.
 
 use super::fragment::{MarkerValue, Values};
 use crate::{
@@ -8,8 +11,8 @@ use crate::{
     unsupported::Unsupported,
 };
 
-/// Parses a control statement. `None` if the tokens are none. Arguments are read as standard strings, so one that would differ is
-/// refused.
+/// Parses a control statement. Returns `None` if the statement is not one, and `Some(Err(…))` if its form is refused. Arguments
+/// are read as with `standard_conforming_strings` on. If that is off, a string with a backslash would differ, and is refused.
 pub(super) fn control(tokens: Cursor<'_>, standard_strings: bool) -> Option<Result<Control, Unsupported>> {
     let control = set_or_call(tokens)?;
     let differs = |at: usize| tokens.spelling(at).starts_with(b"'") && tokens.spelling(at).contains(&b'\\');
@@ -27,13 +30,15 @@ fn set_or_call(tokens: Cursor<'_>) -> Option<Result<Control, Unsupported>> {
     if tokens.is(0, "SET RESET")
         && let Some(at) = (1..4).find(is_setting)
     {
-        // The server stores these settings, and the proxy reads them when needed. SET LOCAL of the xid is a tag.
+        // These are no control statements. The server stores `lock_wait` and `isolation`, and the proxy reads them when needed.
+        // `SET LOCAL atone.xid` is a tag, which binds only the local transaction.
         let is_kept = |name: String| {
             name == "lock_wait" || name == "isolation" || name == "xid" && tokens.is(1, "LOCAL")
         };
         return (!tokens.name(at + 2).is_some_and(is_kept)).then(|| set(tokens, at));
     }
     let function_at = |at: usize| {
+        // Unquoted names are already folded. A quoted name with a capital letter is another function.
         let name = tokens.name(at).filter(|name| *name == name.to_ascii_lowercase())?;
         Some((at, Function::named(name.as_bytes())?))
     };

@@ -2,6 +2,9 @@
 //!
 //! The proxy makes such DDL wait for the undecided branches of those tables, unless it is *additive*, as a new nullable column is
 //! (`crate::alter`).
+//!
+//! An `Extension` describes DDL that looks additive. Whether it really is depends on the table's current definition. A list of
+//! words, as in `is(at, "A B")` or `has("A B")`, means any one of them.
 
 use super::token_list;
 use crate::{
@@ -17,7 +20,7 @@ pub struct Ddl<'s> {
     pub relations: Vec<&'s str>,
     /// The table that it alters or adds something to, without its schema and as the catalog spells it.
     pub altered: Option<String>,
-    /// `None` if it is certainly not additive.
+    /// What it adds to the table. `None` if it is certainly not additive.
     pub extension: Option<Extension>,
     /// It drops something or cascades, and so may also lock tables that it does not name.
     pub reaches_further: bool,
@@ -40,12 +43,14 @@ impl<'s> Ddl<'s> {
         let parents = all.indexes().filter(|at| all.is(*at, "REFERENCES"));
         let parents = parents.filter_map(|at| Some(&text[name_at(all, at + 1)?.bytes()]));
 
-        // Find the first relation, and whether further ones may follow it.
+        // Find the index of the first relation, and whether further ones may follow it after commas.
         let (mut at, is_list) = match () {
             () if all.is(0, "TRUNCATE") => (1, true),
             () if all.is_phrase(0, "DROP TABLE|INDEX") => (2, true),
             () if all.is_phrase(0, "ALTER TABLE") => (2, false),
             () if !all.is(0, "CREATE") => return None,
+            // `CREATE [UNLOGGED|TEMP] TABLE` concerns only the parents of its foreign keys, and the table of which it is a
+            // partition. A new partition may be additive, unless it has a foreign key.
             () if all.part(1..3).has("TABLE") => {
                 let mut ddl = Self { relations: parents.collect(), ..Self::default() };
                 if let Some(at) = all.top_level().find(|at| all.is_phrase(*at, "PARTITION OF")) {
@@ -59,6 +64,7 @@ impl<'s> Ddl<'s> {
                 }
                 return (!ddl.relations.is_empty()).then_some(ddl);
             }
+            // The table follows ON in `CREATE [OR REPLACE] [CONSTRAINT] TRIGGER` and `CREATE [UNIQUE] INDEX`.
             () if all.part(1..5).has("TRIGGER") || all.is(1, "INDEX UNIQUE") => (1 + all.find("ON")?, false),
             () => return None,
         };
@@ -84,6 +90,7 @@ impl<'s> Ddl<'s> {
             () if all.is_phrase(0, "CREATE INDEX") => additive_index(all.sql(), all.skip(at).tokens()),
             () => None,
         };
+        // `DROP DEFAULT` and `DROP NOT NULL` only change a column.
         let drops = |at: usize| all.is(at, "DROP") && !all.is(at + 1, "DEFAULT NOT");
         let reaches_further = all.indexes().any(drops) || all.is(0, "TRUNCATE") && all.has("CASCADE");
         Some(Self { relations, altered, extension, reaches_further })
@@ -105,6 +112,7 @@ impl NestedDdl {
             let statement = body[at..].split(';').next().unwrap_or_default();
             let literal = statement.split('%').next().and_then(|s| s.split("||").next()).unwrap_or_default();
             let is_computed = literal.len() < statement.len();
+            // Blank out the quotes and operators of the surrounding dynamic SQL, so that the rest can be lexed as DDL.
             let statement = statement.replace(['\'', '$', '%', '|'], " ");
             let Some(ddl) = Ddl::read(&statement).filter(|_| !(is_computed && has_temporary)) else {
                 continue;
@@ -118,7 +126,7 @@ impl NestedDdl {
     }
 }
 
-/// The dotted name that starts at this token.
+/// The dotted name that starts at this token. `None` if there is none, or if it ends in a dot and so is incomplete.
 pub(super) fn name_at(tokens: Cursor<'_>, at: usize) -> Option<Cursor<'_>> {
     Some(tokens.dotted_name(at)).filter(|name| name.is_name(0) && !tokens.is_punct(at + name.len(), b'.'))
 }

@@ -3,6 +3,10 @@
 //!
 //! An example is `SELECT * FROM (SELECT id FROM job LIMIT 1 FOR UPDATE) j`. The extra columns are added inside `j`. So that the
 //! client does not get them, its `*` becomes `j.id`.
+//!
+//! A *source* is a table or derived table in a FROM clause, and a *block* is one SELECT (`crate::outline`). If the derived table
+//! itself selects `*`, its column names are unknown. It then gets one more column with its whole row, and the outer star becomes
+//! `(j."atone all").*`.
 
 use crate::{
     outline::{Block, ClauseKind, Outline, Source},
@@ -18,15 +22,16 @@ const WHOLE_ROW: &str = "\"atone all\"";
 pub struct Derived {
     /// Its alias.
     pub alias: Range<usize>,
-    /// Where its own FROM begins.
+    /// Where the FROM of the derived table's own query begins.
     pub from: usize,
-    /// How many of the locked tables are in it. They come first.
+    /// How many of the read's locked tables are in the derived table. They come first in `Locking::tables`.
     pub tables: usize,
     /// Replacements, which keep the client's columns as they were.
     pub edits: Vec<(Range<usize>, String)>,
 }
 
-/// `source` is the derived table in `outer`, and `inner` its query. `None` if extra columns in it could show in the result.
+/// Plans the rewrite for the derived table `source` of the `outer` query. `inner` is that table's own query. Returns `None` if
+/// extra columns in it could show in the result. The caller fills in `tables`.
 pub(super) fn derived(
     outline: &Outline<'_>,
     outer: &Block,
@@ -46,6 +51,7 @@ pub(super) fn derived(
         if !(is_bare || is_qualified_star(result) && result.name(0) == alias.name(0)) {
             continue;
         }
+        // After USING or NATURAL, a `*` shows a common column only once, so it is not the same as each table's `t.*`.
         if is_bare && outer.sources.iter().any(|other| other.condition.merges_columns()) {
             return None;
         }
@@ -64,7 +70,8 @@ pub(super) fn derived(
         stars.push(result.span().start);
     }
 
-    // Any other use of its whole row would show the extra columns.
+    // Any other use of its whole row, such as `to_json(j)`, would show the extra columns. These do not use it: the alias's own
+    // declaration, `j.column`, a name inside the inner query, and the stars that were just replaced.
     let uses_whole_row = |at: usize| {
         let declares = at == reference || all.follows(at, "AS") || all.follows_punct(at, b'.');
         let is_column = all.is_punct(at + 1, b'.') && !all.is_punct(at + 2, b'*');
@@ -80,7 +87,9 @@ pub(super) fn derived(
     is_hidden.then(|| Derived { alias: alias.bytes(), from, tables: 0, edits })
 }
 
-/// The columns of a query as a select list over `alias`, and the extra column that this list needs.
+/// Spells out the columns of the derived table's `query` as a select list over `alias`. The second value is the text of a
+/// whole-row column that must be added to the query, if the list needs one. `None` if a column has no known name, or shares its
+/// name.
 fn columns(outline: &Outline<'_>, query: &Block, alias: &str) -> Option<(String, Option<String>)> {
     let list = Vec::from_iter(query.results.iter().map(|result| outline.part(result)));
     let row = match (&list[..], &query.sources[..]) {
@@ -89,6 +98,7 @@ fn columns(outline: &Outline<'_>, query: &Block, alias: &str) -> Option<(String,
         _ => None,
     };
     if let Some(row) = row {
+        // Inside a call, `t.*` is one value and is not expanded.
         let extra = format!(", COALESCE({}.*) AS {WHOLE_ROW} ", row.text());
         return Some((format!("({alias}.{WHOLE_ROW}).*"), Some(extra)));
     }

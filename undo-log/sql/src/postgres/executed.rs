@@ -8,7 +8,7 @@ use crate::token::{Cursor, Kind};
 /// A literal means the same as a parameter of one of these types as it does untyped.
 const PLAIN_TYPES: &str = "SMALLINT INT INTEGER BIGINT INT2 INT4 INT8 UUID TEXT VARCHAR";
 
-/// The values of a statement's parameters in text format.
+/// The values of a statement's parameters in text format. `None` is NULL.
 pub type Parameters = Vec<Option<Vec<u8>>>;
 
 /// The text of the prepared statement, and its parameters if all arguments are integers or plain strings.
@@ -20,6 +20,7 @@ pub fn executed_text<'a>(
     let prepared = token_list(prepare, standard).ok()?;
     let prepared = prepared.cursor().without_semicolons();
     let text = &prepare[prepared.skip(prepared.find("AS")? + 1).bytes()];
+    // Both statements have their list at index 2, after the verb and the name.
     let types = prepared.inside(2).map(Cursor::items).unwrap_or_default();
     let executed = token_list(execute, standard).ok()?;
     let arguments = executed.cursor().inside(2).map(Cursor::items).unwrap_or_default();

@@ -17,7 +17,7 @@ use std::{fmt::Write as _, ops::Range};
 pub struct Values<'a> {
     /// The statement's text.
     pub text: &'a str,
-    /// What the lexer has found in that text.
+    /// What the lexer has found in that text: its template, and the place and kind of each value.
     pub lexed: &'a Lexed,
 }
 
@@ -125,7 +125,7 @@ impl Fragment {
         Some(text)
     }
 
-    /// Whether it has a parameter that the statement has used before. See [`Values::repeats_parameter`].
+    /// Whether it has a parameter that the statement also uses before this fragment. See [`Values::repeats_parameter`].
     pub fn repeats_parameter(&self, values: Values<'_>) -> bool {
         let Some(first) = self.markers.first() else { return false };
         self.markers.iter().any(|marker| values.repeats_parameter(marker.index, first.index))
@@ -154,8 +154,11 @@ impl Rewrite {
         self.apply_within(values, values.lexed.body.clone())
     }
 
-    /// The offset in the statement's text of this byte of [`Self::apply_to_body`]. `None` if an edit has added that byte.
+    /// Maps an offset in the result of [`Self::apply_to_body`] back to an offset in the statement's own text. `None` if an edit
+    /// has added that byte.
     pub fn source_of_body_offset(&self, values: Values<'_>, offset: usize) -> Option<usize> {
+        // Walk the edits. `remaining` counts the rewritten bytes that are left, from the point that `copied` marks in the
+        // original.
         let mut copied = values.lexed.body.start;
         let mut remaining = offset;
         for (range, replacement) in &self.edits {

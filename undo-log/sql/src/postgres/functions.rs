@@ -26,6 +26,7 @@ pub(super) fn may_call_writer(tokens: Cursor<'_>) -> bool {
 
 /// The lower-case names of the functions that the tokens call, and that may be a user's.
 pub fn user_calls(tokens: Cursor<'_>) -> Vec<String> {
+    // In `INSERT INTO t (…)` and `INSERT INTO s.t (…)`, the parenthesis opens a column list.
     let is_table = |at: usize| tokens.follows(at, "INTO") || at > 2 && tokens.follows(at - 2, "INTO");
     let calls = tokens.indexes().filter(|at| is_unknown_call(tokens, *at) && !is_table(*at));
     calls.map(|at| tokens.lower_name(at).unwrap_or_default()).collect()
@@ -37,13 +38,16 @@ pub(super) fn is_unknown_call(tokens: Cursor<'_>, at: usize) -> bool {
         return false;
     }
     let quoted = tokens.kind(at) == Some(Kind::Quoted);
+    // A quoted name that cannot be read, such as `U&"…"`, may spell anything.
     let Some(name) = tokens.name(at) else { return quoted };
     let qualified = tokens.follows_punct(at, b'.');
+    // A function in any schema but `pg_catalog` is a user's. A quoted or qualified name is never a keyword.
     let own = qualified && tokens.before(at + 1).qualifier().is_none_or(|schema| schema != "pg_catalog");
     if quoted || qualified {
         return own || !KNOWN.contains(&*name);
     }
-    // An alias with a column list. No call can follow a query in parentheses, as in `(VALUES (1)) v (k)`.
+    // A name after AS, WITH or RECURSIVE is no call: it may be an alias or a common table expression with a column list. Neither
+    // is a name after a query in parentheses, as in `(VALUES (1)) v (k)`.
     let follows_query =
         at > 0 && tokens.opening(at - 1).is_some_and(|open| tokens.is(open + 1, "VALUES SELECT"));
     !(tokens.follows(at, "AS WITH RECURSIVE") || passes_for_builtin(&name) || follows_query)

@@ -50,11 +50,12 @@ pub fn word_bytes(byte: u8) -> bool {
 
 struct Lexer<'a> {
     sql: &'a [u8],
+    /// The session's `standard_conforming_strings`. Without it, a backslash escapes in ordinary strings too.
     standard: bool,
     at: usize,
     /// Where the current token or comment begins.
     start: usize,
-    /// A token has been read.
+    /// A token has been read. Until then, semicolons are skipped.
     begun: bool,
 }
 
@@ -189,6 +190,7 @@ impl Lexer<'_> {
             if exponent && self.peek(2).is_ascii_digit() {
                 self.at += 2;
             } else if self.peek(0) == b'.' && self.peek(1) == b'.' {
+                // A number ends before `..`, as in PL/pgSQL's `1..10`.
                 break;
             } else if self.peek(0).is_ascii_alphanumeric() || matches!(self.peek(0), b'.' | b'_') {
                 self.at += 1;
@@ -219,8 +221,8 @@ impl Lexer<'_> {
         Err("string")
     }
 
-    /// Where the string that ended here continues, with the same escape rules, after whitespace that includes
-    /// a newline.
+    /// The offset of the quote at which the string that has just ended continues. PostgreSQL joins two quoted parts if only
+    /// whitespace with a newline stands between them, and reads the second with the escape rules of the first.
     fn next_line_of_string(&self) -> Option<usize> {
         let (mut at, mut line) = (self.at, false);
         loop {

@@ -1,5 +1,8 @@
 //! Analysis of locking reads: SELECT … FOR UPDATE and the weaker modes. If the SQL shows which tables are
 //! locked, extra columns after the client's own identify the locked rows.
+//!
+//! A *source* is a table or derived table in a FROM clause, and a *block* is one SELECT (`crate::outline`). Positions are byte
+//! offsets into the statement.
 
 use super::{
     derived::{Derived, derived},
@@ -28,18 +31,19 @@ pub struct Locking {
     pub from: usize,
     /// Its select list is empty.
     pub bare: bool,
-    /// The derived table whose rows it locks, if any.
+    /// The derived table whose rows it locks, if any, with the edits that hide the extra columns inside it.
     pub derived: Option<Derived>,
 }
 
-/// Analyzes a query with locking clauses. `None` unless those are the statement's own and that of one derived table.
+/// Analyzes a query with locking clauses. Returns `None` if its locked rows cannot be identified. The only clauses that are
+/// understood are the outer query's and that of one derived table.
 pub(super) fn locking(outline: &Outline<'_>) -> Option<Locking> {
     // Parentheses around the statement do not matter, since it only gets further columns.
     let outer = plain_select(outline, &outline.part(&outline.statement()?.span).unwrapped().span())?;
     let mut locked = outline.locked_sources(outer)?;
     let mut clauses = Vec::from_iter(&outer.locking);
 
-    // The tables of a derived table come first.
+    // Find a derived table with locked rows. It is replaced in `locked` by its own tables, which come first.
     let has_locks = |source: &&Source| match &source.kind {
         SourceKind::Derived(query) => {
             let blocks = outline.blocks_in(query).unwrap_or_default();
@@ -52,6 +56,7 @@ pub(super) fn locking(outline: &Outline<'_>) -> Option<Locking> {
         outer.sources.iter().find(has_locks)
     {
         let inner = plain_select(outline, query)?;
+        // An outer clause that covers the derived table locks all of its tables. Otherwise the inner clause decides.
         let tables = if locked.contains(&source) {
             inner.sources.iter().collect()
         } else {
@@ -62,6 +67,7 @@ pub(super) fn locking(outline: &Outline<'_>) -> Option<Locking> {
         locked.splice(..0, tables);
         clauses.extend(&inner.locking);
     }
+    // Give up if another subquery has a locking clause. An outer query without a clause of its own may also group its rows.
     if clauses.len() != outline.locking_clauses() || outer.locking.is_empty() && may_group(outline, outer) {
         return None;
     }

@@ -16,9 +16,10 @@ impl Multibyte {
         (shift_jis || matches!(encoding, "BIG5" | "GBK" | "UHC" | "GB18030")).then_some(Self { shift_jis })
     }
 
-    /// A text of the same length with the high bit set on trailing bytes. A four-byte GB18030 character
-    /// counts as two pairs.
+    /// Returns a text of the same length with the high bit set on trailing bytes, so that the lexer cannot take one for ASCII. A
+    /// four-byte GB18030 character counts as two pairs.
     pub fn masked(self, text: &[u8]) -> Vec<u8> {
+        // Whether the next byte is the trailing byte of a character.
         let mut second = false;
         let mask = |byte: &u8| {
             let masked = if second { byte | 0x80 } else { *byte };

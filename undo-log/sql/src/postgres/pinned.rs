@@ -2,6 +2,9 @@
 //!
 //! `WHERE id IN (1, 2)` *pins* `id` to two values, so the write can match at most two rows if `id` is a unique key. A write that
 //! reports that many rows has missed none. A *conjunct* is one of the parts that AND joins.
+//!
+//! A `Fragment` is a piece of the statement's SQL that can be copied into the proxy's own query. `Values` are the literals and
+//! parameters of one run, and `Filled` is a query with those filled in.
 
 use super::{
     constants::{first_uses, is_constant},
@@ -21,7 +24,7 @@ use std::collections::BTreeMap;
 pub struct Comparisons {
     /// For each column with `=` or IN, the number of values that it may have.
     pinned: BTreeMap<String, u64>,
-    /// Each conjunct, with its column.
+    /// Each conjunct that can be copied into another query, with the name of its column.
     conjuncts: Vec<(String, Fragment)>,
 }
 
@@ -63,6 +66,8 @@ impl Comparisons {
     }
 
     /// The most rows that the write can match, if its WHERE clause lists the values of a unique key.
+    ///
+    /// With the key `(a, b)`, `a IN (1, 2) AND b IN (3, 4, 5)` matches at most 2 × 3 rows. The smallest bound of all keys counts.
     pub fn max_matches(&self, table: &Table) -> Option<u64> {
         let combinations = |key: &Key| {
             key.parts.iter().try_fold(1_u64, |all, part| {
@@ -91,7 +96,7 @@ pub fn own_comparisons<'b>(
     block: &'b Block,
     reference: usize,
 ) -> Vec<(String, &'b Comparison)> {
-    // A long list of values is abridged.
+    // The token list of a statement this long may lack some values of a list, so no comparison is returned.
     let is_complete = outline.cursor().len() < LISTED;
     let reference = outline.cursor().name(reference);
     let own = |comparison: &'b Comparison| {

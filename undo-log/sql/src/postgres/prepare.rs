@@ -8,6 +8,7 @@ use crate::token::Kind;
 
 /// Whether this PREPARE certainly prepares a read.
 pub fn prepares_read(sql: &[u8]) -> bool {
+    // The session's `standard_conforming_strings` is unknown, so both readings must agree.
     [true, false].into_iter().all(|standard| {
         let Ok(list) = token_list(sql, standard) else { return false };
         // The body follows the name and the parameter types.
@@ -20,6 +21,7 @@ pub fn prepares_read(sql: &[u8]) -> bool {
 /// The names that this SQL may prepare, anywhere in it. None if it may prepare any name.
 pub fn prepared_names(sql: &[u8]) -> Option<Vec<String>> {
     let mut names = Vec::new();
+    // Collect the names under both values of `standard_conforming_strings`. The body of a DO may prepare any name.
     for standard in [true, false] {
         let list = match token_list(sql, standard) {
             Ok(list) => list,

@@ -8,6 +8,12 @@
 //! a statement's text.
 //!
 //! A *claim* is a read with SKIP LOCKED by which a worker takes a job.
+//!
+//! For example, the function `audit()` has an INSERT, and the view `v` calls it. Then `v` is a route to a write, and
+//! `SELECT * FROM v` may write.
+//!
+//! `Locks` grades the locking reads in a routine (`super::bodies`). `ToWrite` means that they lock only tables which the routine
+//! also writes. `ToRead` is worse: some lock rows that are only read.
 
 use super::{
     bodies::{Locks, calls, locks, may_choose_names, skipped_tables, words},
@@ -55,7 +61,7 @@ pub enum Role {
         /// Its text.
         body: String,
 
-        /// It takes a row, and `t.name` calls it.
+        /// It takes a row as its argument, so that `t.name` calls it without any parenthesis.
         like_column: bool,
         /// It is IMMUTABLE, and belongs to an extension or has a body that uses no table or other function.
         only_computes: bool,
@@ -96,11 +102,12 @@ pub struct Reached {
     pub leads_to_write: bool,
     /// It is a SELECT that calls user functions, and all functions of those names only compute a value from their arguments.
     pub only_computes: bool,
-    /// It reaches an operator, a cast or a domain whose function may read a table.
+    /// It reaches an operator, a cast or a domain whose function may read a table that the statement does not name.
     pub reads_unnamed: bool,
     /// It reaches a routine with SKIP LOCKED, as the claim of a job does.
     pub leads_to_claim: bool,
-    /// It reaches a routine that may change what the session's names mean.
+    /// It reaches a routine that may change what the session's names mean, by setting the role or the search path, or by creating
+    /// a temporary table.
     pub chooses_names: bool,
     /// The tables that it may read with SKIP LOCKED in a routine.
     pub claimed_tables: Vec<String>,
@@ -111,9 +118,10 @@ pub struct Reached {
 /// The objects with hidden side effects in one database. Most have none.
 #[derive(Debug, Default)]
 pub struct SideEffects {
-    /// The routes to routines that write, except the calls that count as writes anyway.
+    /// The routes to routines that write. Calls of names that are not built in are left out, because a statement with such a call
+    /// is treated as a write anyway.
     writing: Routes,
-    /// The same, including explicit function calls.
+    /// All routes to routines that write, including those calls.
     all_writing: Routes,
     /// The routes to routines, views and policies that lock rows.
     locking: Routes,
@@ -123,15 +131,15 @@ pub struct SideEffects {
     reading: Routes,
     /// Routines with SKIP LOCKED.
     claiming: Routes,
-    /// The tables that any of them reads so, as written.
+    /// The tables that any of those routines reads with SKIP LOCKED, as written.
     claimed: Vec<String>,
     /// The views, routines and triggers.
     pub stored_code: StoredCode,
     /// Routines that may change what the session's names mean.
     renaming: Routes,
-    /// Each routine with DDL on tables, by its OID and with the ways to it.
+    /// For each routine with DDL on tables: its OID, the routes to it, and the tables that its DDL names.
     altering: Vec<(u32, Routes, NestedDdl)>,
-    /// The ways to any of them.
+    /// The routes to any routine in `altering`, as a quick first test.
     any_altering: Routes,
     /// The names whose functions all only compute a value.
     computing: HashSet<String>,
@@ -158,7 +166,8 @@ type ByWord<'o> = HashMap<String, Vec<&'o Object>>;
 impl SideEffects {
     /// Finds them among all user-defined objects.
     pub fn among(objects: &[Object]) -> Self {
-        // Index the routines by the words and the calls in their bodies, and note which objects lock rows.
+        // Index the routines by the words in their bodies (`saying`) and by the names that they call (`calling`). Note which
+        // objects lock rows.
         let (mut saying, mut calling, mut locking) = (ByWord::new(), ByWord::new(), Vec::new());
         for object in objects {
             match &object.role {
@@ -172,11 +181,11 @@ impl SideEffects {
             }
         }
 
-        // Find the routes to those that write, lock or claim.
+        // Find the routes to the objects that write, lock or claim. For a writer, any mention of its name counts as a use.
         let writers = WRITING.split(' ').filter_map(|word| saying.get(word)).flatten().copied();
         let all_writing = Routes::to(with_users(writers.collect(), objects, &saying, &saying));
         let mut writing = all_writing.clone();
-        // Other calls are already assumed to write.
+        // Keep only the functions that are named like a built-in. A call of any other is already assumed to write.
         writing.called.retain(|name| passes_for_builtin(name));
         let routes = |to| Routes::to(with_users(to, objects, &saying, &calling));
         let lockers = |least| {
@@ -231,7 +240,8 @@ impl SideEffects {
         let text = Text { sql, names: OnceCell::new() };
         let writes = self.writing.within(&text);
         let leads_to_claim = self.claiming.within(&text);
-        // The written rows of a claim are checked at once, so its locks on them do not count either.
+        // In a global transaction (`inside`), locks on rows that the routine writes do not count. The same holds for a claim
+        // anywhere, because its written rows are checked at once.
         let hidden =
             |inside: bool| Hidden { writes, locks: self.lockers(inside || leads_to_claim).0.within(&text) };
 
@@ -253,6 +263,7 @@ impl SideEffects {
         }
     }
 
+    /// Computes `Reached::only_computes`, apart from the test for writes.
     fn only_computes(&self, sql: &[u8]) -> bool {
         // With a backslash, the session's settings decide what is a string.
         if self.computing.is_empty() || !sql.contains(&b'(') || sql.contains(&b'\\') {
@@ -268,7 +279,8 @@ impl SideEffects {
         calls(sql).any(|name| self.renaming.called.contains(&name))
     }
 
-    /// The hidden side effects of a DO, whose body is a string.
+    /// The hidden side effects of a DO, whose body is a string. Only locks are looked for, since a DO counts as a write anyway.
+    /// `inside` says that the statement is in a global transaction.
     pub fn within_block(&self, sql: &str, inside: bool) -> Hidden {
         let (ways, least) = self.lockers(inside);
         let named = words(sql).any(|word| ways.relations.contains(&word) || ways.names.contains(&word));
@@ -305,6 +317,7 @@ impl Routes {
                 Role::Routine { .. } | Role::Domain => drop(all.names.insert(name)),
                 Role::Relation { .. } => drop(all.relations.insert(name)),
                 Role::Operator if !IMPLIED.split(' ').any(|sign| sign == name) => all.signs.push(name),
+                // The server may use these without any token in the statement.
                 Role::Operator | Role::Cast { implicit: true } => all.everywhere = true,
                 Role::Cast { implicit: false } => {
                     all.signs.push("::".into());
@@ -321,6 +334,7 @@ impl Routes {
         if self.everywhere || self.signs.iter().any(has) {
             return true;
         }
+        // Avoid lexing the text if no name could match.
         if self.relations.is_empty()
             && self.names.is_empty()
             && (self.called.is_empty() || !text.sql.contains(&b'('))
@@ -336,7 +350,7 @@ impl Routes {
     }
 }
 
-/// SQL that is searched for several sets of objects.
+/// SQL that is searched for several sets of routes. Its names are lexed on first use, and only once.
 struct Text<'a> {
     sql: &'a [u8],
     names: OnceCell<Option<Vec<NameUse>>>,
@@ -350,7 +364,7 @@ struct NameUse {
 }
 
 impl Text<'_> {
-    /// The names in it, however its strings are read. `None`: it may have any name.
+    /// The names in it, under both values of `standard_conforming_strings`. `None`: it may have any name.
     fn names(&self) -> Option<&[NameUse]> {
         let read = || {
             let mut names = self.names_under(true)?;
@@ -392,6 +406,9 @@ impl Text<'_> {
 
 /// These objects and, transitively, those that depend on one or mention its name (or call it, if it is a
 /// routine).
+///
+/// `open` has the objects to start from, and `among` has all objects. `saying` and `calling` find the routines whose bodies
+/// mention or call a name.
 fn with_users<'o>(
     mut open: Vec<&'o Object>,
     among: &'o [Object],

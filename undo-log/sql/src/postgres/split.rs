@@ -20,7 +20,7 @@ pub fn split(sql: &[u8], standard: bool) -> Result<Vec<Range<usize>>, Unsupporte
 pub struct Splitter<'a> {
     sql: &'a [u8],
     statements: Vec<Range<usize>>,
-    /// The first tokens of the current statement.
+    /// The first four tokens of the current statement, which is enough for `CREATE OR REPLACE FUNCTION`.
     head: Vec<Token>,
     /// The last token of the current statement.
     last: Option<Token>,

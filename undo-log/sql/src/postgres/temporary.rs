@@ -12,13 +12,14 @@ pub enum SessionObject {
     Table,
     /// It declares a cursor WITH HOLD for such a query. Django's `iterator()` sends that.
     HeldCursor,
-    /// It drops, empties, indexes or analyzes tables, which must be temporary ones.
+    /// It drops, empties, indexes or analyzes tables. The caller must check that they are all temporary.
     NamedTables,
 }
 
 /// What a statement does, if it can concern only objects of its session.
 pub fn session_object(sql: &[u8]) -> Option<SessionObject> {
     let read = |standard: bool| object_of(token_list(sql, standard).ok()?.cursor().without_semicolons());
+    // With a backslash, the result must be the same under both values of `standard_conforming_strings`.
     read(true).filter(|found| !sql.contains(&b'\\') || read(false) == Some(*found))
 }
 
@@ -48,7 +49,7 @@ fn object_of(tokens: Cursor<'_>) -> Option<SessionObject> {
     }
     let temporary = 1 + usize::from(tokens.is(1, "LOCAL GLOBAL"));
     if tokens.is(0, "CREATE") && tokens.is_phrase(temporary, "TEMP|TEMPORARY TABLE") {
-        // In a column's definition, AS stands within parentheses.
+        // An AS at the top level begins the table's query. In a column's definition, AS stands within parentheses.
         let is_harmless =
             !tokens.has("INHERITS") && tokens.find("AS").is_none_or(|at| only_reads(tokens.skip(at + 1)));
         return is_harmless.then_some(SessionObject::Table);

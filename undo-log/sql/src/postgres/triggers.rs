@@ -1,4 +1,6 @@
 //! Finds the tables that a PL/pgSQL trigger function writes, from the tokens of its body.
+//!
+//! A list of words, as in `is(at, "A B")`, means any one of them.
 
 use super::{functions::is_unknown_call, lexer::token_list};
 use crate::token::Cursor;

@@ -36,8 +36,8 @@ pub fn as_select(outline: &Outline<'_>, list: &str) -> Option<String> {
     Some(query)
 }
 
-/// The text of the query of an INSERT, with a cast for each bare value in its select list. The INSERT would give that value its
-/// column's type, but in a subquery it would be text.
+/// The text of the query of an INSERT, with a cast for each bare value in its select list. `type_at` gives the type of the
+/// INSERT's column at a position. The INSERT would give that value its column's type, but in a subquery it would be text.
 pub fn with_typed_values<'t>(
     outline: &Outline<'_>,
     query: &Span,

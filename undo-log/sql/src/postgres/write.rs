@@ -1,4 +1,6 @@
 //! Finds the table, the assigned columns and the RETURNING clause of an INSERT, UPDATE or DELETE.
+//!
+//! The proxy captures a write's rows by adding columns to its RETURNING clause, or by appending such a clause.
 
 use super::{contained::column_names, functions::is_unknown_call};
 use crate::{
@@ -7,7 +9,8 @@ use crate::{
 };
 use std::ops::Range;
 
-/// Analyzes a write. `None` if the position of RETURNING is uncertain, or if it would miss some written rows.
+/// Analyzes a write. Returns `None` if the position of RETURNING is uncertain, or if that clause would miss some written rows, as
+/// it does those of a second write in the WITH clause.
 pub(super) fn write(outline: &Outline<'_>) -> Option<Write> {
     let all = outline.cursor();
     let statement = &outline.statement()?.span;
@@ -27,6 +30,7 @@ pub(super) fn write(outline: &Outline<'_>) -> Option<Write> {
     // The table's name may precede its column list, and CONFLICT its target.
     let is_no_call = |at: usize| table.contains(&at) || all.is(at, "CONFLICT") && all.follows(at, "ON");
     let calls = all.indexes().any(|at| is_unknown_call(all, at) && !is_no_call(at));
+    // A write with a WITH clause or an unknown function may reach other tables.
     let may_be_contained = block.span.start == statement.start && !calls;
     let assigned = block.assignments.iter().flat_map(|assignment| &assignment.columns);
     Some(Write {
@@ -46,7 +50,7 @@ pub(super) fn write(outline: &Outline<'_>) -> Option<Write> {
     })
 }
 
-/// A table's name, if the proxy can read it and can put it between `$atone$` quotes.
+/// Returns a table's name if the proxy can read it, and can put it between `$atone$` quotes in its own queries.
 pub(super) fn quotable(name: Cursor<'_>) -> Option<Cursor<'_>> {
     let is_readable = name.indexes().step_by(2).all(|at| name.name(at).is_some());
     let has_quote = name.sql()[name.bytes()].windows(7).any(|text| text == b"$atone$");
@@ -83,6 +87,7 @@ pub struct Write {
     pub values: bool,
     /// It calls functions that may write.
     pub calls: bool,
-    /// It reaches nothing but its own table, provided that these names are columns of it.
+    /// Set if the write reaches nothing but its own table, provided that these names are columns of it. The caller must check
+    /// that.
     pub contained: Option<Vec<String>>,
 }

@@ -5,6 +5,12 @@
 //!
 //! A *search* is one use of a table with its condition (see the parent module), and a *block* is one SELECT or write within a
 //! statement.
+//!
+//! In a routine, the claim is often a statement of its own: `SELECT id INTO v FROM job … SKIP LOCKED; UPDATE job … WHERE id = v`.
+//! So `Claims` remembers which variables hold claimed rows. `Search::on` later drops a search whose key comes from a claim.
+//!
+//! A *piece* is the outline (`crate::outline`) of the tokens between two semicolons of a body. A *source* is a table or derived
+//! table of a block. A list of words, as in `is(at, "A B")`, means any one of them.
 
 use crate::{
     condition::folded_name,
@@ -22,8 +28,10 @@ pub(super) fn is_within_claim(block: &Block, blocks: &[Block]) -> bool {
     blocks.iter().any(|claim| claim.skips_locked() && claim.span.contains(&block.span.start))
 }
 
-/// Whether a claim locks or skips the undecided rows of this source, or only chooses its jobs by them. The claim's other tables are read
-/// as by any query, and so is a subquery in its select list.
+/// Whether a `source` of this `block` is covered by a claim, so that its rows do not count as read. That is so if the claim locks
+/// or skips the source's undecided rows, or only chooses its jobs by them.
+///
+/// The claim's other tables are read as by any query, and so is a subquery in its select list.
 pub(super) fn is_claimed(outline: &Outline<'_>, blocks: &[Block], block: &Block, source: &Source) -> bool {
     let name_of = |source: &Source| outline.part(source.table()?).last_name();
     let is_locked = |claim: &Block, source: &Source| {
@@ -34,8 +42,11 @@ pub(super) fn is_claimed(outline: &Outline<'_>, blocks: &[Block], block: &Block,
     let mut claims =
         blocks.iter().filter(|claim| claim.skips_locked() && claim.span.contains(&block.span.start));
     claims.any(|claim| match std::ptr::eq(claim, block) {
+        // The block is the claim itself, and its locking clause must apply to the source.
         true => is_locked(claim, source),
+        // The block is a subquery in the claim's select list, whose values are returned.
         false if claim.results.iter().any(|item| item.contains(&block.span.start)) => false,
+        // Any other subquery is covered if it reads a table that the claim locks, or if the claim locks a derived table.
         false => claim.sources.iter().any(|locked| {
             let has_block = locked.table().is_none();
             is_locked(claim, locked) && (has_block || name_of(locked) == name_of(source))
@@ -44,11 +55,12 @@ pub(super) fn is_claimed(outline: &Outline<'_>, blocks: &[Block], block: &Block,
 }
 
 impl Claims {
-    /// Adds those of the tokens between two semicolons. Earlier ones must have been added.
+    /// Records the variables to which one piece of a body gives claimed rows. The pieces must be added in their order.
     pub(super) fn add(&mut self, piece: &Outline<'_>) {
         let all = piece.cursor();
         let blocks = piece.blocks().unwrap_or_default();
-        // The targets of INTO, the variable of a loop, and the name of a cursor.
+        // Find the names that receive the piece's rows: the targets of INTO, the variable of a loop (`FOR r IN`), and the name of
+        // a cursor (`OPEN c FOR`, `c CURSOR`).
         let into =
             all.indexes().filter(|at| all.follows(*at, "INTO") && !all.follows(at - 1, "INSERT MERGE"));
         let lists =
@@ -66,7 +78,7 @@ impl Claims {
         for table in sources.filter_map(|source| piece.part(source.table()?).last_name()) {
             self.0.entry(table.to_lowercase()).or_default().extend(targets.iter().cloned());
         }
-        // A cursor passes its rows on.
+        // A claiming cursor passes its rows on: after `FETCH c INTO v`, the variable `v` holds them too.
         let cursors = all.indexes().filter(|at| all.follows(*at, "FETCH FROM IN") && blocks.is_empty());
         let cursors = BTreeSet::from_iter(cursors.filter_map(|at| folded_name(all.one(at))));
         for variables in self.0.values_mut().filter(|variables| !variables.is_disjoint(&cursors)) {
@@ -109,6 +121,7 @@ impl Claims {
             _ => None,
         });
         for comparison in joins.flatten().chain(&block.conjuncts).filter_map(|one| one.comparison.as_ref()) {
+            // The claimed value may stand on either side, as in `id = v` or `v = id`.
             let reversed = comparison.column().is_some_and(is_claimed).then_some(&comparison.value);
             let names = if is_claimed(&comparison.value) {
                 Vec::from_iter(&comparison.columns)

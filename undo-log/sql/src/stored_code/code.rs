@@ -2,10 +2,18 @@
 //!
 //! A *search* is one use of a table, with the condition by which rows are chosen there. Calls and writes are recorded because
 //! they lead to further code: routines and triggers (`super::reach`). A *claim* is a read with SKIP LOCKED by which a worker
-//! takes a job.
+//! takes a job. `Claims` has the variables that hold the results of claims.
 //!
 //! The *outline* is the structure of a statement: its query blocks, with their tables, conditions and clauses (`crate::outline`).
 //! If it cannot read a statement, every name in that statement counts as a table.
+//!
+//! The same statement is read in two ways. `searches` has the tables by which it chooses rows to write or lock, and `reads` has
+//! those whose rows it may return or copy. `INSERT INTO a SELECT … FROM b WHERE id = 7` gives a write to `a`, and both a search
+//! and a read on `b` with `id = 7`.
+//!
+//! A *block* is one SELECT or write, and a *source* is one of its tables. A `Scope` is a statement's outline with the names that
+//! may be variables in it. An `Operand` is a constant or such a variable. A list of words, as in `is(at, "A B")`, means any one
+//! of them.
 
 use super::{
     RowUse, Search,
@@ -32,13 +40,15 @@ pub struct Code {
     pub(super) searches: Vec<Search>,
     /// The uses of tables whose rows it may return or copy without locking them.
     pub(super) reads: Vec<Search>,
+    /// The names that may call a routine.
     pub(super) calls: Vec<Call>,
+    /// Its writes, each of which may fire triggers.
     pub(super) writes: Vec<Write>,
-    /// See [`Variables::assigned`].
+    /// The variables that it may assign. A constant that is passed to one of them cannot be relied on.
     pub(super) assigned: BTreeSet<String>,
-    /// It has dynamic SQL, or cannot be read.
+    /// It has dynamic SQL, or cannot be read. It may then read or write any row of any table.
     pub(super) reaches_all: bool,
-    /// It has such SQL, which can only read.
+    /// It may read any row of any table, for example through dynamic SQL in a function that cannot write.
     pub(super) reads_all: bool,
 }
 
@@ -92,7 +102,8 @@ pub(super) struct Write {
     pub table: String,
     pub qualifier: Qualifier,
     pub event: Event,
-    /// The new rows of an INSERT. For another write, one row with the values that its condition gives, and that it does not change.
+    /// What is known about the rows that the triggers see. For an INSERT, that is its listed rows. For an UPDATE or DELETE, it is
+    /// one row with the columns that the condition fixes and the statement does not assign. `None` if nothing is known.
     pub values: Option<InsertedValues>,
 }
 
@@ -107,7 +118,8 @@ impl Code {
         Self { assigned: ["new".to_owned()].into(), ..Self::default() }
     }
 
-    /// A body of which the catalog gives only the dependencies: tables, each as SQL names it and without its schema, and routines.
+    /// A body of which the catalog gives only the dependencies. Each of the `tables` is a pair: its name as SQL writes it, and
+    /// its name without the schema. The body may search, read and write any row of those, and may call the `routines`.
     pub fn using(tables: &[(String, String)], routines: &[String]) -> Self {
         let mut code = Self::compiled();
         for (written, name) in tables {
@@ -146,7 +158,8 @@ impl Code {
         code
     }
 
-    /// A row security policy, from a DELETE of its table that has the policy's expressions as its condition.
+    /// A row security policy. The caller wraps the policy's expressions in `DELETE FROM table WHERE …`, so that they can be
+    /// parsed. The write and the search of that DELETE itself are dropped, and those of its subqueries remain.
     pub fn of_policy(delete: &Outline<'_>, table: &str) -> Self {
         let mut code = Self { writes: Vec::new(), ..Self::of_statement(delete) };
         code.searches
@@ -179,7 +192,8 @@ impl Code {
         code
     }
 
-    /// Adds an EXECUTE of one string. Any other dynamic SQL may do anything.
+    /// Adds the dynamic SQL in one statement. An EXECUTE of a single string literal is analysed like a body. Any other may do
+    /// anything.
     fn add_dynamic(&mut self, piece: Cursor<'_>, lex: &dyn Fn(Cursor<'_>) -> Option<TokenList<'static>>) {
         for at in piece.indexes().filter(|at| piece.is(*at, "EXECUTE")) {
             let is_whole = at + 2 == piece.len() || piece.is(at + 2, "INTO USING LOOP");
@@ -188,7 +202,8 @@ impl Code {
                 self.reaches_all = true;
                 continue;
             };
-            // The text sees none of the routine's variables, and its `$1` is another value.
+            // The text sees none of the routine's variables, and its `$1` is another value. So only its constants are kept, and
+            // its calls and writes pass on no values.
             let inner = Self::of_body(list.cursor(), [].into_iter(), &|_| None);
             let constant =
                 |operand: &Operand| matches!(operand, Operand::Constant { .. }).then(|| operand.clone());
@@ -201,11 +216,13 @@ impl Code {
         }
     }
 
-    /// Adds the tokens between two semicolons.
+    /// Adds the calls, reads, searches and writes of one statement, or of the tokens between two semicolons of a body.
     fn add(&mut self, scope: Scope<'_>, claims: &Claims, duplicates: Duplicates) {
         let all = scope.outline.cursor();
         self.add_calls(scope);
         self.add_reads(scope, claims);
+        // Only a statement that writes, locks or loads rows has searches or writes. `INSERT(…)` and `REPLACE(…)` are string
+        // functions.
         let begins_write = |at: &usize| {
             all.is(*at, "UPDATE DELETE MERGE")
                 || all.is(*at, "INSERT REPLACE") && !all.is_call(*at)
@@ -217,7 +234,8 @@ impl Code {
             return;
         }
 
-        // The outline counts only if it has seen each of those keywords.
+        // Trust the outline only if each of those keywords lies in one of its blocks. Otherwise any name may be a table that is
+        // written, and of which any row counts.
         let is_read = |blocks: &[Block], at: &usize| {
             blocks.iter().any(|block| {
                 block.span.contains(at) || block.locking.iter().any(|clause| clause.span.contains(at))
@@ -236,6 +254,7 @@ impl Code {
             }
             return;
         };
+        // A claim skips locked rows, so neither it nor its subqueries are searches.
         for block in blocks.iter().filter(|block| !is_within_claim(block, blocks)) {
             if let Some(insert) = &block.insert {
                 self.add_insert(scope, block, insert, duplicates);
@@ -263,7 +282,8 @@ impl Code {
             return;
         }
 
-        // The outline counts only if it has seen each of those keywords.
+        // Trust the outline only if each of those keywords lies in one of its blocks. Otherwise any name may be a table that is
+        // read.
         let is_read = |blocks: &[Block], at: &usize| {
             let has = |block: &Block| {
                 block.span.contains(at) || block.locking.iter().any(|clause| clause.span.contains(at))
@@ -281,7 +301,8 @@ impl Code {
             return;
         };
         for block in blocks {
-            // The only table of a write or locking read has its own wait.
+            // Leave out the tables whose rows are locked, since those have their own wait: a claim's tables, the only table of a
+            // locking read, and the target of a write. In a MERGE or a MySQL join, the target also counts as read.
             let is_locked = |source: &Source| {
                 is_claimed(outline, blocks, block, source)
                     || block.sources.len() == 1 && !block.locking.is_empty()
@@ -291,6 +312,7 @@ impl Code {
                         && (block.sources.len() == 1 || !outline.may_assign_joined_tables())
             };
             for source in block.sources.iter().filter(|source| !is_locked(source)) {
+                // Skip derived tables and common table expressions. Their own blocks have the real tables.
                 let Some(name) = source.table().filter(|name| outline.common_table(name).is_none()) else {
                     continue;
                 };
@@ -322,7 +344,9 @@ impl Code {
         search.restriction = used.restriction();
         search.claimed_columns = claims.columns(scope.outline, block, &search.name);
         search.variables = shadowed_variables(scope, &search);
-        // In a join or MERGE, a row that matches may keep another from being written or inserted.
+        // The search is `Locked` if the statement locks each row that it finds in this table. Otherwise it stays `Consulted`, for
+        // which a row that only matches after an undecided change counts too. In a join or MERGE, a row that matches may keep
+        // another from being written or inserted.
         let is_only_table = block.sources.iter().all(|other| {
             other.join == Join::Inner && (other.table().is_none() || std::ptr::eq(other, source))
         });
@@ -365,17 +389,21 @@ impl Code {
         self.writes.extend((block.verb == Verb::Replace).then(|| write(Event::Delete, None)));
         self.writes.extend((!block.assignments.is_empty()).then(|| write(Event::Update, None)));
 
-        // InnoDB locks the row that an insert has met, which the check of the transaction's locks finds. PostgreSQL does not.
+        // An INSERT that skips a duplicate depends on the existing row. InnoDB locks that row, so the check of the transaction's
+        // locks finds it. PostgreSQL does not lock it, and needs a search.
         let skips =
             insert.on_conflict.as_ref().filter(|conflict| !conflict.updates || conflict.is_conditional);
         if scope.outline.cursor().dialect().locks_duplicates() {
-            // An upsert that meets a row by one key leaves no trace on the hidden row that has its value of another.
+            // A table may have two unique keys. An upsert that meets a row by one key does not lock a row which had its value of
+            // the other key until an undecided change.
             if !block.assignments.is_empty() {
                 search.conflict =
                     values.map(|values| Conflict { values, target: BTreeSet::new(), has_condition: false });
                 self.searches.push(Search { row_use: RowUse::Locked, needs_several_keys: true, ..search });
             }
         } else if skips.is_some() || duplicates == Duplicates::MayBeHandled {
+            // Only the key after ON CONFLICT counts. With an exception handler, or without a plain column list, every unique key
+            // does.
             let columns = skips
                 .filter(|_| duplicates == Duplicates::Fail)
                 .and_then(|one| scope.outline.part(&one.target).tuple());
@@ -395,6 +423,7 @@ impl Code {
         let has_tables =
             scope.outline.blocks().is_ok_and(|blocks| blocks.iter().any(|block| !block.sources.is_empty()));
         for at in all.indexes().filter(|at| all.is_name(*at) && !all.is_punct(at + 1, b'.')) {
+            // `at` is the last part of a dotted name, and `first` is its first part.
             let first = (0..=at).rev().step_by(2).find(|part| !all.follows_punct(*part, b'.')).unwrap_or(0);
             let is_procedure = all.follows(first, "CALL");
             // On PostgreSQL, `bill.total` may call `total(bill)`.
@@ -440,7 +469,7 @@ impl Code {
 /// What a duplicate key does to the code.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Duplicates {
-    /// The client gets the error, and the proxy checks that.
+    /// The statement fails. The client gets the error, and the proxy checks that error.
     Fail,
     /// An exception handler may go on without the row.
     MayBeHandled,
@@ -451,14 +480,18 @@ fn is_target(outline: &Outline<'_>, block: &Block, source: &Source) -> bool {
     block.verb.writes() && (outline.may_assign_joined_tables() || std::ptr::eq(source, &block.sources[0]))
 }
 
-/// See [`Search::variables`].
+/// The plain names that the search's condition takes for variables, although a column of the same name would win. That is so only
+/// on PostgreSQL. `Search::on` checks them against the table.
 fn shadowed_variables(scope: Scope<'_>, search: &Search) -> BTreeSet<String> {
     let columns_win = scope.outline.cursor().dialect().may_prefer_columns();
     let names = search.restriction.predicate.variables().into_iter();
     names.filter(|name| columns_win && !name.contains(['.', '$'])).collect()
 }
 
-/// The values that every row of an UPDATE or DELETE has before and after it. `None` if it is not known which those are.
+/// The values that every row of an UPDATE or DELETE has both before and after it, as one row. `None` if none is known.
+///
+/// `UPDATE t SET b = 2 WHERE a = 1 AND b = 1` gives `a = 1`. The table's triggers can then use that constant for `OLD.a` and
+/// `NEW.a`.
 fn unchanged_values(used: SourceUse<'_>, search: &Search) -> Option<InsertedValues> {
     let all = used.scope.outline.cursor();
     let assigned = used.block.assignments.iter().flat_map(|assignment| &assignment.columns);

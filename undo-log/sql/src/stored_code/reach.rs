@@ -3,6 +3,11 @@
 //! A *search* is one use of a table, with the condition by which rows are chosen there. The walk keeps a list of *runs*. Each is
 //! a body with the constants that its caller or the written row gives to its variables. A run adds its searches to the result,
 //! and its calls and writes start further runs. The parent module has an example.
+//!
+//! A `Code` is what one body does: its searches, reads, calls and writes. An `Operand` in its conditions is a constant or a
+//! variable. `Origin` says how the code resolves names: as the client's statement, as stored code with the session's
+//! `search_path`, or with a path of its own. Code that is called inherits the caller's origin if that is further down this list.
+//! A `Qualifier` is the schema that is written before a name, if any.
 
 use super::code::Qualifier;
 use super::{
@@ -74,12 +79,13 @@ pub enum Definition {
     Policy(Code),
 }
 
-/// Whether the searches in the client's own text are wanted.
+/// Whether the searches in the client's own text are wanted in the result, besides those in stored code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OwnSearches {
-    /// Its plan has waited for the rows of the tables that it names, though not for those behind a view.
+    /// They are not. The statement's plan has waited for the rows of the tables that it names, though not for those behind a
+    /// view.
     Awaited,
-    /// It has no such plan, as a MERGE, an EXECUTE or a write through a view has none.
+    /// They are. The statement has no such plan, as with a MERGE, an EXECUTE or a write through a view.
     Wanted,
 }
 
@@ -105,7 +111,7 @@ impl Searches {
 pub struct Reads {
     /// Their tables and conditions.
     pub searches: Searches,
-    /// A routine or trigger reads some, perhaps in a later snapshot than the statement's.
+    /// A routine or trigger reads some of the rows, perhaps in a later snapshot than the statement's.
     pub has_later_snapshots: bool,
 }
 
@@ -120,7 +126,7 @@ enum Wanted {
 #[derive(Debug, Default)]
 pub struct StoredCode(HashMap<String, Vec<(String, Definition)>>);
 
-/// The constants of the variables in one run of a body.
+/// The known value of each variable in one run of a body, by the variable's name.
 type Constants = BTreeMap<String, Operand>;
 
 /// One run of a body.
@@ -203,6 +209,7 @@ impl StoredCode {
                 return Reads { searches: Searches::Everywhere, has_later_snapshots: true };
             }
             walk.forget_outputs(&mut run);
+            // Fill in this run's constants, record its searches, and queue the code that its calls and writes lead to.
             let value_of = |operand: &Operand| match operand {
                 Operand::Constant { .. } => Some(operand.clone()),
                 Operand::Variable(name) => run.constants.get(name).cloned(),
@@ -230,14 +237,15 @@ struct Walk<'c> {
     path: Option<&'c [String]>,
     /// The runs that are still to be followed.
     open: Vec<Run<'c>>,
-    /// The runs so far, each by the address of its code.
+    /// The runs so far, each as the address of its code, its constants and its origin. This ends recursive calls.
     seen: BTreeSet<(*const Code, Constants, Origin)>,
+    /// The result so far.
     found: BTreeSet<Search>,
     /// A routine or trigger that it has met reads a table.
     runs_routine: bool,
 }
 
-/// The constant that an operand has in the calling code.
+/// Returns the constant that an operand has in the calling code, or `None` for a variable whose value is unknown.
 type ValueOf<'f> = &'f dyn Fn(&Operand) -> Option<Operand>;
 
 impl<'c> Walk<'c> {
@@ -259,6 +267,7 @@ impl<'c> Walk<'c> {
         }
     }
 
+    /// The definitions of this name in the schemas that pass `is_wanted`, as far as the statement can reach them (`may_mean`).
     fn named_in(&self, name: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&'c Definition> {
         let all = self.stored.0.get(name).into_iter().flatten();
         all.filter(|(schema, _)| is_wanted(schema) && (self.may_mean)(schema, name))
@@ -277,6 +286,7 @@ impl<'c> Walk<'c> {
         }
     }
 
+    /// Queues the row security policies of a table.
     fn run_policies(&mut self, table: &str, qualifier: &Qualifier, origin: Origin) {
         for definition in self.named(table, qualifier, origin) {
             if let Definition::Policy(code) = definition {
@@ -285,7 +295,7 @@ impl<'c> Walk<'c> {
         }
     }
 
-    /// Forgets all constants of code that passes a variable to a procedure which may assign it.
+    /// Forgets all constants of a run that passes a variable to a procedure with output parameters, which may assign it.
     fn forget_outputs(&self, run: &mut Run<'_>) {
         let has_outputs =
             |one: &&Definition| matches!(one, Definition::Routine(routine) if routine.has_outputs);
@@ -302,9 +312,11 @@ impl<'c> Walk<'c> {
         }
     }
 
-    /// Adds a search if it `is_wanted`, and in any case what it amounts to behind each view and policy of its name.
+    /// Adds a search to the result if it `is_wanted`. In any case it follows the search into each view and policy of that name,
+    /// and adds the searches that it finds there.
     fn add_search(&mut self, search: Search, is_wanted: bool) {
-        // A view often has the name of its table, in another schema. So each search knows the views that it has passed.
+        // A view often has the name of its table, in another schema. Each search therefore lists the views that it has `passed`,
+        // and enters none of them twice.
         let mut open = vec![(search, Vec::<&View>::new())];
         while let Some((search, passed)) = open.pop() {
             if self.found.contains(&search) {
@@ -332,7 +344,7 @@ impl<'c> Walk<'c> {
             for (position, (parameter, argument)) in
                 routine.parameters.iter().zip(&call.arguments).enumerate()
             {
-                // A routine has up to three names for a parameter, and may assign it by any of them.
+                // A routine has up to three names for a parameter: `id`, `$1` and `routine.id`. It may assign it by any of them.
                 let names = [
                     parameter.name.clone(),
                     format!("${}", position + 1),
@@ -352,6 +364,8 @@ impl<'c> Walk<'c> {
 
     /// Follows a write into the triggers of its table, and of the tables behind it if it is a view.
     fn fire(&mut self, write: &Write, caller: Origin, value_of: ValueOf<'_>) {
+        // `tables` has the tables that have been queued, and `open` those still to be followed. Behind a view, the values are
+        // unknown.
         let mut tables = BTreeSet::from([(write.table.as_str(), write.qualifier.clone())]);
         let mut open = vec![(write.table.as_str(), write.qualifier.clone(), write.values.as_ref())];
         while let Some((table, qualifier, values)) = open.pop() {
@@ -379,7 +393,8 @@ impl<'c> Walk<'c> {
                     Definition::Trigger(_) | Definition::Routine(_) => {}
                 }
             }
-            // Every trigger sees what a BEFORE trigger has made of the row.
+            // Every trigger sees what a BEFORE trigger has made of the row. So collect the names that those triggers may change.
+            // The row's constants hold only if none assigns all of `new`, or returns another row.
             let before = triggers
                 .iter()
                 .filter(|trigger| trigger.timing == Timing::Before)
@@ -412,7 +427,8 @@ impl<'c> Walk<'c> {
                         else {
                             continue;
                         };
-                        // Under a collation, a condition does not tell which text the row has.
+                        // The values of an UPDATE or DELETE come from its condition. Under a collation, `name = 'a'` does not
+                        // tell which text the row has: it may be `'A'`.
                         let is_known = write.event == Event::Insert
                             || !matches!(column.value_type, Some(ValueType::Text(_)));
                         let new = format!("new.{}", column.name);
@@ -443,6 +459,9 @@ fn column_named<'p>(columns: &'p [Parameter], name: &str) -> Option<&'p Paramete
 }
 
 /// The constant that a parameter gets from an argument.
+///
+/// The parameter's type is recorded with it, since the type may change the value. `None` if the argument is no known constant, or
+/// if the type is not understood.
 fn passed(argument: &Option<Operand>, parameter: &Parameter, value_of: ValueOf<'_>) -> Option<Operand> {
     let Operand::Constant { text, mut passed_as } = value_of(argument.as_ref()?)? else { return None };
     passed_as.push(parameter.value_type?);

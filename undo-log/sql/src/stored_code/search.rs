@@ -2,6 +2,10 @@
 //!
 //! `UPDATE bill SET paid = 1 WHERE id = 7` is a search on `bill` with the condition `id = 7`. A row is *hidden* if it met the
 //! statement's condition until an undecided change. A *claim* is a read with SKIP LOCKED by which a worker takes a job.
+//!
+//! A `Restriction` is what a statement says about a table's rows: a predicate that they must meet, and the columns that it
+//! mentions. A search is built from the text alone. `Search::on` turns it into a `Restriction` once the table's definition is
+//! known.
 
 use crate::{
     condition::{InsertedValues, Mentions, Operand, Predicate, Restriction},
@@ -43,18 +47,20 @@ pub struct Search {
     pub row_use: RowUse,
     /// Where it stands.
     pub origin: Origin,
+    /// The condition on the table's rows, and the columns that the choice depends on.
     pub(super) restriction: Restriction,
-    /// For an INSERT that skips duplicates.
+    /// Set for an INSERT that skips or updates duplicates, if it lists its rows. It then takes the place of `restriction`.
     pub(super) conflict: Option<Conflict>,
     /// It matters only on a table with more than one unique key.
     pub(super) needs_several_keys: bool,
     /// The columns that it equates with the result of a read with SKIP LOCKED.
     pub(super) claimed_columns: Vec<String>,
-    /// PostgreSQL: the variables that it has read as such, although a column of the same name would win.
+    /// PostgreSQL: the names in the condition that were taken for variables. If the table has a column of such a name, the column
+    /// wins.
     pub(super) variables: BTreeSet<String>,
 }
 
-/// The rows of an INSERT that skips duplicates.
+/// The rows of an INSERT that skips or updates duplicates.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Conflict {
     pub values: InsertedValues,
@@ -72,7 +78,8 @@ impl Search {
         Some(Self { schema, ..Self::named(written, &name.last_name()?) })
     }
 
-    /// Like [`Self::anywhere`], for a name as SQL writes it, and as the catalog does.
+    /// Like [`Self::anywhere`], for a table whose name is given twice: as SQL writes it (`written`), and as the catalog has it
+    /// (`name`).
     pub(super) fn named(written: &str, name: &str) -> Self {
         let schema = written.split_once('.').map(|(schema, _)| schema).filter(|schema| !schema.contains('"'));
         Self {
@@ -109,7 +116,8 @@ impl Search {
         self.conflict.is_some()
     }
 
-    /// What it says about the rows of this table. `None` if it can miss none, as when it only uses jobs that its transaction has claimed.
+    /// What the search says about the rows of this table. `None` if it can miss no row, so that nothing must be waited for. That
+    /// is so when it only uses jobs that its transaction has claimed.
     pub fn on(&self, table: &Table) -> Option<Restriction> {
         if self.needs_several_keys && table.unique_keys().count() + table.derived.len() < 2 {
             return None;
@@ -126,6 +134,7 @@ impl Search {
         };
         let names_job =
             |key: &Key| column_names(table, key).any(is_claimed) && column_names(table, key).all(is_fixed);
+        // `ctid` stands for `WHERE CURRENT OF` a claiming cursor.
         if is_claimed(&"ctid".to_owned()) || table.unique_keys().any(names_job) {
             return None;
         }

@@ -4,6 +4,9 @@
 //! counts as one. And each use of a name counts as an assignment, unless it stands where only a value can.
 //!
 //! A constant that a caller passes holds throughout the body only if its parameter is never assigned.
+//!
+//! For example, in `IF total > 0 THEN total := 0; END IF` the first `total` follows IF and is a value. The second may be
+//! assigned. A *block* is one query or write (`crate::outline`).
 
 use crate::{
     condition::folded_name,
@@ -18,7 +21,7 @@ const BEFORE_VALUE: &str = "IF ELSIF ELSEIF WHILE UNTIL WHEN CASE AND OR NOT RET
 /// The keywords of statements that may assign or declare a name within parentheses.
 const BINDS_ARGUMENTS: &str = "DECLARE CURSOR";
 
-/// All names are [folded](folded_name).
+/// The names in one body. All are [folded](folded_name), which is the form in which the server compares them.
 #[derive(Default)]
 pub(super) struct Variables {
     /// The names that may be variables.
@@ -28,7 +31,7 @@ pub(super) struct Variables {
 }
 
 impl Variables {
-    /// Adds those of the tokens between two semicolons.
+    /// Adds the names in one `piece` of the body, which is the tokens between two semicolons.
     pub(super) fn add(&mut self, piece: &Outline<'_>) {
         let all = piece.cursor();
         let blocks = piece.blocks().unwrap_or_default();
@@ -54,6 +57,8 @@ impl Variables {
             if tokens.len() == 1 {
                 self.declared.insert(name.clone());
             }
+            // A target of INTO is assigned. So may any other name be, unless it is certainly a value: it follows an operator, is
+            // an argument in parentheses, or stands in a RAISE.
             if is_in_block || !(follows_operator(all, at) || depth > 0 && passes_values || all.is(0, "RAISE"))
             {
                 // A label may qualify a variable, as in `pay.id := 1`.

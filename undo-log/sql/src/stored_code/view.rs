@@ -3,6 +3,9 @@
 //! A *search* is one use of a table with its condition. If a view is `SELECT id, due FROM bill WHERE state = 'open'`, a search on
 //! it with `id = 7` is one on `bill` with `id = 7 AND state = 'open'`. With any more complex view, only the view's own conditions
 //! count.
+//!
+//! The simple kind of view is called *plain* here. A `Code` holds what a body does: its `searches` for writes and locking reads,
+//! its `reads`, and its calls.
 
 use super::{Code, Origin, Search};
 use crate::{
@@ -35,6 +38,8 @@ impl View {
             code.reads.clone_from(&code.searches);
             return Self { table: None, code };
         };
+        // The table of a plain view is kept apart, so that an outer condition can be added to it. On any other table, only the
+        // view's own condition counts, and every column may matter.
         let plain = outline.sole_block().filter(|block| is_plain(outline, block));
         let mut table = None;
         for block in blocks {
@@ -81,7 +86,8 @@ impl View {
             ..outer.clone()
         };
         if let Some(conflict) = &outer.conflict {
-            // The view may have its columns in another order. A row outside the view conflicts too.
+            // This is an INSERT into the view. Its values count only if it names its columns, since the view may have them in
+            // another order. The view's condition is not added, because a row outside the view conflicts too.
             let conflict = Some(conflict.clone()).filter(|conflict| !conflict.values.columns.is_empty());
             return Some(Search { conflict, ..names });
         }

@@ -1,4 +1,6 @@
 //! Column types, classified by how their values are read and written without loss.
+//!
+//! Each variant says in which form a row image holds such a value. All but `Postgres` are types of MySQL and MariaDB.
 
 /// How a column's values are read and written exactly.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -9,9 +11,9 @@ pub enum ColumnKind {
     Float,
     /// BIT: its number. Also ENUM and SET, in records before version 3.
     Ordinal,
-    /// CHAR: bytes in the column's character set, without the padding.
+    /// CHAR: bytes in the column's character set, without the padding. The string names that character set.
     Char(String),
-    /// VARCHAR and TEXT: bytes in the column's character set.
+    /// VARCHAR and TEXT: bytes in the column's character set, which the string names.
     Text(String),
     /// BINARY, VARBINARY, BLOB: bytes.
     Binary,
@@ -33,7 +35,8 @@ pub enum ColumnKind {
 }
 
 impl ColumnKind {
-    /// Whether this value can be restored exactly.
+    /// Whether this image's text alone restores the value exactly. That fails only for a JSON value that is marked by a leading
+    /// zero byte.
     pub fn is_exact(&self, value: &[u8]) -> bool {
         *self != Self::Json || value.first() != Some(&0)
     }
@@ -77,7 +80,7 @@ impl ColumnKind {
         }
     }
 
-    /// A code for stored forms. Codes are never reused.
+    /// The kind as an undo record stores it: a number, and the variant's string if it has one. Numbers are never reused.
     pub fn code(&self) -> (u8, &str) {
         match self {
             Self::Number => (1, ""),
@@ -96,7 +99,7 @@ impl ColumnKind {
         }
     }
 
-    /// The kind with this stored [code](Self::code).
+    /// The kind with this stored [code](Self::code). `charset` is the stored string, which may also be a type's name.
     pub fn from_code(code: u8, charset: String) -> Option<Self> {
         Some(match code {
             1 => Self::Number,

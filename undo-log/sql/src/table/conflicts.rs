@@ -1,10 +1,15 @@
 //! Whether the rows that an INSERT conflicts with can be found from the values that it gives to unique keys.
+//!
+//! To capture an upsert, the proxy reads those rows before the statement runs. A `Derived` is a key on generated columns or
+//! expressions. It is a unique index if it is `Locked::WithRow`.
 
 use super::{ANY_VALUE, Derived, Key, KeyPart, Locked, Table};
 
 impl Table {
     /// Why the rows that REPLACE or ON DUPLICATE KEY UPDATE conflict with cannot be found, if they cannot.
     pub fn conflicts_unknown(&self) -> Option<String> {
+        // The values of such an index cannot be compared (`ANY_VALUE`), or depend on a column that the server updates by itself
+        // (`timed`).
         let is_unknown = |index: &&Derived| {
             index.name.ends_with(ANY_VALUE) || index.locked == Locked::WithRow && index.timed
         };

@@ -16,9 +16,12 @@ pub enum Conversion {
 }
 
 impl Conversion {
-    /// `None` if the current type is not the same or a wider one.
+    /// The conversion from the type in the undo record (`then`) to the column's current type (`now`, with its `storage`). `None`
+    /// if the current type is not the same or a wider one.
     pub fn between(then: &ColumnKind, now: &ColumnKind, storage: Storage) -> Option<Self> {
         Some(match (then, now) {
+            // A DECIMAL or a time may have got more fractional digits, so that `1.5` must become `1.50` to equal the column's
+            // image.
             _ if then.means_the_same_as(now) => match storage {
                 Storage::Scaled(_, digits @ 1..) | Storage::Moment(_, digits @ 1..) => {
                     Self::Fraction(digits.into())
@@ -54,6 +57,7 @@ impl Conversion {
                 value[point] = b'.';
             }
             Self::Integer(bytes) => {
+                // The value is a big-endian integer. Extend its sign.
                 let sign = if value.first().is_some_and(|byte| *byte >= 0x80) { 0xff } else { 0 };
                 value.splice(..0, std::iter::repeat_n(sign, bytes.saturating_sub(value.len())));
             }

@@ -35,6 +35,8 @@ impl Datum {
     }
 
     /// If it is stored in place: numbers that sort like its bytes, and are compared without a call. The unused bytes are zero.
+    ///
+    /// The two numbers are the first and the last 16 of the 30 bytes. The length comes last, and orders `a` before `a\0`.
     #[inline]
     fn as_numbers(&self) -> Option<(u128, u128, u8)> {
         let Storage::Inline { length, bytes } = &self.0 else { return None };

@@ -34,7 +34,7 @@ pub struct Derived {
     pub condition: Option<String>,
     /// The stored columns from which its values follow, in lower case.
     pub from: Vec<String>,
-    /// The server updates one of these automatically.
+    /// The server updates one of the columns in `from` by itself, as with `ON UPDATE CURRENT_TIMESTAMP`.
     pub timed: bool,
 }
 
@@ -50,12 +50,12 @@ pub struct DerivedPart {
 }
 
 impl Derived {
-    /// Whether it is locked like a foreign key.
+    /// Whether it is one side of a foreign key, and not a unique index.
     pub fn links(&self) -> bool {
         self.locked != Locked::WithRow
     }
 
-    /// Adds this key's value to a row.
+    /// Adds this key's value to the lock keys of a captured row. `None` adds nothing.
     pub fn give(&self, row: &mut Captured, value: Option<Canonical>) {
         match &self.locked {
             Locked::WithRow => row.uniques.extend(value),

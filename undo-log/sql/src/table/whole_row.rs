@@ -37,6 +37,8 @@ impl Canonical {
 
 impl Captured {
     /// The copies in `rows` that exceed the number of equal rows in `others`.
+    ///
+    /// If `rows` has three equal rows and `others` has one of them, two are returned.
     pub fn surplus(rows: &[Self], others: &[Self]) -> Vec<Self> {
         let mut counts: HashMap<&[u8], usize> = HashMap::new();
         others.iter().for_each(|row| *counts.entry(&row.key.bytes).or_default() += 1);

@@ -40,7 +40,7 @@ const SIZED_TYPES: [&str; 19] = [
 /// Literals inside more parentheses than this are kept.
 const MAX_DEPTH: usize = 32;
 
-/// What a token becomes in the template.
+/// What a token becomes in the template. `Unsuitable` concerns the whole statement.
 pub(super) enum Position {
     /// The token stays as it is.
     Kept,
@@ -69,7 +69,7 @@ enum List {
 enum Verb {
     /// The first word has not been read yet.
     Unknown,
-    /// INSERT or REPLACE. The names of the columns that it selects do not matter.
+    /// INSERT or REPLACE. A literal in its select list is an operand, since the names of the selected columns do not matter.
     Insert,
     /// Any other of [`VERBS`].
     Query,
@@ -168,6 +168,7 @@ impl Operands {
     fn literal(&self, sql: &[u8], token: Token, kind: ValueKind) -> Position {
         let [Some(previous), before] = self.previous else { return Position::Unsuitable };
         if matches!(self.verb, Verb::Unknown | Verb::Other) {
+            // In a command such as SET or CREATE USER, a string may be a password, which must not stay in a cached template.
             return if kind == ValueKind::String { Position::Unsuitable } else { Position::Kept };
         }
         if kind == ValueKind::String {
@@ -180,14 +181,16 @@ impl Operands {
             }
         }
 
-        // A sign belongs to its number, unless it is the operator in `n - 1`.
+        // A sign belongs to its number, so that one marker replaces `-1` in `n = -1`. In `n - 1` the minus is an operator, and
+        // stays.
         let follows_plus_or_minus = previous.is_punct(sql, b'-') || previous.is_punct(sql, b'+');
         let is_sign =
             follows_plus_or_minus && before.is_some_and(|before| self.precedes_operand(sql, before, kind));
         let is_operand = if is_sign {
             kind == ValueKind::Number && previous.end == token.start
         } else if follows_plus_or_minus {
-            // After a keyword that is not known here, as in `ORDER BY -1`, it may be a sign all the same.
+            // The plus or minus stays in the template. After a keyword that is not known here, as in `ORDER BY -1`, it may be a
+            // sign all the same.
             kind != ValueKind::Null && before.is_some_and(|before| !before.is_punct(sql, b','))
         } else {
             self.precedes_operand(sql, previous, kind)

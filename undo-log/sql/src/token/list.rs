@@ -14,7 +14,7 @@ use std::collections::HashSet;
 pub const MAX_TOKENS: usize = 1_000_000;
 /// The most levels of parentheses and brackets.
 pub const MAX_DEPTH: usize = 10_000;
-/// The elements of a list that are always kept. No server allows this many columns.
+/// The number of elements of a list that are always kept. No server allows this many columns.
 pub const LISTED: usize = 5_000;
 
 /// Keywords that count as literals.
@@ -37,7 +37,9 @@ pub(crate) fn collect(
     stream: impl Iterator<Item = Result<Token, LexError>>,
 ) -> Result<Vec<Token>, LexError> {
     let mut all = Vec::with_capacity(sql.len().min(MAX_DEPTH) / 4 + 4);
+    // A shorter text can have neither a list to abridge nor too many parentheses.
     let may_exceed = sql.len() > LISTED;
+    // The innermost open list, the lists around it, and a buffer for one element's shape.
     let (mut list, mut enclosing, mut shape) = (List::default(), Vec::new(), Vec::new());
     for token in stream {
         let token = token?;
@@ -71,7 +73,8 @@ pub(crate) fn collect(
     Ok(all)
 }
 
-/// Writes an element's text without its literals. False if the element must be kept in any case.
+/// Writes an element's shape into `shape`. Each literal becomes a 0 byte, and any other token gets a byte of 1 or 2 before its
+/// text. Returns false if the element must be kept in any case, because it has a parameter or a version comment.
 fn shape_of(sql: &[u8], element: &[Token], shape: &mut Vec<u8>) -> bool {
     shape.clear();
     for (at, token) in element.iter().enumerate() {

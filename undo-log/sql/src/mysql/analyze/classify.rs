@@ -2,6 +2,10 @@
 //!
 //! A read passes whatever it contains, even if its outline has an unknown part. Anything that is not certainly a read or a known
 //! write is `Unsupported`.
+//!
+//! The *outline* is the statement's parsed structure (`crate::outline`). `Unsupported` holds the noun phrase for the error "… is
+//! not supported in a global transaction". A list of words, as in `is(at, "A B")`, `has("A B")` or `after("A B")`, means any one
+//! of them.
 
 use super::{control, functions::names_in};
 use crate::{
@@ -27,7 +31,7 @@ pub enum Class {
     Write,
     /// BEGIN or START TRANSACTION. Commits any open transaction.
     Begin,
-    /// COMMIT.
+    /// COMMIT, with its option.
     Commit(Completion),
     /// ROLLBACK of the whole local transaction.
     Rollback(Completion),
@@ -104,10 +108,13 @@ impl Class {
         if let Some(control) = control::control(unwrapped, mode) {
             return control.map_or_else(Self::Unsupported, Self::Control);
         }
+        // A write in parentheses is not accepted.
         let is_bare_write = |at| outline.cursor().is(at, WRITES) && !outline.cursor().follows_punct(at, b'(');
         match statement.kind {
             StatementKind::Query if statement.verb.is_some() => read(tokens),
             StatementKind::Write if statement.verb.is_some_and(is_bare_write) => Self::Write,
+            // What remains is a command, or a WITH statement whose own verb was not found. The latter is a read if it has no word
+            // of a write.
             _ if !unwrapped.is(0, "WITH") => command(unwrapped, mode),
             _ if tokens.has(WRITES) => unsupported("a WITH statement that may write"),
             _ => read(tokens),
@@ -204,7 +211,7 @@ fn set(tokens: Cursor<'_>, mode: SqlMode) -> Class {
             "SET STATEMENT, except with numbers for max_statement_time and sql_select_limit before a query, a write or a CALL,",
         );
     }
-    // These commit the local transaction.
+    // SET PASSWORD and SET DEFAULT ROLE commit the local transaction, also as a later item of the list.
     if let Some(word) = ["PASSWORD", "DEFAULT"].into_iter().find(|word| tokens.is(1, word)) {
         return unsupported(format!("SET {word}"));
     }
@@ -237,7 +244,8 @@ fn set(tokens: Cursor<'_>, mode: SqlMode) -> Class {
     }
 }
 
-/// The value of an assignment, if that is to the system variable `autocommit`.
+/// Returns the right side of an assignment to the system variable `autocommit`, in any spelling: `autocommit`,
+/// `SESSION autocommit` or `@@session.autocommit`. `None` for any other assignment.
 fn value_for_autocommit(assignment: Cursor<'_>) -> Option<Cursor<'_>> {
     let names_it = |at: usize| {
         let text = String::from_utf8_lossy(assignment.spelling(at)).to_ascii_lowercase();

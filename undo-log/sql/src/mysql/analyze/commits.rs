@@ -2,10 +2,13 @@
 //! over-approximates.
 //!
 //! Source: MySQL manual, 15.3.3 (statements that cause an implicit commit).
+//!
+//! A list of words, as in `is(at, "A B")`, means any one of them. `is_phrase` wants them in sequence.
 
 use crate::mysql::sql::{SqlMode, token_list};
 
-/// Whether the SQL itself may commit, ignoring what it calls. None if it cannot be lexed.
+/// Whether the SQL itself may commit, ignoring what it calls. Returns `None` if the text is malformed. A text that is only too
+/// large to analyse counts as one that may commit.
 pub fn may_commit(sql: &[u8], mode: SqlMode) -> Option<bool> {
     let list = match token_list(sql, mode) {
         Ok(list) => list,
@@ -21,9 +24,12 @@ pub fn may_commit(sql: &[u8], mode: SqlMode) -> Option<bool> {
         "CACHE" | "LOAD" => all.is(at + 1, "INDEX"),
         "RESET" => all.is(at + 1, "MASTER SLAVE REPLICA BINARY QUERY"),
         "START" => all.is(at + 1, "TRANSACTION"),
+        // Any other BEGIN opens a block of a stored program, and starts no transaction.
         "BEGIN" => all.is(at + 1, "WORK") || all.is_punct(at + 1, b';') || at + 1 == all.len(),
+        // `TRUNCATE(x, d)` is a numeric function.
         "TRUNCATE" => !all.is_call(at),
         "CREATE" | "DROP" => {
+            // Skip `OR REPLACE`. Temporary tables, DROP PREPARE and SHOW CREATE do not commit.
             let what = if all.is(at + 1, "OR") { at + 3 } else { at + 1 };
             !all.is(what, "TEMPORARY PREPARE") && !all.follows(at, "SHOW")
         }

@@ -4,6 +4,10 @@
 //! The check only refuses earlier, with a clearer message.
 //!
 //! An example is `UPDATE t SET id = id + 100`. The proxy must know the new keys to read the after images.
+//!
+//! `Write` is the analysed statement. Its `assigned` and `values` list the columns and expressions of the SET list, and `at` is
+//! an index into both. MySQL evaluates a SET list from left to right, so a later expression sees the earlier assignments. A query
+//! that runs in advance sees only the old row.
 
 use super::{
     Value,
@@ -22,7 +26,8 @@ use crate::{
 const PURE: &str =
     "MD5 SHA SHA1 UUID_TO_BIN BIN_TO_UUID IS_UUID NVL NVL2 LENGTHB CHR TO_CHAR NATURAL_SORT_KEY CRC32C";
 
-/// Whether an UPDATE assigns a column to itself: `SET id = id`.
+/// Whether the assignment with index `at` leaves its column unchanged, as `SET id = id` does. It does not count if an earlier
+/// assignment has changed that column.
 pub fn assigns_itself(sql: &str, mode: SqlMode, write: &Write, at: usize) -> bool {
     let (Some(column), Some(value)) = (write.assigned.get(at), write.values.get(at)) else { return false };
     let Ok(list) = token_list(&sql[value.span.clone()], mode) else { return false };
@@ -67,7 +72,8 @@ pub fn check_insert_key(
     })
 }
 
-/// Whether an expression can be evaluated before the statement that contains it.
+/// Whether an expression can be evaluated before the statement that contains it. The variants are ordered from harmless to worst,
+/// and an expression gets the worst of its parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Evaluation {
     /// It should give the same value again.
@@ -97,14 +103,16 @@ pub fn evaluation(text: &str, mode: SqlMode, write: &Write) -> Evaluation {
             Evaluation::Repeatable
         }
     };
-    // A stored function in VALUES may take the next id from an excluded table. In a query, such a function is refused.
+    // An unknown function may be a stored one. In VALUES, it may take the next id from a table that is excluded from capture. In
+    // a query, such a function is refused.
     let may_take_id =
         !write.has_query && write.rows.query.is_none() && unknown_calls(all, PURE).next().is_some();
     let least = if may_take_id { Evaluation::Once } else { Evaluation::Repeatable };
     all.indexes().map(of).fold(least, Evaluation::max)
 }
 
-/// A user variable is stable unless the statement assigns one.
+/// Whether this token is a variable whose value may differ when the statement runs. A system variable always counts. A user
+/// variable counts only if the statement assigns one with `:=`.
 fn is_changing_variable(tokens: Cursor<'_>, at: usize, write: &Write) -> bool {
     tokens.kind(at) == Some(Kind::Variable)
         && (tokens.spelling(at).starts_with(b"@@") || write.assigns_variable)

@@ -2,6 +2,9 @@
 //!
 //! A function must be alone in its SELECT, with literals or `?` as arguments. Any other use is refused, so
 //! that a mistyped call never passes silently.
+//!
+//! A *template* is a statement's text with a marker in place of each value. It is parsed once, and `control_with_values` fills in
+//! the values of each run.
 
 use crate::{
     control::{Argument, Control, Function},
@@ -11,7 +14,8 @@ use crate::{
     unsupported::Unsupported,
 };
 
-/// Parses a statement that names an `atone` function or `@atone_xid`. `None` if it is not a control statement.
+/// Parses a statement that names an `atone` function or `@atone_xid`. Returns `None` if it is not a control statement, and
+/// `Some(Err(…))` if it uses one of them in a form that is refused.
 pub(super) fn control(tokens: Cursor<'_>, mode: SqlMode) -> Option<Result<Control, Unsupported>> {
     let is_ours = |at: usize| Function::named(tokens.spelling(at)).is_some() || is_variable(tokens, at);
     let at = tokens.indexes().find(|at| is_ours(*at))?;
@@ -25,6 +29,7 @@ pub(super) fn control(tokens: Cursor<'_>, mode: SqlMode) -> Option<Result<Contro
         let what = "assigning @atone_xid outside a SET statement";
         return tokens.indexes().any(may_assign).then(|| Err(Unsupported::control(what)));
     };
+    // The statement names a function. An argument is one token, or `_binary` and one token.
     let sql = tokens.sql();
     let mut params = 0;
     let read = |item: Cursor<'_>, takes_bytes: bool| match item.tokens() {
@@ -52,6 +57,7 @@ fn is_variable(tokens: Cursor<'_>, at: usize) -> bool {
 fn set(tokens: Cursor<'_>, at: usize) -> Result<Control, Unsupported> {
     const WRONG: &str =
         "SET @atone_xid with anything but one literal, '', NULL or ? (and nothing else in the statement)";
+    // The tokens are `SET`, the variable, an optional `:`, `=` and the value. `sign` is the index of the `=`.
     let sign = 2 + usize::from(tokens.is_punct(2, b':'));
     let is_plain = at == 1 && tokens.is_punct(sign, b'=') && tokens.len() == sign + 2;
     let value = is_plain.then(|| argument(tokens.sql(), &tokens.tokens()[sign + 1], &mut 0)).flatten();
@@ -110,6 +116,7 @@ fn bytes(sql: &[u8], mode: SqlMode, token: &Token) -> Option<Vec<u8>> {
         (Kind::String, text) => content(text, mode),
         (Kind::Number, [b'x' | b'X', b'\'', digits @ .., b'\'']) => const_hex::decode(digits).ok(),
         (Kind::Number, [b'0', b'x', digits @ ..]) => {
+            // `0xabc` has an odd number of digits, and means `0x0abc`.
             const_hex::decode([&b"0"[..digits.len() % 2], digits].concat()).ok()
         }
         _ => None,

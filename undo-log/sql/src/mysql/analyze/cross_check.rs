@@ -5,6 +5,10 @@
 //!
 //! sqlparser is only a second opinion, because it mistakes modifiers for table names. Its disagreement refuses the write. That it
 //! does not know an expression is no disagreement: it then gets the statement without its expressions.
+//!
+//! sqlparser is the third-party SQL parser crate. The statement without its expressions is its *skeleton* (`super::skeleton`). An
+//! `Omission` is a part that the skeleton leaves out, with the text that replaces it. In the comparisons, "ours" is what the
+//! proxy's own analysis (`Write`) has found, and "theirs" is sqlparser's.
 
 use super::{
     skeleton::{Omission, is_small, omissions},
@@ -28,6 +32,8 @@ use sqlparser::{
 /// Fails unless sqlparser reads the write as the proxy's own analysis has.
 pub(super) fn confirm(outline: &Outline<'_>, block: &Block, write: &Write) -> Result<(), Unsupported> {
     let tokens = outline.part(&block.span);
+    // Try the whole statement first. If it is too large or does not parse, use the skeleton, which keeps only an INSERT's first
+    // row.
     let whole = if is_small(tokens) { read(tokens, &[]).ok() } else { None };
     let rows = if whole.is_some() { write.rows.count } else { 1 };
     let statements = match whole {
@@ -65,6 +71,7 @@ fn respell(tokens: Cursor<'_>, omitted: &[Omission]) -> String {
             at += part.len();
             continue;
         }
+        // Keep a space only where the original has a gap, since `<=` and the like are two adjacent tokens.
         if tokens.one(at).bytes().start > tokens.before(at).bytes().end {
             plain.push(' ');
         }
@@ -105,7 +112,7 @@ fn same_column(name: &ObjectName, ours: &str) -> bool {
     name.0.last().is_some_and(|part| same_part(part, ours))
 }
 
-/// `rows`: how many rows sqlparser was given.
+/// Whether sqlparser sees a plain INSERT with the same table, columns and row lengths. `rows` is how many rows it was given.
 fn same_insert(insert: &Insert, write: &Write, rows: usize) -> bool {
     let TableObject::TableName(name) = &insert.table else { return false };
     let plain = !insert.ignore && !insert.overwrite && !insert.replace_into && insert.on.is_none();

@@ -2,6 +2,9 @@
 //!
 //! The statement *takes* those tables: afterwards an undo might not find its rows, or might not fit them. So the proxy makes it
 //! wait for their undecided branches. *Additive* DDL, such as a new nullable column, is the exception (`crate::alter`).
+//!
+//! An `Extension` describes DDL that looks additive. Whether it really is depends on the table's current definition. A list of
+//! words, as in `is(at, "A B")` or `after("A B")`, means any one of them.
 
 use super::TableName;
 use crate::{
@@ -44,7 +47,9 @@ pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
     }
 }
 
-/// Whether a new definition widens its column, in a table with this output of SHOW CREATE TABLE.
+/// Whether a column's `new` definition can hold every value of its current one. `created` is the table's SHOW CREATE TABLE.
+///
+/// The statement must spell the column exactly as the table does. MySQL would otherwise rename the column.
 pub fn widens_column(created: &str, new: &Redefinition) -> bool {
     let old =
         |spelling: &String| created.lines().find_map(|line| line.strip_prefix(&format!("  `{spelling}` ")));
@@ -60,7 +65,7 @@ pub fn write_locked(sql: &[u8], mode: SqlMode) -> Vec<TableName> {
     items.into_iter().filter(|item| item.has("WRITE")).filter_map(|item| TableName::at(item, 0)).collect()
 }
 
-/// The table of a LOAD DATA or LOAD XML.
+/// The table of a LOAD DATA or LOAD XML. `None` if the text has a second statement or a version comment.
 pub fn loaded_table(statement: Cursor<'_>) -> Option<TableName> {
     let into = statement.find("INTO").filter(|at| statement.is(at + 1, "TABLE"))?;
     let is_one = statement.without_semicolons().statements().len() == 1;
@@ -68,9 +73,10 @@ pub fn loaded_table(statement: Cursor<'_>) -> Option<TableName> {
     TableName::at(statement, into + 2).filter(|_| is_certain)
 }
 
-/// The maximum number of tokens between CREATE and TRIGGER.
+/// The number of tokens after CREATE in which TRIGGER is looked for. A clause such as `DEFINER = user@host` may come first.
 const DEFINER: usize = 9;
 
+/// Skips `IF EXISTS` or `IF NOT EXISTS`.
 fn after_if_exists(tokens: Cursor<'_>) -> Cursor<'_> {
     if tokens.is(0, "IF") { tokens.skip(1).after("NOT EXISTS") } else { tokens }
 }
@@ -110,7 +116,7 @@ fn dropped(tokens: Cursor<'_>) -> Option<Taken> {
 fn altered(tokens: Cursor<'_>) -> Option<Taken> {
     let table = TableName::at(tokens, 0)?;
     let clauses = tokens.skip(tokens.end_of_name(0) + 1);
-    // Dumps switch the keys off and on. The other four return a result set, and change no rows.
+    // Dumps switch the keys off and on. ANALYZE, CHECK, OPTIMIZE and REPAIR PARTITION return a result set, and change no rows.
     let only_switches_keys = clauses.is_phrase(0, "DISABLE|ENABLE KEYS") && clauses.items().len() == 1;
     if only_switches_keys || clauses.is_phrase(0, "ANALYZE|CHECK|OPTIMIZE|REPAIR PARTITION") {
         return None;
@@ -132,6 +138,7 @@ fn created(tokens: Cursor<'_>) -> Option<Taken> {
     let replaces = tokens.is_phrase(0, "OR REPLACE");
     let tokens = tokens.skip(if replaces { 2 } else { 0 });
     if tokens.is(0, "TABLE SEQUENCE") {
+        // A new table takes only its foreign keys' parents. With OR REPLACE, it also drops the table of its own name.
         let definition = after_if_exists(tokens.skip(1));
         let table = TableName::at(definition, 0)?;
         let mut tables = referenced(definition, &table);
@@ -147,7 +154,7 @@ fn created(tokens: Cursor<'_>) -> Option<Taken> {
             None => Taken::Tables(vec![table]),
         })
     } else if tokens.is(0, "UNIQUE") || tokens.before(DEFINER).has("TRIGGER") {
-        // TRIGGER may follow a DEFINER clause. An undo would fire the new trigger.
+        // An undo could violate the new unique index, and would fire the new trigger.
         on_table(tokens)
     } else {
         None

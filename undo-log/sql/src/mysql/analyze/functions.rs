@@ -2,6 +2,8 @@
 //! views that call them.
 //!
 //! Only well-known functions are treated as native: servers differ, and a quoted name is never native.
+//!
+//! *Native* means built into the server.
 
 use crate::{
     mysql::sql::{SqlMode, stream},
@@ -16,7 +18,7 @@ pub struct Names {
     pub called: Vec<String>,
     /// Names before a dot: schemas, tables and packages.
     pub qualifiers: Vec<String>,
-    /// All of them.
+    /// Every name in the statement, including its keywords.
     pub all: Vec<String>,
 }
 
@@ -25,6 +27,7 @@ const MAX_NAMES: usize = 50_000;
 
 /// The names in a text of any size. None if any cannot be read, or if there are too many.
 pub fn names_in(sql: &[u8], mode: SqlMode) -> Option<Names> {
+    // `last` is the previous token. `after_into` is true while the tokens form the dotted name that follows INTO.
     let (mut tokens, mut last) = (stream(sql, mode).peekable(), None);
     let (mut found, mut after_into) = (Names::default(), false);
     while let Some(token) = tokens.next() {

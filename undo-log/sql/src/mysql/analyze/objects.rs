@@ -1,4 +1,8 @@
 //! The names in a statement that may be tables, views or routines, without its keywords and columns.
+//!
+//! The proxy looks these names up in the catalog, to find the views and stored functions that a statement may use. `Names` has
+//! three lists: `called` (before a parenthesis), `qualifiers` (before a dot) and `all`. The *outline* is the statement's parsed
+//! structure (`crate::outline`).
 
 use super::{Names, names_in};
 use crate::{
@@ -8,7 +12,8 @@ use crate::{
 };
 use std::collections::HashSet;
 
-/// Narrows the `names` of a statement. For one query or write whose tables are all known, only those and the called names remain.
+/// Narrows `names.all`. If the text is one query or write whose tables are all known, only its tables, called names and
+/// qualifiers remain. Otherwise every name stays.
 pub fn objects_of(outline: &Outline<'_>, mut names: Names) -> Names {
     if let Some(tables) = tables_in(outline) {
         names.all = [tables, names.called.clone(), names.qualifiers.clone()].concat();
@@ -43,6 +48,7 @@ pub fn without_column_lists(outline: &Outline<'_>, mut names: Names) -> Names {
 
 /// The query blocks of one query or write. `None` if the outline may lack a part of the text.
 fn all_blocks<'o>(outline: &'o Outline<'_>) -> Option<&'o [Block]> {
+    // The token list of a statement this long may lack some items of a list.
     let is_abridged = outline.cursor().len() >= LISTED;
     if outline.statement()?.kind == StatementKind::Command || is_abridged || outline.has_version_comment() {
         return None;

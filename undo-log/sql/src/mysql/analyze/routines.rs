@@ -1,4 +1,7 @@
 //! What a stored procedure or function does, from the tokens of its definition. The result over-approximates.
+//!
+//! The error is the reason why a routine cannot be protected. A list of words, as in `is(at, "A B")`, means any one of them. In a
+//! phrase, the words follow each other, and `|` separates alternatives.
 
 use super::{
     Names, TableName, may_commit, names_in,
@@ -11,15 +14,15 @@ use crate::{
     token::{Cursor, Kind},
 };
 
-/// This and the next two are the reasons for an error. Each can follow "it".
+/// The reasons for an error are this constant, `CONTROLS` and `SETS`. Each completes a sentence that begins with "it".
 const UNREADABLE: &str = "has a definition that cannot be analysed";
 const CONTROLS: &str = "has transaction control, DDL, dynamic SQL or an administrative statement";
 const SETS: &str = "changes a setting";
 
-/// Keywords of such statements, besides those that [`may_commit`] finds.
+/// The keywords that give the error `CONTROLS`, besides those that [`may_commit`] finds.
 const CONTROL_WORDS: &str =
     "ROLLBACK SAVEPOINT PREPARE CREATE DROP LOAD KILL PURGE CHANGE OUTFILE DUMPFILE UNLOCK";
-/// Those that may also be names, with the words that follow them in a statement.
+/// More such keywords. These may also be names, so each counts only with the word that follows it in a statement.
 const CONTROL_PHRASES: [&str; 5] = [
     "START|STOP SLAVE|REPLICA|ALL|GROUP_REPLICATION",
     "LOCK|CLONE INSTANCE|LOCAL",
@@ -73,6 +76,7 @@ impl RoutineEffects {
     /// Adds one statement, which may follow the heads of compound statements such as `IF … THEN`. `variables` are the parameters and
     /// the local variables declared so far.
     fn add(&mut self, part: Cursor<'_>, variables: &mut Vec<String>) -> Result<(), &'static str> {
+        // After UPDATE, INSERT or SIGNAL, a SET is a clause of that statement, and changes no setting.
         let mut set_is_clause = false;
         for at in part.indexes() {
             if part.is(at, CONTROL_WORDS)
@@ -93,11 +97,13 @@ impl RoutineEffects {
             } else if is_locking_clause(part, at) {
                 self.locked.extend(tables_read(&Outline::in_routine(part)).ok_or(UNREADABLE)?);
             } else if part.is(at, "CALL") {
+                // A name of three parts is `schema.package.procedure`.
                 if part.end_of_name(at + 1) > at + 3 {
                     return Err("calls a package");
                 }
                 self.procedures.push(TableName::at(part, at + 1).ok_or(UNREADABLE)?);
             } else if part.is(at, "DECLARE") {
+                // `DECLARE a, b, c INT` has a name at every second token.
                 let more = (at + 3..).step_by(2).take_while(|name| part.follows_punct(*name, b','));
                 variables.extend(more.chain([at + 1]).filter_map(|name| part.name(name)));
             } else if part.is(at, "SIGNAL RESIGNAL") {
@@ -112,6 +118,7 @@ impl RoutineEffects {
 
 /// Whether the SET at this token assigns anything but local and user variables. A name that is not declared is a system variable.
 fn sets_setting(part: Cursor<'_>, set: usize, variables: &[String]) -> bool {
+    // The type `SET('a', 'b')` and the attribute `CHARACTER SET` assign nothing.
     let is_in_type = part.is_punct(set + 1, b'(') || part.follows(set, "CHARACTER CHAR");
     let is_harmless = |item: Cursor<'_>| {
         let is_declared = |name: String| variables.iter().any(|known| known.eq_ignore_ascii_case(&name));

@@ -1,4 +1,7 @@
 //! The rows of an INSERT, and the values that statements assign.
+//!
+//! A `Range` or an offset counts bytes of the statement's text. A VALUES list of over `LISTED` rows is *abridged*: the token list
+//! then lacks some of its rows (`crate::token`), so they are lexed again when needed.
 
 use crate::{
     mysql::sql::{SqlMode, stream},
@@ -15,7 +18,7 @@ pub struct Rows {
     pub columns: Option<Vec<String>>,
     /// The number of rows.
     pub count: usize,
-    /// The rows, or only the first if there are very many. They would need several times the statement's memory.
+    /// The rows, or only the first if there are over `LISTED`. So many would need several times the statement's memory.
     pub(super) kept: Vec<Row>,
     /// The text of all rows, if they follow VALUES.
     pub span: Option<Range<usize>>,

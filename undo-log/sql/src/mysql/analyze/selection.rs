@@ -2,6 +2,9 @@
 //!
 //! An example is the SELECT of an `INSERT … SELECT`, which the proxy runs first to learn the keys of the new rows. A query
 //! *block* is one SELECT within it.
+//!
+//! Other sessions may write between the two runs. So the first run gets shared locks (`locked`), and the other methods say how
+//! far its result can then be trusted. The *outline* is the query's parsed structure (`crate::outline`).
 
 use super::{
     names::TableName,
@@ -63,6 +66,8 @@ impl<'a> Selection<'a> {
     }
 
     /// Whether other sessions can only add rows to its result, once the rows that it has found are locked.
+    ///
+    /// That holds for a query without tables. It also holds for a single block without an outer join, aggregate, window or limit.
     pub fn is_monotone(&self) -> bool {
         let Some((outline, blocks)) = self.queries() else { return false };
         self.tables.as_ref().is_some_and(Vec::is_empty)
@@ -75,18 +80,19 @@ impl<'a> Selection<'a> {
             || !self.assigned_variables().is_empty()
     }
 
-    /// Whether two runs may agree by chance.
+    /// Whether it calls RAND. Two runs may then agree by chance, so that their agreement proves nothing.
     pub fn calls_rand(&self) -> bool {
         self.find(|all, at| calls(all, at, "RAND")).is_some()
     }
 
-    /// A function that chooses rows at random or has a side effect, so that the query must not run twice.
+    /// The name of a function that chooses rows at random or has a side effect, so that the query must not run twice.
     pub fn unrepeatable_call(&self) -> Option<String> {
         let blocks = self.queries().map(|(_, blocks)| blocks).unwrap_or_default();
         let is_before_from = |at: usize| {
             let innermost = blocks.iter().rfind(|block| block.span.contains(&at));
             innermost.is_some_and(|block| at < block.start_of(&[ClauseKind::From]))
         };
+        // A random value in the select list chooses no rows, unless LIMIT or HAVING may filter by it.
         let filters = self.has_limit() || self.find(|all, at| all.is(at, "HAVING")).is_some();
         let random = self.find(|all, at| calls(all, at, RANDOM) && (filters || !is_before_from(at)));
         match random.or_else(|| self.find(|all, at| calls(all, at, SIDE_EFFECTS))) {

@@ -26,7 +26,7 @@ pub(super) fn with_shared_locks(outline: &Outline<'_>, blocks: &[&Block], by_tab
         if tables.is_empty() {
             continue;
         }
-        // MySQL cannot lock JSON_TABLE or a system table.
+        // MySQL cannot lock JSON_TABLE or a system table. If the block has one, the clause names the other tables.
         let not_derived =
             block.sources.iter().filter(|source| !matches!(source.kind, SourceKind::Derived(_)));
         let mut clause = " LOCK IN SHARE MODE ".to_owned();

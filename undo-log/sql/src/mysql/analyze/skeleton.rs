@@ -32,6 +32,7 @@ pub(super) fn is_small(tokens: Cursor<'_>) -> bool {
 
 /// The parts of a basic write to leave out, in order.
 pub(super) fn omissions(outline: &Outline<'_>, block: &Block) -> Result<Vec<Omission>, Unsupported> {
+    // Each assigned value and each value of the first row becomes `0`. The further rows become nothing.
     let mut values = Vec::from_iter(block.assignments.iter().map(|assignment| assignment.value.clone()));
     let mut further_rows = None;
     match block.insert.as_ref().map(|insert| &insert.rows) {
@@ -43,6 +44,7 @@ pub(super) fn omissions(outline: &Outline<'_>, block: &Block) -> Result<Vec<Omis
         }
         Some(InsertedRows::Query(_) | InsertedRows::Defaults) | None => {}
     }
+    // The body of WHERE, ORDER BY, LIMIT and RETURNING becomes `0` too. SET and FROM hold the names that are compared.
     let expressions =
         block.clauses.iter().filter(|clause| !matches!(clause.kind, ClauseKind::Set | ClauseKind::From));
     let mut omitted = Vec::from_iter(values.into_iter().map(|value| (value, "0")).chain(further_rows));

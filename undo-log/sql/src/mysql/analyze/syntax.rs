@@ -13,12 +13,14 @@ const STATEMENTS: &str = "ALTER ANALYZE BACKUP BEGIN BINLOG CACHE CALL CASE CHAN
 pub fn may_be_syntax_error(sql: &[u8], mode: SqlMode) -> bool {
     let outline = match (std::str::from_utf8(sql), outline(sql, mode)) {
         (Ok(_), Ok(outline)) => outline,
+        // A text that is malformed or not UTF-8 may be invalid. One that only exceeds a limit of the analysis is presumed valid.
         (_, lexed) => return !lexed.is_err_and(|error| error.is_limit()),
     };
     let all = outline.cursor();
     if all.is_empty() || outline.has_version_comment() {
         false
     } else if all.is(0, "INSERT UPDATE DELETE") {
+        // Ask the third-party parser sqlparser, if the statement is small enough for it.
         is_small(all) && cross_check::read(all, &[]).is_err()
     } else {
         !all.is(0, STATEMENTS)

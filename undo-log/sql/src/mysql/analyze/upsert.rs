@@ -9,7 +9,8 @@ use crate::{
     token::Cursor,
 };
 
-/// The columns that may change, in lower case, and whether each gets the value that was to be inserted.
+/// The columns that may change, in lower case. Each comes with `true` if it gets the value that was to be inserted, and `false`
+/// if it gets any other value. A column that is assigned to itself is left out.
 pub fn assigned_on_conflict(sql: &str, mode: SqlMode, write: &Write) -> Vec<(String, bool)> {
     let mut assigned = Vec::new();
     for (column, value) in write.assigned.iter().zip(&write.values) {
@@ -22,7 +23,8 @@ pub fn assigned_on_conflict(sql: &str, mode: SqlMode, write: &Write) -> Vec<(Str
     assigned
 }
 
-/// Whether a column gets the value that was to be inserted. `None` if it keeps its own.
+/// Classifies the `value` that is assigned to `column`: `Some(true)` for the value that was to be inserted, `Some(false)` for any
+/// other value, and `None` if the column keeps its own.
 fn is_inserted_value(mut value: Cursor<'_>, column: &str, write: &Write) -> Option<bool> {
     // LAST_INSERT_ID returns its argument.
     if let Some([argument]) = value.arguments_of("LAST_INSERT_ID").as_deref() {
@@ -37,10 +39,13 @@ fn is_inserted_value(mut value: Cursor<'_>, column: &str, write: &Write) -> Opti
         return Some(false);
     }
     match value.qualifier() {
+        // `c = c`
         None => None,
+        // `c = new.c`, after `VALUES (…) AS new`
         row if value.len() == 3 && row == write.rows.alias => Some(true),
+        // `c = t.c`. In an INSERT … SELECT, `t` could also be a table of the query.
         Some(table) if table == write.table.name && write.rows.query.is_none() => None,
-        // A column of the query. The count of written rows shows if it is not the inserted one.
+        // `c = s.c` in an INSERT … SELECT is presumed to be the inserted value. The count of written rows shows if it is not.
         Some(_) => Some(value.len() == 3 && write.rows.query.is_some()),
     }
 }

@@ -74,8 +74,8 @@ pub struct Write {
     pub order: Option<Range<usize>>,
     /// UPDATE, DELETE: where its LIMIT begins.
     pub limit: Option<usize>,
-    /// The tail selects the same rows twice in a row: it has no LIMIT, subquery, variable or volatile
-    /// function. Otherwise the statement must be run on the keys of the captured rows.
+    /// The `tail` selects the same rows twice in a row: it has no LIMIT, subquery, variable or volatile function. Otherwise the
+    /// statement must be run on the keys of the captured rows.
     pub stable: bool,
     /// UPDATE, DELETE: columns that have this value in every matching row.
     pub pinned: Vec<(String, Value)>,

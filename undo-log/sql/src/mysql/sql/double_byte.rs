@@ -3,7 +3,7 @@
 /// Such a character set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DoubleByte {
-    /// gbk and gb18030. The four-byte characters of the latter have digits in those places.
+    /// gbk and gb18030. A four-byte character of gb18030 has digits as its second and fourth byte, so it needs no special care.
     Gbk,
     /// big5.
     Big5,

@@ -19,7 +19,8 @@ pub struct SqlMode {
     pub ansi_quotes: bool,
     /// A backslash in a string is just a backslash.
     pub no_backslash_escapes: bool,
-    /// Only strings and comments may then have non-ASCII characters.
+    /// The client's character set, if the second byte of a character may look like a backslash or a back quote. Only strings and
+    /// comments may then have non-ASCII characters.
     pub double_byte: Option<DoubleByte>,
 }
 
@@ -68,6 +69,7 @@ impl Iterator for Lexer<'_> {
 
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
+        // The fast path reads the plain words, integers and signs that both dialects share.
         if !self.conditional
             && self.mode.double_byte.is_none()
             && let Some(token) = common_token(self.sql, self.at)
@@ -94,6 +96,7 @@ impl Lexer<'_> {
 
     /// Skips whitespace and comments. False at the end of the text.
     fn skip_blank(&mut self) -> Result<bool, LexError> {
+        // Most tokens follow one space, and begin with a byte that can start no comment.
         self.at += usize::from(self.peek(0) == b' ');
         if !matches!(self.peek(0), 0..=b' ' | b'#' | b'-' | b'/' | b'*') {
             return Ok(true);
@@ -107,6 +110,7 @@ impl Lexer<'_> {
             match (self.peek(0), self.peek(1)) {
                 (b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c, _) => self.at += 1,
                 (b'#', _) => self.skip_line(),
+                // `--` starts a comment only before whitespace, a control character or the end of the text.
                 (b'-', b'-')
                     if self.at + 2 >= self.sql.len() || self.peek(2) <= b' ' || self.peek(2) == 0x7f =>
                 {
@@ -155,6 +159,7 @@ impl Lexer<'_> {
         self.conditional = true;
     }
 
+    /// Reads the next token by the full rules. `None` at the end of the text.
     fn advance(&mut self) -> Result<Option<Token>, LexError> {
         match self.skip_blank()? {
             true => self.last = Some(self.token()?),
@@ -226,6 +231,7 @@ impl Lexer<'_> {
     /// A number ends where the server ends it, or it is a name that begins with a digit (`1st`).
     fn number(&mut self) -> Result<Kind, LexError> {
         let start = self.at;
+        // `0x1f` and `0b01` are numbers, unless further letters make them a name.
         let digits = |byte: u8| match byte {
             b'x' => Some(u8::is_ascii_hexdigit as fn(&u8) -> bool),
             b'b' => Some((|b| matches!(b, b'0' | b'1')) as fn(&u8) -> bool),
@@ -238,6 +244,7 @@ impl Lexer<'_> {
             return Ok(if whole { Kind::Number } else { self.word() });
         }
         self.skip(u8::is_ascii_digit);
+        // Without a decimal point, a letter after the digits begins an exponent or continues a name.
         let real = self.peek(0) == b'.';
         if !real && is_word_byte(self.peek(0)) {
             return Ok(if self.exponent() { Kind::Number } else { self.word() });

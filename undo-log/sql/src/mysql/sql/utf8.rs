@@ -51,6 +51,7 @@ fn in_digits(sql: &[u8], mode: SqlMode, charset: &str, unclear: &dyn Fn(&[u8]) -
         // A hexadecimal literal is binary, so it needs an introducer such as `_latin1`, unless the string has one.
         let introduced =
             before.is_some_and(|before| before.kind == Kind::Word && before.text(sql).starts_with(b"_"));
+        // The literal must not touch the introducer that the client has written.
         if introduced {
             text.push(' ');
         } else {

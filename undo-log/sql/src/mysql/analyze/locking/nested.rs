@@ -1,5 +1,9 @@
 //! A locking read in a derived table, which ORMs send for a lock with LIMIT and eager loading:
 //! `SELECT … FROM (SELECT … LIMIT 1 FOR UPDATE) a LEFT JOIN … [FOR UPDATE]`.
+//!
+//! A `Locking` describes a locking read: its tables, and where its clauses are. The proxy uses it to write the queries that find
+//! the keys of the locked rows. Here it describes the inner query, and `Nested` adds the read around that. A *block* is one
+//! SELECT of the statement.
 
 use super::{
     KnownFunctions, Locking, calls_unknown_function, locked, locking, plain_statement, returns_found_rows,
@@ -47,7 +51,8 @@ fn blocks<'o>(outline: &'o Outline<'_>) -> Option<(&'o Block, &'o Block)> {
     Some((outer, inner))
 }
 
-/// Analyzes such a read. None for any other statement.
+/// Analyzes a SELECT whose first source is a derived table with a locking clause. Returns `None` for any other statement, and for
+/// one whose locked rows cannot be found.
 pub fn nested_locks(sql: &[u8], mode: SqlMode) -> Option<Locking> {
     let outline = outline(sql, mode).ok()?;
     let (outer, inner) = blocks(&outline)?;
@@ -55,6 +60,8 @@ pub fn nested_locks(sql: &[u8], mode: SqlMode) -> Option<Locking> {
     // Analyze the derived table as a locking read of its own.
     let known = KnownFunctions::default();
     let mut locking = locking(&outline, inner, known)?;
+    // The inner read must return one result for each row (`plain`), have no SKIP LOCKED (`skips`), and be no join whose rows are
+    // found only by the keys of all its tables together (`by_matches`). Besides its clause, only the outer read may have one.
     let has_other_clause = outer.locking.len() > 1 || outline.locking_clauses() != 1 + outer.locking.len();
     if !locking.plain || locking.skips || locking.by_matches || has_other_clause {
         return None;
@@ -69,7 +76,8 @@ pub fn nested_locks(sql: &[u8], mode: SqlMode) -> Option<Locking> {
         order: outline.bytes(&order),
     }));
     if let [clause] = &outer.locking[..] {
-        // Both must take the same kind of lock, and the outer rows must follow from the inner ones.
+        // The outer read locks its other tables too. Both clauses must take the same kind of lock, and the outer rows must follow
+        // from the inner ones. So the outer read must have no subquery, grouping, limit, `OF` list or unknown function.
         let is_same =
             sql[outline.bytes(&(end..outer.span.end))].eq_ignore_ascii_case(&sql[locking.clause.clone()]);
         let has_subquery = outline.blocks().ok()?.len() > 1 + outline.blocks_in(&inner.span).ok()?.len();

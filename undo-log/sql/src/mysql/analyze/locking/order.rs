@@ -10,7 +10,8 @@ use crate::{
 };
 use std::ops::Range;
 
-/// Each position in ORDER BY, with the column of the select list that it stands for. `None` unless the order uses only table columns.
+/// For each position in ORDER BY, such as `2`: its bytes, and the bytes of the column of the select list that it stands for.
+/// Returns `None` unless the order uses only table columns.
 pub(super) fn positions(
     outline: &Outline<'_>,
     block: &Block,
@@ -22,6 +23,8 @@ pub(super) fn positions(
     // In an outer join with NATURAL or USING, a common column's side depends on the select list.
     let has_common_columns =
         has_outer_join && block.sources.iter().any(|source| source.condition.merges_columns());
+    // Whether an unqualified name in ORDER BY may mean an item of the select list. A name that cannot be compared may match any
+    // alias.
     let may_mean_result = |name: Cursor<'_>| {
         let name = comparable(name);
         has_common_columns || aliases.iter().any(|alias| alias.is_none() || name.is_none() || *alias == name)
@@ -34,6 +37,7 @@ pub(super) fn positions(
             positions.push((item.bytes(), column_at(&results, position)?.bytes()));
             continue;
         }
+        // Any other item must use a column, no aggregate, and no name that may be an alias.
         let names = Vec::from_iter(item.indexes().filter(|at| item.is_name(*at) && !item.is_call(*at)));
         let is_qualified = |at: usize| item.is_punct(at + 1, b'.') || item.follows_punct(at, b'.');
         if names.is_empty()

@@ -1,7 +1,9 @@
-//! The listed ways in which a trigger computes a value from its row. Each has a result whose size follows from the columns' types.
+//! Classifies how a trigger computes a value from its row: by choosing among values, by joining them into a text, or as the
+//! difference between two versions of a column. Each of these has a result whose size follows from the columns' types.
 //!
 //! The size matters because an undo fires the trigger, and must not fail on a value that does not fit its column. A `Term` is an
-//! expression of the trigger as a list of parts (`super::row_changes`).
+//! expression of the trigger as a list of parts. A `Part` is `OLD.column`, `NEW.column`, or any other token
+//! (`super::row_changes`).
 
 use super::row_changes::{Part, Term};
 
@@ -11,7 +13,7 @@ const CHOOSING: &str = "null default true false is not and or in case when then 
 /// The functions that make a text of their arguments.
 const JOINING: &str = "concat concat_ws quote lower upper json_object json_array";
 
-/// The values that a session has without an argument.
+/// The functions that return a value of the session, such as the time or the user.
 const OF_SESSION: &str = "now current_timestamp current_date current_time localtime localtimestamp curdate curtime sysdate \
     utc_timestamp unix_timestamp user current_user session_user system_user connection_id database uuid uuid_short";
 
@@ -28,6 +30,7 @@ pub enum Computation<'a> {
     Unlisted,
 }
 
+/// Whether a part is one of the space-separated words or signs in `list`.
 fn is_among(part: Option<&Part>, list: &str) -> bool {
     matches!(part, Some(Part::Other(text)) if list.split_whitespace().any(|word| word == text))
 }
@@ -44,7 +47,8 @@ impl Term {
             return Computation::Difference(name);
         }
 
-        // Otherwise every part must be a column, a literal or a listed word. Add up the length of those that are no columns.
+        // Otherwise every part must be a column, a literal, or a word of `CHOOSING`, `JOINING` or `OF_SESSION`. Add up the length
+        // of the parts that are no columns. That bounds the characters which they can add to a text.
         let mut columns = Vec::new();
         let mut is_joined = false;
         let mut length = 0;
@@ -57,6 +61,7 @@ impl Term {
                 Part::Column(_, name) => columns.push(name),
                 Part::Other(text) => {
                     let is_number = |part: Option<&Part>| matches!(part, Some(Part::Other(text)) if text.parse::<f64>().is_ok());
+                    // A minus is allowed as the sign of a number, but not as a subtraction.
                     let is_sign = text == "-"
                         && is_number(next)
                         && (at == 0 || is_among(previous, "( , = < > then else"));
@@ -68,7 +73,7 @@ impl Term {
                     {
                         return Computation::Unlisted;
                     }
-                    // No value of the session is longer than an account's name.
+                    // No value of the session is longer than an account's name: 32 characters of user, `@`, and 255 of host.
                     length += if is_among(Some(part), OF_SESSION) { 288 } else { text.len() };
                 }
             }

@@ -2,6 +2,10 @@
 //!
 //! Such forms are the current time, `OLD.n + 1`, `IFNULL(NEW.c, …)` and `NEW.c IS NULL`. They decide what a trigger would do to a
 //! row that an undo restores.
+//!
+//! `Inputs` grades what an expression depends on: only constants and `NEW` (`NewRow`), also the time, a new UUID or the session's
+//! user (`Environment`), or `Anything`. The highest grade of its tokens counts. `NEW.c` is three tokens. A list of words, as in
+//! `is(at, "A B")`, means any one of them.
 
 use super::super::stability::is_clock;
 use super::Inputs;
@@ -40,6 +44,7 @@ pub(super) fn find(code: Cursor<'_>, words: &str) -> Option<usize> {
     code.outside_cases().find(|at| code.is(*at, words))
 }
 
+/// Whether the tokens are exactly `row.column`.
 fn is_column(code: Cursor<'_>, row: &str, column: &str) -> bool {
     code.len() == 3 && column_of(code, row, 0).as_deref() == Some(column)
 }
@@ -77,6 +82,7 @@ pub(super) fn inputs(code: Cursor<'_>, variables: &BTreeSet<String>) -> Inputs {
 
 /// Whether an expression has only constants and deterministic built-in functions of `NEW` and `OLD`.
 pub(super) fn reads_only_its_row(mut code: Cursor<'_>) -> bool {
+    // `inputs` grades `OLD.c` as `Anything`, so check the pieces between such columns.
     let is_of_new = |code: Cursor<'_>| inputs(code, &BTreeSet::new()) == Inputs::NewRow;
     while let Some(at) = code.indexes().find(|at| column_of(code, "old", *at).is_some()) {
         if !is_of_new(code.before(at)) {
@@ -90,10 +96,13 @@ pub(super) fn reads_only_its_row(mut code: Cursor<'_>) -> bool {
 /// What the unquoted word at this index depends on. An unknown word may be a variable or a stored function.
 fn inputs_of_word(code: Cursor<'_>, at: usize) -> Inputs {
     let is_called = code.is_call(at);
+    // The name of a character set or collation, or an introducer such as `_utf8mb4`, is a constant.
     let names_charset = code.follows(at, "USING COLLATE SET") || code.spelling(at).starts_with(b"_");
     if code.is_punct(at + 1, b'.') {
+        // A qualified name is a column of `OLD` or of a table, or a stored function.
         Inputs::Anything
     } else if is_clock(code, at) || code.is(at, OF_ENVIRONMENT) {
+        // With an argument, UNIX_TIMESTAMP does not read the clock.
         let converts_argument = code.is(at, "UNIX_TIMESTAMP") && !code.is_punct(at + 2, b')');
         if converts_argument { Inputs::NewRow } else { Inputs::Environment }
     } else if code.is(at, RESERVED)
@@ -124,7 +133,7 @@ pub(super) fn is_current_time(code: Cursor<'_>) -> bool {
     }
 }
 
-/// Whether an expression is `OLD.column` plus a number other than zero. `IFNULL(OLD.column, 0)` counts as `OLD.column`.
+/// Whether an expression is `OLD.column` plus a positive number. `IFNULL(OLD.column, 0)` counts as `OLD.column`.
 pub(super) fn is_increment_of(code: Cursor<'_>, column: &str) -> bool {
     let is_old = |term: Cursor<'_>| match term.arguments_of("IFNULL COALESCE").as_deref() {
         Some([old, start]) => is_column(*old, "old", column) && is_number(*start),

@@ -2,6 +2,9 @@
 //!
 //! `UPDATE total SET n = n + NEW.qty` on INSERT is taken back by `UPDATE total SET n = n - OLD.qty` on DELETE: the two add the same
 //! term with opposite signs, once `NEW` and `OLD` are exchanged.
+//!
+//! The *guard* of a write is the set of IF and CASE conditions around it in the trigger's body. `NEW.c` and `OLD.c` are three
+//! tokens each. A list of words, as in `is(at, "A B")`, means any one of them.
 
 use super::super::{TableName, stability::is_clock};
 use super::expression::{OF_ENVIRONMENT, column_of, reads_only_its_row};
@@ -37,7 +40,8 @@ pub enum RowVersion {
 pub struct RowChange {
     /// The table written.
     pub table: TableName,
-    /// The conditions under which it runs, without those that only ask whether a column has changed.
+    /// The conditions under which it runs, without those that only ask whether a column has changed. Each is followed by the part
+    /// `true` or `false`, which says whether it must hold. The term is meant to be compared, and is not valid SQL.
     pub guard: Term,
     /// The condition of an UPDATE or DELETE.
     pub condition: Term,
@@ -47,7 +51,7 @@ pub struct RowChange {
     pub assignments: Vec<(String, Assigned)>,
     /// What it does.
     pub action: Action,
-    /// See the method of this name.
+    /// The write or its guard reads a variable, the time or the like, so that a second run may do something else.
     pub(super) is_variable: bool,
 }
 
@@ -144,7 +148,8 @@ impl RowChange {
         self.is_variable
     }
 
-    /// Reads a write. `tests` are the expressions of the branches around it, each with whether the write is inside its branch.
+    /// Reads a write. `tests` are the expressions of the IF and CASE statements around it. Each comes with `true` if the write is
+    /// in that test's branch, and `false` if it is in a later one. `variables` are the trigger's local variables.
     pub(super) fn read(
         table: TableName,
         outline: &Outline<'_>,
@@ -217,15 +222,18 @@ fn assignment(outline: &Outline<'_>, item: &Assignment) -> (String, Assigned) {
         Term::of(code).0.last() == Some(&Part::Other(column.clone()))
             && (code.len() == 1 || code.len() == 3 && code.is_punct(1, b'.'))
     };
+    // Split the value at `+` and `-`, and take out the term that is the column itself.
     let mut terms = terms_of(value);
     let own = terms.iter().position(|(sign, term)| *sign == 1 && is_own(*term)).map(|at| terms.remove(at));
     let assigned = if own.is_some() && terms.iter().all(|(_, term)| reads_only_its_row(*term)) {
         Assigned::Sum(terms.into_iter().map(|(sign, term)| (sign, Term::of(term))).collect())
     } else if reads_only_its_row(value) || value.is(0, "VALUES VALUE") && value.len() == 4 {
+        // The four tokens `VALUES ( c )` stand for the value that an upsert was to insert.
         Assigned::Value(Term::of(value))
     } else if own.is_none()
         && (value.is(0, "SELECT") || value.is(0, "IFNULL COALESCE") && value.is(3, "SELECT"))
     {
+        // The value is `(SELECT …)` or `IFNULL((SELECT …), …)`.
         Assigned::Query(Term::of(value))
     } else {
         Assigned::Unknown
@@ -233,7 +241,7 @@ fn assignment(outline: &Outline<'_>, item: &Assignment) -> (String, Assigned) {
     (column, assigned)
 }
 
-/// Splits a sum into its terms with their signs.
+/// Splits a sum into its terms, each with the sign 1 or -1. `a - (b - c)` gives `a`, `-b` and `c`.
 fn terms_of(sum: Cursor<'_>) -> Vec<(i32, Cursor<'_>)> {
     let mut terms = Vec::new();
     let mut open = vec![(1, sum)];

@@ -1,4 +1,8 @@
 //! The CREATE TRIGGER statement of a trigger, and the condition by which a trigger skips the undo.
+//!
+//! An undo fires triggers like any other write. A trigger can be *converted* so that it does nothing then: its body is put inside
+//! an IF that is false if the service account has set `@atone_undo`. This module recognizes that IF, and writes the statements of
+//! the conversion. A `TriggerForm` describes what a body assigns and writes.
 
 use super::{RowChange, TriggerForm, expression::find, statements::form_of};
 use crate::mysql::sql::{SqlMode, hex, identifier, quoted, token_list, tokens};
@@ -39,8 +43,10 @@ impl TriggerSource {
         // Split it: `CREATE … TRIGGER name BEFORE|AFTER … FOR EACH ROW [FOLLOWS|PRECEDES other] body`.
         let name = find(code, "TRIGGER")? + 1;
         let event = code.top_level().find(|at| code.is_phrase(*at, "BEFORE|AFTER INSERT|UPDATE|DELETE"))?;
+        // `+ 2` skips `EACH ROW`.
         let event_end = find(code, "EACH")? + 2;
         let event = code.before(event_end).skip(event);
+        // `follows:` would be a label of the body.
         let has_position = code.is(event_end, "FOLLOWS PRECEDES") && !code.is_punct(event_end + 1, b':');
         let body = code.skip(event_end + if has_position { 2 } else { 0 }).without_semicolons();
 
@@ -49,6 +55,7 @@ impl TriggerSource {
         let outside_undo = format!("{UNDO_VARIABLE} IS NULL OR {USER_NAME} <> {user}");
         // MariaDB's `UPDATE OF column` fires only for some statements.
         let is_conditional = event.has("OF");
+        // A trigger that is already converted is described by what is inside its IF.
         let skipping = inside_if(body, &outside_undo).and_then(|inner| form_of(inner, is_conditional));
         let read = match skipping {
             Some((form, changes)) => Some((TriggerForm { skips_undo: true, ..form }, changes)),
@@ -65,12 +72,13 @@ impl TriggerSource {
         })
     }
 
-    /// Whether it fires before the row is written, and so also for a row that is then skipped, or updated in place of inserted.
+    /// Whether it is a BEFORE trigger. Such a trigger also fires for a row that is then skipped, or that an upsert updates
+    /// instead of inserting it.
     pub fn fires_before(&self) -> bool {
         self.event.starts_with(['B', 'b'])
     }
 
-    /// The statements that make such a trigger fire after the row is written. They need a write lock on its table.
+    /// The statements that turn a BEFORE trigger into an AFTER trigger. They need a write lock on its table.
     pub fn conversion_to_after(&self, name: &str) -> [String; 4] {
         let Self { create, body, .. } = self;
         let name = identifier(name);
