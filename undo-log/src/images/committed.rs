@@ -10,14 +10,16 @@ use std::collections::BTreeSet;
 pub struct OldRow {
     /// The values of its key.
     pub key: Vec<Datum>,
-    /// Its committed version. `None` if it has none.
+    /// Its committed version. `None` if it has none, because the transaction has inserted it.
     pub image: Option<Row>,
     /// The columns in which any of its versions differ. `None` if the transaction has inserted or deleted it.
     pub changed: Option<BTreeSet<usize>>,
 }
 
-/// The indexes of the named columns, in the table's order. `None` stands for all that `*` selects.
-/// The result is `None` if one of those is generated or invisible, since images have exactly the stored columns.
+/// The indexes of the named columns, in the table's order. Without `names`, those are all columns that `*` selects.
+///
+/// In that case the result is `None` if the table has a generated or invisible column. Images have exactly the stored columns,
+/// which then differ from those of `*`.
 pub fn selected_columns(table: &Table, names: Option<&[String]>) -> Option<Vec<usize>> {
     let stored = table.columns.iter().map(|column| &column.name);
     if names.is_none() && !stored.clone().eq(&table.insert_order) {

@@ -2,6 +2,9 @@
 //!
 //! A branch that adds or removes a child holds such a key of the parent. Its bytes differ from the row key's, because the two sides
 //! of a foreign key may have different types.
+//!
+//! A *row key* is the lock key of the row itself, usually made of its primary key. A foreign key locks the referenced value under
+//! another key, which has a name such as `exists (id)`.
 
 use super::{mysql, postgres};
 use atone_sql::table::{ColumnKind, Key, KeyBytes, KeyPart, Table};
@@ -14,6 +17,7 @@ pub fn existence_keys<'t>(table: &'t Table, row_key: &[u8]) -> Vec<(&'t str, Vec
         for part in &key.parts {
             let (_, value) = values.iter().find(|(own, _)| *own == part)?;
             match &table.columns[part.column].kind {
+                // An integer is widened, so that an `int4` child and an `int8` parent give the same bytes.
                 ColumnKind::Postgres(name) => match postgres::integer(name, value) {
                     Some(number) => bytes.push_value(&number.to_be_bytes()),
                     None => bytes.push_value(value),

@@ -28,8 +28,8 @@ pub trait MySqlColumn: Sized {
     /// The value without the spaces that PAD_CHAR_TO_FULL_LENGTH adds, which NO PAD collations would compare.
     fn unpadded(&self, value: String) -> String;
 
-    /// The image form of an expression assigned to such a column, if the conversion is modelled. The newlines
-    /// end trailing comments.
+    /// SQL that evaluates `expression` and gives the image that the column would have after storing it. `None` for a kind whose
+    /// conversion is not modelled. The SQL has line breaks around the expression, which end any comment at its end.
     fn computed(&self, expression: &str) -> Option<String>;
 
     /// The literal that stores exactly this value, in a UTC session without strict mode. None if the bytes
@@ -83,6 +83,8 @@ impl MySqlColumn for ColumnKind {
             Self::Name => ("CAST(CAST(", " AS CHAR CHARACTER SET utf8mb4) AS BINARY)"),
             Self::Binary | Self::Geometry | Self::Postgres(_) => ("", ""),
             Self::Json => {
+                // The image is the document's text. If parsing that text does not give the same document and the same text again,
+                // the image gets a leading zero byte, which marks it as inexact.
                 let text = format!("CAST({column} AS CHAR CHARACTER SET utf8mb4)");
                 let again = format!("CAST(NULLIF({text}, '') AS JSON)");
                 let exact =

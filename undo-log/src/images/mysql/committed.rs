@@ -1,15 +1,23 @@
-//! The query that gives a table's [committed rows](crate::images::committed). The server merges it into the client's read:
+//! The query that gives a table's [committed rows](crate::images::committed): its rows, with those of undecided transactions
+//! replaced by their before images. The query takes the table's place in the client's read, and the server merges it into that
+//! read.
+//!
+//! For example, an undecided transaction has changed `due` of row 1 from 10, and has inserted row 5:
 //!
 //! ```sql
 //! SELECT id, CASE WHEN id = 1 THEN CAST(10 AS SIGNED) ELSE due END AS due FROM bill WHERE NOT (id = 5)
 //! ```
 //!
-//! If a row was deleted, the query leaves out all changed rows, and adds their images by `UNION ALL`. Each value is in a `CASE` with
-//! its column there too. MariaDB pushes the read's conditions into each part of a union, and would compare a bare literal in the
-//! literal's own collation.
+//! If a row was deleted, the query leaves out all changed rows, and adds their images by `UNION ALL`. Each value is in a `CASE`
+//! with its column there too. MariaDB pushes the read's conditions into each part of a union, and would compare a bare literal in
+//! the literal's own collation.
 //!
-//! Either form makes an expression of a column, and MySQL compares some expressions in another way than a column of the same type.
-//! So [`widest_use`] lists what a generated test has shown to be safe.
+//! Either form makes an expression of a column, and MySQL compares some expressions in another way than a column of the same
+//! type. So [`widest_use`] lists what a generated test has shown to be safe. `ColumnUse` grades what a read does with a column:
+//! it only returns it (`Returned`), also sorts by it (`Sorted`), or uses it in any other way (`Computed`).
+//!
+//! An `OldRow` is one undecided row. It has no `image` if it was inserted, and no `changed` columns if it was inserted or
+//! deleted.
 
 use super::MySqlColumn;
 use crate::images::committed::OldRow;
@@ -50,6 +58,7 @@ pub fn compares_exactly(literal: &str) -> bool {
     const EXACT_DIGITS: usize = 15;
     let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     let Some(text) = literal.strip_prefix('\'') else { return is_digits(literal) || literal == "NULL" };
+    // Only the start of a string that can be read as a number matters.
     let number = &text[..text
         .find(|c: char| !c.is_ascii_digit() && !c.is_ascii_whitespace() && !"+-.eE".contains(c))
         .unwrap_or(text.len())];
@@ -86,8 +95,8 @@ fn widest_use(table: &Table, column: &ReadColumn<'_>, context: ReadContext<'_>) 
     })
 }
 
-/// The literal for an image's value. `None` for text in another character set than these. MySQL gives the client a warning for
-/// the name of several others.
+/// The literal for an image's value. `None` for text in any character set but UTF-8, latin1 and ASCII, because MySQL gives the
+/// client a warning for the names of several others.
 fn literal(kind: &ColumnKind, value: &[u8]) -> Option<String> {
     let (ColumnKind::Char(charset) | ColumnKind::Text(charset)) = kind else { return kind.literal(value) };
     match charset.as_str() {
@@ -120,7 +129,8 @@ fn typed_value(table: &Table, column: &ReadColumn<'_>, value: Option<&Datum>) ->
         // The zero TIMESTAMP is a string, which would make a string of every value.
         (ColumnKind::Timestamp, _) if literal.starts_with('\'') => return None,
         (ColumnKind::Labels(_), _) => {
-            // The catalog escapes a label by the rules of one `sql_mode`.
+            // Turn the number back into its labels. `labels` ends with the type's closing parenthesis, which closes the call. The
+            // catalog escapes a label by the rules of one `sql_mode`, so only plain labels are accepted.
             let (name, labels) = column
                 .full_type
                 .split_once('(')
@@ -205,7 +215,8 @@ pub fn committed_rows(
     let keys = rows.iter().map(|row| RowKey::of(table, row, context)).collect::<Option<Vec<_>>>()?;
     let has_deleted_row = rows.iter().any(|row| row.image.is_some() && row.changed.is_none());
 
-    // The select list for the table's own rows. It must not be empty.
+    // Build the select list for the table's own rows. A column that no row has changed stays a plain column. With a deleted row,
+    // the union makes an expression of every column.
     let mut items = Vec::new();
     for column in columns {
         let name = identifier(&table.columns[column.index].name);
@@ -237,7 +248,7 @@ pub fn committed_rows(
     }
     let mut query = format!("SELECT {} FROM {} {}", select_list(items), qualified_name(table), context.hints);
 
-    // The rows that it leaves out, and their images.
+    // Leave out the inserted rows. With a deleted row, leave out all undecided rows, and add their images instead.
     let left_out =
         Vec::from_iter(rows.iter().zip(&keys).filter(|(row, _)| has_deleted_row || row.image.is_none()));
     if !left_out.is_empty() {
@@ -257,7 +268,8 @@ pub fn committed_rows(
     Some(query)
 }
 
-/// A query that returns these images. Its join reads no row of the table, and only lends it the columns' collations.
+/// A query that returns these images. It numbers them in a derived table, and picks each value by that number. Its join reads no
+/// row of the table, and only lends it the columns' collations.
 fn rows_of_images(table: &Table, columns: &[ReadColumn<'_>], images: &[&Row]) -> Option<String> {
     let mut items = Vec::new();
     for column in columns {
@@ -283,6 +295,7 @@ fn own_value(table: &Table, column: &ReadColumn<'_>) -> String {
     if column.kind == ColumnKind::Ordinal { format!("CAST({name} AS UNSIGNED)") } else { name }
 }
 
+/// Joins the items. A select list must not be empty, so a constant stands in if the read uses no column.
 fn select_list(items: Vec<String>) -> String {
     if items.is_empty() { "1 AS `atone 0`".to_owned() } else { items.join(", ") }
 }

@@ -51,8 +51,8 @@ pub fn conditions(sql: &str, mode: SqlMode) -> Option<Conditions> {
     conditions_of(&outline(sql, mode).ok()?)
 }
 
-/// These operands as the images of a column have them. `None` unless each is a constant of the column's own kind. `literals` are
-/// the values for the markers.
+/// Converts the operands that a column is compared with to the form that its row images have. `None` unless each is a constant of
+/// the column's own kind. `literals` are the values for the markers.
 pub fn operand_values(
     table: &Table,
     column: usize,
@@ -78,7 +78,7 @@ pub fn operand_values(
     (!may_round || values.iter().all(|value| value.len() <= EXACT_DIGITS)).then_some(values)
 }
 
-/// The items of a list whose tokens are the same in every mode.
+/// The text of each item of a comma-separated list. The list must lex alike in every `sql_mode`.
 pub fn list_items(list: &str) -> Option<Vec<String>> {
     let tokens = stream(list.as_bytes(), SqlMode::default()).collect::<Result<_, _>>().ok()?;
     let whole = TokenList::new(list, tokens, Dialect::MySql);

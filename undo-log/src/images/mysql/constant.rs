@@ -4,6 +4,9 @@
 //! `'01'`. A constant has an image only if at most one value of the column can equal it.
 //!
 //! Source: MySQL manual, "Type Conversion in Expression Evaluation".
+//!
+//! An *image* is a value as the proxy captures it, such as `1.50` for a `DECIMAL(5, 2)`. `Storage` says how the column pads or
+//! rounds what it stores. `Builtins` says which functions the server has.
 
 use super::column::is_number;
 use atone_sql::{
@@ -43,6 +46,7 @@ pub(super) fn image_of_constant(table: &Table, column: usize, sql: &str) -> Opti
     // Most keys are integers, which need no lexer.
     let unquoted = sql.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')).unwrap_or(sql);
     if *kind == ColumnKind::Number && storage == Storage::Plain {
+        // Digits without a sign or leading zeros are already the image. Any other integer is normalized.
         if matches!(unquoted.as_bytes(), [b'1'..=b'9', rest @ ..] if rest.len() < 20 && rest.iter().all(u8::is_ascii_digit))
         {
             return Some(unquoted.into());
@@ -59,6 +63,7 @@ pub(super) fn image_of_constant(table: &Table, column: usize, sql: &str) -> Opti
     }
     let all = tokens(sql.as_bytes(), SqlMode::default()).ok()?;
     match (kind, evaluate(sql, &all, table.builtins)?) {
+        // An exact literal is compared as a decimal. A string or a number with an exponent is compared as a double.
         (ColumnKind::Number, Constant::Number(text)) if !text.contains(['e', 'E']) => {
             number(&text, storage, MAX_DIGITS)
         }
@@ -68,10 +73,12 @@ pub(super) fn image_of_constant(table: &Table, column: usize, sql: &str) -> Opti
         (ColumnKind::Binary, Constant::Bytes(bytes)) => binary(bytes, storage),
         (ColumnKind::Binary, Constant::Text(text)) => binary(text.into_bytes(), storage),
         (ColumnKind::Temporal, Constant::Text(text) | Constant::Temporal(text)) => moment(&text, storage),
+        // A UUID column shows its value in lower case, with dashes.
         (ColumnKind::Name, Constant::Text(text)) => {
             let digits = const_hex::encode(uuid_bytes(text.as_bytes())?);
             Some([0..8, 8..12, 12..16, 16..20, 20..32].map(|group| &digits[group]).join("-").into())
         }
+        // Of all texts, only a UUID is accepted.
         (ColumnKind::Char(_) | ColumnKind::Text(_), Constant::Text(text)) => {
             uuid_bytes(text.as_bytes()).map(|_| text.into())
         }
@@ -146,6 +153,7 @@ fn call(name: &str, arguments: &[Constant], builtins: Builtins) -> Option<Consta
             match swaps {
                 [] => Some(Bytes(bytes.into())),
                 [Number(flag)] if flag == "0" => Some(Bytes(bytes.into())),
+                // The flag 1 swaps the first and the third group of the UUID.
                 [Number(flag)] if flag == "1" => {
                     Some(Bytes([&bytes[6..8], &bytes[4..6], &bytes[..4], &bytes[8..]].concat()))
                 }
@@ -205,6 +213,8 @@ fn moment(text: &str, storage: Storage) -> Option<Datum> {
         | Storage::Padded
         | Storage::Scaled(..) => return None,
     };
+    // The text must have the form of `ZERO`. Fill it up from `ZERO`, and cut it to the column's length. What is cut off must be
+    // zero: `2024-01-31 00:00:00` is the DATE `2024-01-31`, and `2024-01-31 12:00:00` is no DATE.
     let fits = |(byte, zero): (u8, u8)| if zero == b'0' { byte.is_ascii_digit() } else { byte == zero };
     if text.len() != DATE && text.len() < SECONDS || !text.bytes().zip(ZERO.bytes()).all(fits) {
         return None;

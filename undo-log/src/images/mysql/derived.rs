@@ -2,6 +2,8 @@
 //! values, so they are selected next to the image.
 //!
 //! A string's *weight* is its `WEIGHT_STRING`. Two strings have the same weight if their collation considers them equal.
+//!
+//! A `Derived` describes such a key. `links()` says that it belongs to a foreign key, and is no unique index.
 
 use super::column::MySqlColumn;
 use super::key_parts::push_part;
@@ -44,7 +46,8 @@ pub(super) fn expressions(index: &Derived) -> Vec<String> {
     index.parts.iter().map(compared).chain([shown]).collect()
 }
 
-/// The key value from the selected columns. None if it contains a NULL or columns are missing.
+/// Builds the key's lock value from the results of `expressions`, which it takes from `answers`. `None` if the value contains a
+/// NULL, or if results are missing.
 pub(super) fn canonical<'w>(
     index: &Derived,
     answers: &mut impl Iterator<Item = &'w Option<Datum>>,

@@ -5,6 +5,16 @@
 //! reads the keys.
 //!
 //! The analysis is made once for a statement's template. A *run* is one execution, whose values fill the template's *markers*.
+//!
+//! A *numbered marker*, such as `?0`, says which value it stands for, so a part of the statement can be copied into another
+//! query. A `RestrictedQuery` is such a query, checked and rewritten so that the service account may run it
+//! (`super::restricted`).
+//!
+//! For one run, the caller takes these steps:
+//!
+//! 1. `given` returns the rows whose key values the run spells out.
+//! 2. `keys` turns each into lock keys. For a string it needs the collation weight from the server, which `image_query` asks for.
+//! 3. Unless `is_complete` says that those are all rows, `query` reads the keys of the rows that match.
 
 use super::column::MySqlColumn;
 use super::{
@@ -35,8 +45,9 @@ pub struct ExpectedRows {
     given: Vec<GivenColumns>,
     /// `INSERT … SELECT`: the key columns that it selects. [`Self::query`] then returns an image for each new row.
     selected: Option<GivenColumns>,
-    /// It matches no rows, or none that a query could find.
+    /// No query is needed or possible: it is an INSERT that lists its rows, or one whose SELECT gives no whole key.
     needs_no_query: bool,
+    /// See `Self::query`.
     query: Option<RestrictedQuery>,
     mode: SqlMode,
 }
@@ -46,7 +57,8 @@ pub struct ExpectedRows {
 struct GivenColumns {
     /// Each with the index of its column.
     operands: Vec<(usize, Operand)>,
-    /// The row will get them. Otherwise it has them.
+    /// `true`: the statement stores these values, by an INSERT or a SET list. `false`: its WHERE clause says that the row has
+    /// them.
     new: bool,
 }
 
@@ -67,18 +79,21 @@ struct Text<'a> {
     mode: SqlMode,
     /// The offsets of its markers.
     places: &'a [usize],
+    /// The numbered marker for each of those places.
     markers: &'a [Literal],
 }
 
 /// The literals that one run gives for some columns of a row.
 pub struct GivenRow<'a> {
+    /// The SQL of the value for each column of the table, or `None` if the run gives none.
     values: Vec<Option<Cow<'a, str>>>,
-    /// The row will get them. Otherwise it has them.
+    /// `true`: the statement stores these values. `false`: its WHERE clause says that the row has them.
     new: bool,
 }
 
 impl ExpectedRows {
-    /// For a write. Each table comes with the text that qualifies its columns in a join. At most `max_rows` rows are given.
+    /// Analyses a write. In a join, each table comes with the text that qualifies its columns. A single table has `None` there.
+    /// At most `max_rows` rows of an INSERT are looked at.
     pub fn of_write(
         sql: &str,
         mode: SqlMode,
@@ -130,7 +145,7 @@ impl ExpectedRows {
         Self { intent, given, selected: None, needs_no_query: write.verb == Verb::Insert, query, mode }
     }
 
-    /// For an insert of these columns from a query.
+    /// Analyses an `INSERT … SELECT`. `names` are the inserted columns, and `source` is the query.
     fn of_selected(table: &Table, names: &[String], source: &str, mode: SqlMode) -> Self {
         let operand =
             |(at, name): (usize, &String)| Some((table.column(name)?, Operand::Constant(format!("s.c{at}"))));
@@ -138,7 +153,7 @@ impl ExpectedRows {
             GivenColumns { operands: names.iter().enumerate().filter_map(operand).collect(), new: true };
         let row = columns.spelled(table, &[]);
         let has_key = std::iter::once(&table.key).chain(&table.uniques).any(|key| row.has(key));
-        // The union names the columns.
+        // The query's columns may have any names. An empty first operand of a union names them `c0`, `c1` and so on.
         let aliases: Vec<String> = (0..names.len()).map(|at| format!("NULL AS c{at}")).collect();
         let rows = format!("((SELECT {} LIMIT 0) UNION ALL ({source})) s", aliases.join(", "));
         let query = images_of_values(table, &rows, |column| row.values[column].as_deref().map(str::to_owned));
@@ -152,7 +167,7 @@ impl ExpectedRows {
         }
     }
 
-    /// For a locking read, whose `params` must be numbered markers.
+    /// Analyses a locking read, whose `params` must be numbered markers.
     pub fn of_read(read: &LockingRead<'_>, mode: SqlMode) -> Self {
         let locking = read.locking;
         let mut given = Vec::new();
@@ -170,6 +185,7 @@ impl ExpectedRows {
                 false,
             ));
         }
+        // The query for its keys must not lock, so give it an empty locking clause.
         let unlocked = Locking { clause: locking.clause.start..locking.clause.start, ..locking.clone() };
         let keys = LockingRead { locking: &unlocked, tables: read.tables.clone(), ..*read }.keys(&[]);
         let query = keys.filter(|_| locking.nested.is_none()).and_then(|keys| {
@@ -224,13 +240,15 @@ impl ExpectedRows {
             .filter(|image| image.len() >= width)
             .unwrap_or_else(|| (0..width).map(|column| given.image(table, column)).collect());
 
-        // The image is followed by the collation weights of its strings, which the keys consume in order.
+        // The image is followed by the collation weights of its strings, which the keys consume in order. `across` selects the
+        // encoding for a value that is compared across a foreign key.
         let weights = values.split_off(width);
         let (row, mut weights) = (Row(values), weights.iter());
         let mut value =
             |key: &Key, across| canonical(table, key, &row, &mut weights, across).filter(|_| given.has(key));
         let mut own: Vec<_> =
             std::iter::once(&table.key).chain(&table.uniques).filter_map(|key| value(key, false)).collect();
+        // Only a DELETE makes a referenced value disappear, and only new values can begin to reference a parent.
         own.extend(
             table
                 .referenced
@@ -274,7 +292,7 @@ pub fn images_of_query(table: &Table, rows: &str) -> String {
 
 /// The query for the images of rows with these values, one for each row of `from`.
 fn images_of_values(table: &Table, from: &str, value: impl Fn(usize) -> Option<String>) -> String {
-    // This gives each value its column's type and collation.
+    // `IF(FALSE, t.column, value)` always yields the value, but with the column's type and collation.
     let spelled = |column: usize| {
         let name = identifier(&table.columns[column].name);
         format!("IF(FALSE, t.{name}, {})", value(column).as_deref().unwrap_or("NULL"))
@@ -291,7 +309,8 @@ fn images_of_values(table: &Table, from: &str, value: impl Fn(usize) -> Option<S
 }
 
 impl GivenColumns {
-    /// The plain values among these that may complete a key. `None` if there are none.
+    /// Collects the literals, parameters and simple conversions among these pairs of a column's name and its value. `None` unless
+    /// they cover every column of some key.
     fn of<'v>(
         table: &Table,
         text: &Text<'_>,
@@ -320,7 +339,7 @@ impl GivenColumns {
         completes_key.then_some(Self { operands, new })
     }
 
-    /// The row with all of its operands.
+    /// The row with the SQL of all its operands, for a run with these `literals`.
     fn spelled<'a>(&'a self, table: &Table, literals: &'a [Literal]) -> GivenRow<'a> {
         let mut row = GivenRow { values: vec![None; table.columns.len()], new: self.new };
         for (column, operand) in &self.operands {
@@ -341,9 +360,10 @@ impl GivenColumns {
     fn row<'a>(&'a self, table: &Table, literals: &'a [Literal]) -> GivenRow<'a> {
         let mut row = self.spelled(table, literals);
         for (column, value) in row.values.iter_mut().enumerate() {
+            // NULL gives no key, and an AUTO_INCREMENT column replaces 0 by its next number.
             let is_numbered = self.new && table.auto_increment == Some(column);
             value.take_if(|text| *text == "NULL" || is_numbered && text.trim_matches('\'') == "0");
-            // The key query finds the rows that such a condition matches.
+            // A condition such as `code = 1` on a string may match several values. The query for the keys finds those rows.
             value.take_if(|text| !self.new && !names_one_value(table, column, text));
         }
         // Dropping a column that completes no key leaves the complete keys as they are.
@@ -380,7 +400,8 @@ impl GivenRow<'_> {
     }
 }
 
-/// The image of a constant, if a key needs nothing more. For a string it needs the server's collation weight.
+/// The image of a constant, if the proxy can make a lock key from it alone. `None` for a string, whose key needs the server's
+/// collation weight.
 fn exact_image(table: &Table, column: usize, sql: &str) -> Option<Datum> {
     if matches!(table.columns[column].kind, ColumnKind::Char(_) | ColumnKind::Text(_)) {
         return None;

@@ -42,7 +42,7 @@ struct Hole {
     at: usize,
     /// The index of the value that fills it.
     value: usize,
-    /// A character set precedes it, as in `_binary ?0`.
+    /// A character set precedes it, as in `_binary ?0`. The value must then not get one of its own.
     is_introduced: bool,
 }
 

@@ -2,6 +2,9 @@
 //!
 //! The proxy first locks the rows of the join and reads the keys of each *target*, which is a table that the statement may write.
 //! It can then restrict the statement to those rows, so that it changes no row without a before image.
+//!
+//! `Write` is the analysed statement, and a `Source` is one of its tables. `splice` copies a part of the statement with the
+//! literals in `params` in place of its parameters. The *tail* is its WHERE, ORDER BY and LIMIT.
 
 use super::column::MySqlColumn;
 use super::{
@@ -26,8 +29,9 @@ pub fn identifying(table: &Table) -> Vec<usize> {
     }
 }
 
-/// The query that locks the rows of the join, and reads the [`identifying`] columns of each target. With `by_table`,
-/// which MariaDB lacks, the other tables get only the shared locks that the statement takes itself.
+/// The query that locks the rows of the join, and reads the [`identifying`] columns of each target. `by_table` says that the
+/// server has `FOR UPDATE OF`, which MariaDB lacks. The other tables then get only the shared locks that the statement takes
+/// itself.
 pub fn keys_of_join(
     sql: &str,
     write: &Write,
@@ -69,6 +73,7 @@ pub fn join_on_rows(
     targets: &[(&Source, &Table, &[Captured])],
 ) -> Option<String> {
     let part = |part| splice(sql, part, write, params);
+    // Keep the statement's own condition, which ends at `end`, and add one condition for each target.
     let tail = write.tail.clone().unwrap_or(sql.len()..sql.len());
     let end = write.order.as_ref().map(|order| order.start).or(write.limit).unwrap_or(tail.end);
     let mut conditions = Vec::from_iter((end > tail.start).then(|| part(tail.start + "WHERE".len()..end)));

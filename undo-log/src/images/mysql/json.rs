@@ -2,6 +2,9 @@
 //!
 //! The types are guessed from the text. So before a value with a number or with such a guess is overwritten, the server must confirm
 //! that the undo gives it back with the same types: see `restorable`.
+//!
+//! For example, the text `{"price": 1.50}` would be read back as the double 1.5. The undo writes
+//! `JSON_REPLACE(<the text as JSON>, '$."price"', 1.50)` instead, which stores a decimal.
 
 use atone_sql::mysql::sql::hex;
 use std::fmt::Write as _;
@@ -9,10 +12,12 @@ use std::fmt::Write as _;
 /// A double keeps this many decimal digits.
 const DOUBLE_DIGITS: usize = 15;
 
-/// The expression for a value, given as the server prints it. None if the text is malformed.
+/// The expression that rebuilds a value from the text that the server prints for it. `None` if the text is malformed, or has no
+/// part that looks like a decimal or a datetime.
 pub(super) fn with_types(text: &str) -> Option<String> {
     let string = |text: &str| format!("CONVERT({} USING utf8mb4)", hex(text.as_bytes()));
-    // The steps from the root: an array index, or an object key in quotes.
+    // The steps from the root to the current token: `Ok` is an array index, and `Err` is an object key in quotes. `typed`
+    // collects the pairs of a path and a value for JSON_REPLACE.
     let mut path: Vec<Result<usize, &str>> = Vec::new();
     let (mut typed, mut rest) = (String::new(), text);
     while let Some(first) = rest.chars().next() {
@@ -63,7 +68,8 @@ fn typed_value(token: &str) -> Option<String> {
     }
     let (whole, fraction) = token.strip_prefix('-').unwrap_or(token).split_once('.')?;
     let digits = whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit());
-    // A double is printed in its shortest form, with ".0" if it is whole.
+    // A double is printed in its shortest form, with ".0" if it is whole. So a number is a decimal if it has trailing zeros, as
+    // `1.50` has, or more digits than a double would print.
     let shortest = || {
         let double = token.parse::<f64>().map(|double| double.to_string());
         double.is_ok_and(|double| double == token.strip_suffix(".0").unwrap_or(token))

@@ -1,4 +1,8 @@
 //! The queries by which MySQL confirms that an image restores a JSON value with the types of all its parts.
+//!
+//! The text of a JSON value does not tell a decimal from a double, or a signed integer from an unsigned one. So before a row is
+//! overwritten, the server compares the stored value with what the undo would write: by `=`, by their texts, and by the type of
+//! each part.
 
 use super::{column::MySqlColumn, query::ROWS_PER_QUERY, query_parts::name_of, whole_row::rows_condition};
 use atone_sql::{

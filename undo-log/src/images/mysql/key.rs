@@ -2,6 +2,10 @@
 //!
 //! The *canonical form* of a key has equal bytes exactly when the server considers two values equal. For a string that takes its
 //! collation *weight*, which the image query selects with `WEIGHT_STRING`. So `'a'` and `'A'` can share one lock.
+//!
+//! A row has several keys, always in this order: its row key, its other unique keys, the keys that foreign keys reference, its
+//! own foreign keys, and the *derived* keys, which are on generated columns or expressions. The weights are selected and consumed
+//! in that order. `Captured` is a row image with all these keys.
 
 use super::column::MySqlColumn;
 use super::derived;
@@ -29,6 +33,7 @@ pub(super) fn weight_count(table: &Table) -> usize {
         matches!(table.columns[part.column].kind, ColumnKind::Char(_) | ColumnKind::Text(_))
     };
     let strings = table.keys().flat_map(|key| &key.parts).filter(is_string).count();
+    // A derived key selects one value for each part, and one text for display.
     strings + table.derived.iter().map(|key| key.parts.len() + 1).sum::<usize>()
 }
 
@@ -108,13 +113,14 @@ pub(super) fn canonical<'w>(
     complete.then(|| Canonical::new(&key.name, &bytes, cut(shown.to_text())))
 }
 
-/// The canonical key of a row with these integer key values, which are stored as written unless the server
-/// warned. None if that is not certain.
+/// The canonical row key for these digits, one string for each key column. An integer column stores plain digits as they are
+/// written, unless the server warns. `None` for any other column or spelling.
 pub fn key_of_numbers(table: &Table, digits: &[String]) -> Option<Canonical> {
     key_without_weights(table, &row_of_numbers(table, digits)?)
 }
 
-/// The referenced values of the same row. None unless they are all part of its key.
+/// The values that foreign keys may reference, for the row whose key has these digits. `None` unless all their columns belong to
+/// the row key.
 pub fn referenced_by_numbers(table: &Table, digits: &[String]) -> Option<Vec<Canonical>> {
     let row = row_of_numbers(table, digits).filter(|_| !table.derived.iter().any(Derived::links))?;
     let known = |key: &Key| key.parts.iter().all(|part| row.0[part.column].is_some());

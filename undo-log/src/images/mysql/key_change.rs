@@ -1,8 +1,13 @@
 //! UPDATE of key columns: predicts each row's new key before the statement, and verifies it afterwards.
 //!
-//! This does not depend on how the server evaluates the assignment. Before the statement no other row has one
-//! of the new keys. Afterwards each has a row, and their number equals the rows written. So these are the
-//! written rows, however they are paired.
+//! After `UPDATE t SET id = id + 100`, the after images cannot be read by the old keys. So the query for the before images also
+//! selects `id + 100` for each row. The proxy then reads the rows at those keys, and `KeyChange::pair` matches them with the old
+//! rows.
+//!
+//! The result is right however the server evaluates the assignment. Before the statement no other row has one of the new keys.
+//! Afterwards each has a row, and their number equals the rows written. So these are the written rows, however they are paired.
+//!
+//! A `Captured` is a row image with its lock keys. A *move* is one row's change from its old key to its new one.
 
 use super::column::MySqlColumn;
 use atone_sql::table::{Captured, ColumnKind, Datum, Row, Table};
@@ -15,7 +20,7 @@ pub enum NewPart {
     Kept,
     /// The same literal in every row.
     Literal(String),
-    /// The n-th of the expressions.
+    /// The image query computes it for each row, by the expression with this index in `KeyChange::expressions`.
     Computed(usize),
 }
 
@@ -26,7 +31,8 @@ pub struct KeyChange {
     pub parts: Vec<NewPart>,
     /// Extra expressions for the image query.
     pub expressions: Vec<String>,
-    /// All assigned values are literals or parameters that find a row only if they are what it stores.
+    /// Every value that is assigned to the key is a literal or parameter, and a lookup by it finds a row only if the column
+    /// stores exactly that value.
     pub plain: bool,
     /// All columns the statement assigns, as indexes.
     pub assigned: BTreeSet<usize>,
@@ -54,8 +60,8 @@ impl KeyChange {
         self.parts.iter().zip(&table.key.parts).map(part).collect()
     }
 
-    /// Pairs old and new rows, ordered so that each key is free when its row moves there. None if the rows at
-    /// the new keys cannot be the captured rows.
+    /// Pairs each old row (`before`, with its `computed` values) with one of the rows `found` at the new keys. The pairs are
+    /// ordered so that each key is free when its row moves there. None if the rows at the new keys cannot be the captured rows.
     pub fn pair(
         &self,
         table: &Table,
@@ -67,7 +73,7 @@ impl KeyChange {
             return None;
         }
 
-        // Index the new rows by their keys.
+        // Index the new rows by their keys. `unread` keeps each of them until it is paired.
         let mut places: HashMap<Vec<Datum>, usize> = HashMap::new();
         let mut unread: Vec<Option<Captured>> = Vec::new();
         for (at, row) in found.into_iter().enumerate() {
@@ -101,7 +107,7 @@ impl KeyChange {
         in_order(pairs)
     }
 
-    /// The values of the new key. An empty one stands for a literal.
+    /// The predicted values of a row's new key. A part that gets a literal is left empty, since it is the same in all rows.
     fn values<'v>(&self, table: &Table, row: &'v Row, computed: &'v Computed) -> Option<Vec<&'v [u8]>> {
         let part = |(part, key): (&NewPart, &atone_sql::table::KeyPart)| match part {
             NewPart::Kept => row.0[key.column].as_deref(),
@@ -121,7 +127,8 @@ impl KeyChange {
         spelled.map(Datum::from).collect()
     }
 
-    /// The unassigned columns, except temporal ones, which may update automatically.
+    /// The values that the UPDATE cannot have changed, by which an old and a new row are matched. Those are the unassigned
+    /// columns, except temporal ones, which may update automatically.
     fn elsewhere(&self, table: &Table, row: &Captured) -> Vec<Option<Datum>> {
         let timed =
             |at: usize| matches!(table.columns[at].kind, ColumnKind::Temporal | ColumnKind::Timestamp);
@@ -135,7 +142,7 @@ fn old<'r>(table: &Table, row: &'r Row) -> Vec<&'r [u8]> {
     table.key_values(row)
 }
 
-/// Normalizes values that have several text forms.
+/// Normalizes values that have several text forms, by dropping the trailing zeros of a fraction and a time of midnight.
 fn plain(kind: &ColumnKind, value: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(value);
     let fraction = |text: &str| text.trim_end_matches('0').trim_end_matches('.').to_owned();
@@ -151,6 +158,8 @@ fn plain(kind: &ColumnKind, value: &[u8]) -> Vec<u8> {
 
 /// Orders moves so that each key is vacated before it is reused. None for a cycle, which a server that checks
 /// keys row by row cannot produce.
+///
+/// For example, `id = id + 1` moves 1 to 2 and 2 to 3. The move from 2 to 3 must come first.
 fn in_order(pairs: Vec<(Captured, Captured)>) -> Option<Vec<(Captured, Captured)>> {
     // `next` has, for each move, the move that vacates its new key.
     let from: HashMap<Datum, usize> =

@@ -8,7 +8,8 @@ use compact_str::CompactString;
 /// The most characters of a key that are displayed.
 pub(super) const SHOWN_LIMIT: usize = 120;
 
-/// Appends a column to a key's bytes. `across` means that it is compared across a foreign key.
+/// Appends one column to a key's bytes: a code for its kind, a length, and the bytes by which the server compares it
+/// (`compared`). `across` means that it is compared across a foreign key, whose two sides may have different types.
 #[inline(always)]
 pub(crate) fn push_part(bytes: &mut KeyBytes, kind: &ColumnKind, compared: &[u8], across: bool) {
     // -0 and 0 are one key.
@@ -37,7 +38,7 @@ pub(super) fn cut(mut shown: CompactString) -> CompactString {
     shown
 }
 
-/// Strips leading zeros.
+/// Strips leading zeros, but keeps one where no other digit follows, as in `0` or `0.5`.
 fn without_zeros(digits: &[u8]) -> &[u8] {
     let zeros = digits.iter().take_while(|b| **b == b'0').count();
     let counts = |at: usize| digits.get(at).is_some_and(u8::is_ascii_digit);

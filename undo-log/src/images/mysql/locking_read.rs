@@ -2,6 +2,17 @@
 //! those rows.
 //!
 //! The first query locks the rows, so that the proxy can check their global locks. The client gets only the result of the second.
+//!
+//! For example, `SELECT * FROM job WHERE state = 'new' LIMIT 1 FOR UPDATE` first selects only the key, say 7. The second query is
+//! then `SELECT * FROM job WHERE (job.id IN (7)) … FOR UPDATE`, which cannot return a row that was not checked.
+//!
+//! `Locking` is the read's analysis, with the byte ranges of its clauses. These of its fields drive the code here:
+//!
+//! * `single`: the read has one table.
+//! * `outer`: it has an outer join, so a result row may lack the row of a table.
+//! * `by_matches`: it is a join whose rows can be found again only by the keys of all tables together.
+//! * `skips`: it has SKIP LOCKED.
+//! * `nested`: the analysis describes a derived table within a larger read, which may lock further tables.
 
 use super::{
     Literal, key,
@@ -46,9 +57,9 @@ pub fn added_columns(table: &Table) -> String {
 }
 
 impl LockingRead<'_> {
-    /// The query for the keys of the locked rows, one per result row, and in the same order if there is a
-    /// LIMIT. It excludes the rows in `passed`, which is empty or has one list per table. None if a key value
-    /// is damaged.
+    /// The query for the keys of the locked rows, one per result row, and in the same order if there is a LIMIT. It excludes the
+    /// rows in `passed`, which are the undecided rows that a read with SKIP LOCKED must pass over. That is empty, or has one list
+    /// per table. None if a key value is damaged.
     pub fn keys(&self, passed: &[Vec<&Captured>]) -> Option<String> {
         let keys_of = |tables: Range<usize>| -> Vec<String> {
             tables.flat_map(|at| image_of(self.tables[at], &|column| self.column(at, column))).collect()
@@ -56,6 +67,7 @@ impl LockingRead<'_> {
         // Aliases keep ORDER BY from confusing the columns of different tables.
         let list = keys_of(0..self.inner_tables()).into_iter().enumerate();
         let list: Vec<String> = list.map(|(at, key)| format!("{key} AS `atone {at}`")).collect();
+        // The outer read locks tables too, so the query keeps the whole statement, without the outer ORDER BY.
         if let Some(nested) = self.locking.nested.as_ref().filter(|nested| nested.tables < self.tables.len())
         {
             // The derived table passes its keys out as extra columns.
@@ -81,6 +93,7 @@ impl LockingRead<'_> {
                 None => conditions.push(others),
             }
         }
+        // The order matters only if a LIMIT chooses rows by it.
         let order = self.locking.order.as_ref().filter(|_| self.locking.limit.is_some());
         let behind = order.map(|order| self.by_columns(order)).into_iter().chain([self
             .locking
@@ -155,7 +168,8 @@ impl LockingRead<'_> {
         )
     }
 
-    /// The SQL from `start` on, with edits in its FROM and with these conditions as its WHERE.
+    /// The read's SQL from the offset `start` on, with edits in its FROM and with these conditions as its WHERE. `behind` are the
+    /// clauses between that and the locking clause.
     fn text(
         &self,
         start: usize,
@@ -182,7 +196,7 @@ impl LockingRead<'_> {
         text
     }
 
-    /// An ON with one more condition.
+    /// The edit that adds a condition to the ON clause with this range.
     fn joined_if(&self, on: &Range<usize>, more: &str) -> (Range<usize>, String) {
         (on.clone(), format!(" ({}) AND ({more})", self.part(on.clone())))
     }

@@ -2,6 +2,13 @@
 //!
 //! A *probe* reads the existing rows that have one of an INSERT's unique values. An upsert or REPLACE will change those rows, so
 //! the probe gives their before images.
+//!
+//! The INSERT's expressions are evaluated first, and converted as their columns would store them (`stored_value`). A value that
+//! would differ in a second evaluation, such as `NOW()`, is then written into the statement as a literal (`Place`,
+//! `with_values`).
+//!
+//! A *value* of a key is a list of SQL literals, one for each of its columns. A `Derived` is an index on generated columns or
+//! expressions.
 
 use super::column::MySqlColumn;
 use super::column::cast_type;
@@ -18,7 +25,7 @@ use atone_sql::{
 };
 use std::ops::Range;
 
-/// The image of the value that a column would store for this expression. None if the conversion is not modelled.
+/// SQL that gives the image of the value that a column would store for this expression. None if the conversion is not modelled.
 pub fn stored_value(table: &Table, column: usize, expression: &str) -> Option<String> {
     let (kind, storage) = (&table.columns[column].kind, table.storage(column));
     // The newlines end trailing comments.
@@ -56,8 +63,8 @@ fn is_plain_integer(literal: &str) -> bool {
     literal.parse::<i128>().is_ok_and(|number| itoa::Buffer::new().format(number) == literal)
 }
 
-/// The number that an ENUM stores for a label or a number. None for a SET, or if another session might lex
-/// the labels differently.
+/// SQL for the number that an ENUM stores for a label or a number. None for a SET, or if another session might lex the labels
+/// differently.
 fn number_of_label(value: &str, full_type: &str) -> Option<String> {
     let labels = full_type.strip_prefix("enum(")?.strip_suffix(')')?;
     if !labels.is_ascii() || labels.contains('\\') {
@@ -105,8 +112,11 @@ impl Place {
     /// has none.
     pub fn of_omitted(write: &Write, column: &str, row_end: Option<usize>) -> Option<Self> {
         match (&write.rows.span, write.rows.columns_end) {
+            // `INSERT … SET a = 1` gets another assignment.
             (None, _) => Some(Self::Added(row_end?, format!(", {} = ", identifier(column)))),
+            // `INSERT … (a) VALUES (1)` gets another value, and `with_values` extends the column list.
             (Some(_), Some(_)) => Some(Self::Added(row_end?, ", ".into())),
+            // Without a column list, there is no place for it.
             (Some(_), None) => None,
         }
     }
@@ -136,9 +146,9 @@ pub fn with_values(
     text + &splice(sql, at..sql.len(), write, params)
 }
 
-/// Reads the rows that have one of these values of a unique key. An extra column has a digit for each value, which
-/// is 1 if the row has it.
-/// `generated` are the table's generated columns, each with its expression.
+/// The query for the rows that have one of these values of a unique key. An extra column has a digit for each value, which is 1
+/// if the row has it: `010` means the second of three values. `generated` are the table's generated columns, each with its
+/// expression.
 pub fn probe(table: &Table, generated: &[(String, String)], key: &Key, values: &[Vec<String>]) -> String {
     let computed = table.derived.iter().find(|index| !index.links() && index.name == *key.name);
     let condition = |values: &[Vec<String>]| {
@@ -162,7 +172,7 @@ pub fn probe(table: &Table, generated: &[(String, String)], key: &Key, values: &
     )
 }
 
-/// What the spelling of a key's value says about the rows that have it.
+/// Whether the proxy can tell that a row has a key's value by comparing the text of their literals, without the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Spelling {
     /// A row has the value exactly if its image is spelled alike. That holds for integers.
@@ -214,7 +224,8 @@ fn has_prefixes(table: &Table, key: &Key, value: &[String]) -> String {
         );
         let Some(length) = part.prefix else { return whole };
         let column = &table.columns[part.column];
-        // The signs have the column's character set, because strings of different collations cannot be joined.
+        // The wildcard and escape characters get the column's character set, because strings of different collations cannot be
+        // joined.
         let sign = |text: &str| column.kind.literal(text.as_bytes()).unwrap_or_default();
 
         // A longer value conflicts with every row that begins with its prefix. The wildcards in that are escaped for LIKE.
@@ -250,6 +261,8 @@ fn has_computed_value(
         names.join(", "),
         name_of(table)
     );
+    // Add the generated columns that the index needs. Each part of the index is then compared between the table's row and the new
+    // one.
     for (name, expression) in generated.iter().filter(|(name, _)| index.from.contains(&name.to_lowercase())) {
         row = format!("(SELECT v.*, {expression} AS {} FROM {row}) v", identifier(name));
     }
@@ -259,7 +272,8 @@ fn has_computed_value(
     .join(" AND ")
 }
 
-/// Reads rows in the order of the AUTO_INCREMENT column, from this number on. It skips other sessions' new rows.
+/// The query that locks and reads rows in the order of the AUTO_INCREMENT column, from the number `first` on. It skips other
+/// sessions' new rows, which are still locked.
 pub fn numbered_from(
     table: &Table,
     column: usize,

@@ -1,10 +1,12 @@
-//! Decides whether the form of a literal proves what a column stores for it.
+//! Decides whether the form of a literal proves what a column stores for it. If it does, the proxy knows the after image of an
+//! inserted value without reading the row back.
 //!
 //! [`super::probe::stored_value`] has the server evaluate a value with CAST. An INSERT converts by other rules, and often gives
 //! no warning: a short VARCHAR rounds a double, and a UUID column changes the case. The forms in this module are those for which
 //! both agree, provided that the INSERT gives no warning. The image of any other value must be read from the table.
 //!
-//! These forms are proof:
+//! The table lists the forms that count as proof. In the code, `Storage` says how a column pads or rounds, and the kinds
+//! `Ordinal`, `Labels` and `Name` are BIT, ENUM or SET, and UUID or INET.
 //!
 //! | column | value |
 //! |---|---|
@@ -132,6 +134,8 @@ pub fn names_stored_key(table: &Table, column: usize, literal: &str, mode: SqlMo
         let digits = literal.rsplit_once('.').map_or("", |(_, digits)| digits);
         digits.trim_end_matches(['0', '\'']).len()
     };
+    // A literal that the column rounds or expands, such as `1.5` for an integer or `24` for a YEAR, differs from the stored
+    // value.
     let is_rounded = match (&table.columns[column].kind, table.storage(column)) {
         (_, Storage::Scaled(_, digits) | Storage::Moment(_, digits)) => fraction() > digits.into(),
         (ColumnKind::Number, Storage::Year) => literal.len() != "2024".len(),
@@ -147,7 +151,8 @@ pub fn default_proves(table: &Table, column: usize, sql: &str, mode: SqlMode) ->
         (_, Form::Null) => true,
         // The catalog reports a TIMESTAMP in the service account's time zone, and may cut bytes off at a zero.
         (ColumnKind::Timestamp, _) | (ColumnKind::Binary, Form::Bits) => false,
-        // It has a question mark or a hexadecimal number for what utf8mb3 lacks, and the session may use another character set.
+        // The catalog has a question mark or a hexadecimal number for what utf8mb3 lacks, and the session may use another
+        // character set.
         (_, Form::String(content)) => {
             content.is_ascii() && !content.contains(&b'?') && !content.starts_with(b"0x")
         }

@@ -2,6 +2,13 @@
 //!
 //! The statement's text gives a key only if it has a plain value for each of the key's columns. It does not give an index on
 //! `lower(email)` or on a generated column, a key such as `CURRENT_DATE`, or a key of which an UPDATE assigns one part.
+//!
+//! The proxy wants those keys in advance, to wait for their global locks before the write takes its row locks. The query has two
+//! layers. The inner one (`values_query`) evaluates the client's expressions. The outer one (`wrapping`) gives the values their
+//! columns' types, computes the generated columns, and selects the result as a row image with its collation weights.
+//!
+//! A `RestrictedQuery` is client SQL that was checked and rewritten so that the service account may run it. A `Derived` that is
+//! `Locked::WithRow` is a unique index on generated columns or expressions.
 
 use super::derived;
 use super::{
@@ -31,13 +38,13 @@ pub struct ProposedKeys {
     table: Table,
     /// The values of those columns. This part has the client's text, and reads the table only for an UPDATE or `INSERT … SELECT`.
     pub rows: RestrictedQuery,
-    /// The text before and after it.
+    /// The text of the outer layer, before and after `rows`.
     around: [String; 2],
 }
 
 impl ProposedKeys {
-    /// `generated` are the table's generated columns in their order, each with its expression. `None` if the statement's text
-    /// gives all keys that it may change, or if its values cannot be evaluated twice.
+    /// Builds the query for a write to the table `whole`. `generated` are its generated columns in their order, each with its
+    /// expression. `None` if the statement's text gives all keys that it may change, or if its values cannot be evaluated twice.
     pub fn of(
         sql: &str,
         mode: SqlMode,
@@ -45,7 +52,7 @@ impl ProposedKeys {
         whole: &Table,
         generated: &[(String, String)],
     ) -> Option<Self> {
-        // Decide whether the server is needed.
+        // Decide whether the server is needed. An *input* is a column from which a derived unique index is computed.
         let derived =
             Vec::from_iter(whole.derived.iter().filter(|index| index.locked == Locked::WithRow).cloned());
         let is_input = |name: &str| derived.iter().any(|index| index.from.contains(&name.to_lowercase()));
@@ -97,7 +104,8 @@ impl ProposedKeys {
     }
 }
 
-/// Whether an INSERT gives a unique key an expression that only the server can evaluate. A key with a generated number is new.
+/// Whether an INSERT gives a unique key an expression that only the server can evaluate. A key with an AUTO_INCREMENT column is
+/// ignored, since its generated number is new.
 fn computes_key(sql: &str, mode: SqlMode, write: &Write, table: &Table) -> bool {
     let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
     let keys = table.unique_keys();
@@ -150,7 +158,7 @@ fn values_query(sql: &str, mode: SqlMode, write: &Write, table: &Table) -> Optio
         return Some(format!("SELECT {values} FROM {} {tail}", text_of(write.target.clone())));
     }
 
-    // The number of a new row is not known yet.
+    // An INSERT selects its given values, and the defaults of the other columns. The AUTO_INCREMENT number is not known yet.
     let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
     let place_of = |column: usize| {
         names
@@ -159,7 +167,7 @@ fn values_query(sql: &str, mode: SqlMode, write: &Write, table: &Table) -> Optio
             .filter(|_| table.auto_increment != Some(column))
     };
     if let Some(source) = write.rows.query.clone() {
-        // The union names the columns.
+        // The query's columns may have any names. An empty first operand of a union names them `s0`, `s1` and so on.
         let aliases = Vec::from_iter((0..names.len()).map(|at| format!("NULL AS s{at}"))).join(", ");
         let values = list(&|column| place_of(column).map_or_else(|| default(column), |at| format!("s{at}")));
         return Some(format!(
@@ -182,6 +190,7 @@ fn values_query(sql: &str, mode: SqlMode, write: &Write, table: &Table) -> Optio
 /// and selects the image.
 fn wrapping(table: &Table, generated: &[&(String, String)]) -> [String; 2] {
     let stored = Vec::from_iter(table.columns.iter().map(|column| identifier(&column.name)));
+    // `IF(FALSE, t.column, value)` always yields the value, but with the column's type and collation. `t` has no rows.
     let mut typed = Vec::from_iter(
         stored.iter().enumerate().map(|(at, name)| format!("IF(FALSE, t.{name}, v.c{at}) AS {name}")),
     );

@@ -4,6 +4,9 @@
 //!
 //! An *image query* is a SELECT that reads rows exactly as they are stored, usually with FOR UPDATE. After the columns it returns
 //! the collation weights of string keys, from which the lock keys are made. A write's *tail* is its WHERE, ORDER BY and LIMIT.
+//!
+//! `Write` is the analysed statement, and `splice` copies a part of it with the literals in `params` in place of its parameters.
+//! `ALL_ROWS` is the largest possible LIMIT. A value is *damaged* if its bytes are not valid for its column's type.
 
 use super::column::MySqlColumn;
 use super::query_parts::{ALL_ROWS, condition_by, literals, name_of, splice};
@@ -219,7 +222,8 @@ fn by_keys(table: &Table, list: &str, keys: &[Vec<String>]) -> String {
     .concat()
 }
 
-/// Whether these key literals spell exactly the row's own key. They may name the row although they do not.
+/// Whether these key literals spell exactly the row's own key. `false` proves nothing: under a collation, `'A'` may still name
+/// the row `'a'`.
 pub fn is_named_by(table: &Table, row: &Row, key: &[String]) -> bool {
     let spells = |(part, literal): (&KeyPart, &String)| {
         let (kind, Some(value)) = (&table.columns[part.column].kind, &row.0[part.column]) else {
@@ -236,8 +240,8 @@ pub fn is_named_by(table: &Table, row: &Row, key: &[String]) -> bool {
     key.len() == table.key.parts.len() && table.key.parts.iter().zip(key).all(spells)
 }
 
-/// Locks the rows with these keys with SKIP LOCKED, and reads no data. `created` is the output of SHOW CREATE TABLE. None if
-/// a key value is damaged.
+/// The queries that lock the rows with these keys with SKIP LOCKED, and read no data. `created` is the output of SHOW CREATE
+/// TABLE. None if a key value is damaged.
 ///
 /// It locks their entries in the other indexes too. A read through such an index would keep its lock on the entry of a
 /// row that it skips, and so hold up the row's undo.
@@ -246,6 +250,7 @@ pub fn hold_rows(table: &Table, created: &str, keys: &[Vec<Datum>], exclusive: b
         return None;
     }
     let (name, lock) = (name_of(table), if exclusive { "FOR UPDATE" } else { SHARED });
+    // One query locks the rows themselves. Each other index gets a query that joins each row to its own entry there.
     let mut joins = vec![String::new()];
     for (index, columns) in created.lines().filter_map(secondary_index) {
         let own = table.key.parts.iter().map(|part| identifier(&table.columns[part.column].name));
@@ -268,6 +273,7 @@ pub fn hold_rows(table: &Table, created: &str, keys: &[Vec<Datum>], exclusive: b
 /// The quoted name and columns of the index that a line of SHOW CREATE TABLE defines, if rows can be looked up in it.
 fn secondary_index(line: &str) -> Option<(String, Vec<String>)> {
     let definition = line.strip_prefix("  KEY ").or_else(|| line.strip_prefix("  UNIQUE KEY "))?;
+    // `((` and `,(` begin an expression in the index.
     let is_usable =
         !["((", ",(", "INVISIBLE", " IGNORED", "USING HASH"].iter().any(|mark| line.contains(mark));
     let all = tokens(definition.as_bytes(), SqlMode::default()).ok().filter(|_| is_usable)?;

@@ -76,6 +76,7 @@ pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec
     // each other, and fails unless they have the same collation. It does not do that for `<=>`, or for an IN of several values.
     let needs_null_safe =
         |part: &KeyPart| !qualifier.is_empty() && table.columns[part.column].kind.is_mysql_text();
+    // A key of one column uses IN. A TIMESTAMP needs a second comparison for each value, so it takes the form below.
     if let [part] = &by.parts[..]
         && table.columns[part.column].kind != ColumnKind::Timestamp
         && !(keys.len() == 1 && needs_null_safe(part))
@@ -115,10 +116,11 @@ pub(super) fn filled(literal: &str, storage: Storage) -> Cow<'_, str> {
     };
     let cast = || format!("CAST({literal} AS {})", cast_type(storage).unwrap_or_default()).into();
     match storage {
+        // A fraction after 59 seconds may round up into the next day.
         Storage::Moment(Moment::Day, _) if literal.contains("59.") => stored_date(literal).into(),
         Storage::Moment(Moment::Day, _) if literal.contains(':') => cast(),
         Storage::Scaled(_, digits) | Storage::Moment(_, digits) if fraction() > digits.into() => cast(),
-        // Already full width, as in images.
+        // `x'…'` with two digits for each byte already has the full width, as in images.
         Storage::Filled(n) if literal.starts_with("x'") && literal.len() == 2 * n as usize + 3 => {
             literal.into()
         }

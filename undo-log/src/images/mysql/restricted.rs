@@ -1,7 +1,8 @@
 //! Writes a query with a client's condition anew, token by token, so that the service account can run it.
 //!
-//! The result has only listed keywords and functions, quoted names that are never called, operators, numbers and strings
-//! without escapes. It has no comment, variable, locking clause or second statement, and lexes alike in every `sql_mode`.
+//! The result has only the keywords and functions of `RESERVED`, `KEYWORDS` and `FUNCTIONS`, the server's further `Builtins`,
+//! quoted names that are never called, operators, numbers and strings without escapes. It has no comment, variable, locking
+//! clause or second statement, and lexes alike in every `sql_mode`.
 //!
 //! The service account has more rights than the client, so it must not run the client's text as it is. A *numbered marker*, such
 //! as `?0`, stands for one of the statement's values (`super::fragments`).
@@ -69,6 +70,7 @@ pub(super) fn restricted_literal(literal: &str, is_introduced: bool, mode: SqlMo
     if is_number || literal == "NULL" || string.is_some_and(|string| string.bytes().all(is_plain)) {
         return Some(Cow::Borrowed(literal));
     }
+    // Put a stand-in for the character set before the literal, so that it does not get a second one, and remove that again.
     let introducer = if is_introduced { "_binary " } else { "" };
     let rewritten = restricted(&format!("{introducer}{literal}"), mode, Builtins::Common)?;
     Some(Cow::Owned(rewritten.strip_prefix(introducer)?.to_owned()))
@@ -104,7 +106,7 @@ fn rewrite(
             |list: &str| !qualified && list.split_ascii_whitespace().any(|word| token.is_word(sql, word));
         let text = std::str::from_utf8(token.text(sql)).ok()?;
 
-        // Copy a listed word, quote every other name, and encode each string again. Any other token ends it.
+        // Copy a listed word, quote every other name, and encode each string again. Any other token refuses the whole text.
         match token.kind {
             Kind::Word if listed(RESERVED) || listed(if called { FUNCTIONS } else { KEYWORDS }) => {
                 out += text
@@ -127,7 +129,8 @@ fn rewrite(
                 return None;
             }
         }
-        // With a space before its parenthesis, a built-in function's name could mean a stored function.
+        // Tokens are separated by spaces, except within an operator such as `<=` or `->`, and before the parenthesis of a call.
+        // With a space there, a built-in function's name could mean a stored function.
         let joined = token.kind == Kind::Word && called
             || is(Some(token), b"<=>!") && is(next, b"=>")
             || is(Some(token), b"-") && is(next, b">");

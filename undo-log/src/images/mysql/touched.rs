@@ -2,6 +2,10 @@
 //!
 //! A local transaction must not commit such a change, because the undo would overwrite it or fail. The proxy uses these queries
 //! where it could not capture the transaction's own rows.
+//!
+//! An undo record lists its `tables`, each as a `Shape` with the columns of that time, and its `rows`, each as a `RowEntry` with
+//! its key and after image. Its `changes` have the before image of each step. A value is *damaged* if its bytes are not valid for
+//! its column's type.
 
 use super::column::MySqlColumn;
 use super::{
@@ -25,12 +29,12 @@ pub struct History<'r> {
     pub shape: &'r Shape,
     /// Its key and last state.
     pub entry: &'r RowEntry,
-    /// In order. `None`: it did not exist.
+    /// Its images, from the first before image to the after image. `None`: the row did not exist at that point.
     pub states: Vec<Option<&'r Row>>,
 }
 
 impl<'r> History<'r> {
-    /// The history of each row of a record.
+    /// The history of each row of a record. `None` if the record has an index that is out of range.
     pub fn all(record: &'r UndoRecord) -> Option<Vec<Self>> {
         let empty = |entry: &'r RowEntry| {
             Some(Self { shape: record.tables.get(entry.table as usize)?, entry, states: Vec::new() })
@@ -38,6 +42,7 @@ impl<'r> History<'r> {
         let mut all: Vec<Self> = record.rows.iter().map(empty).collect::<Option<_>>()?;
         for change in &record.changes {
             all.get_mut(change.row as usize)?.states.push(change.before.as_ref());
+            // An UPDATE of the key continues under another entry, whose key was free until then.
             if let Some(to) = change.moved_to {
                 all.get_mut(to as usize)?.states.push(None);
             }
@@ -57,11 +62,13 @@ impl<'r> History<'r> {
                 .collect()
         };
         let mut values: Vec<_> = self.states.iter().map(|state| value((*state)?)).collect();
+        // If all states have the same value, nothing has appeared or disappeared.
         values.dedup();
         Some(if values.len() > 1 { values.into_iter().flatten().collect() } else { Vec::new() })
     }
 
-    /// Whether the undo may need a value of these columns back that the row has lost.
+    /// Whether the row once had a value in these columns that it no longer has, so that the undo may need that value back. It is
+    /// also true if the images lack one of the columns.
     pub fn frees(&self, columns: &[&str]) -> bool {
         let Some(places) = self.places(columns) else { return true };
         let stays = |was: &Row, is: &Row| places.iter().all(|at| was.0.get(*at) == is.0.get(*at));
@@ -77,12 +84,14 @@ impl<'r> History<'r> {
     }
 }
 
-/// The values of a row key, from its canonical and its displayed form. None if those do not preserve them.
+/// Recovers the values of a row key from the two forms that a lock has: its `canonical` bytes, and its text for display
+/// (`shown`). `None` if those do not preserve the values.
 pub fn key_values(table: &Table, mut canonical: &[u8], shown: &str) -> Option<Vec<Datum>> {
     let parts = &table.key.parts;
     let shown: Vec<&str> = if parts.len() == 1 { vec![shown] } else { shown.split(", ").collect() };
     let mut values = Vec::new();
     for (at, part) in parts.iter().enumerate() {
+        // A part is a byte for its kind, a length of four bytes, and its value.
         let ([_, length @ ..], rest) = canonical.split_first_chunk::<5>()?;
         let (value, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
         canonical = rest;
@@ -100,8 +109,8 @@ pub fn key_values(table: &Table, mut canonical: &[u8], shown: &str) -> Option<Ve
     canonical.is_empty().then_some(values)
 }
 
-/// The write, whose subquery with SKIP LOCKED excludes the rows with these keys. Its parameters become literals. None unless
-/// that subquery reads just this table. `schema` is the session's default.
+/// Rewrites a write that has a subquery with SKIP LOCKED, so that the subquery also skips the rows with these keys. Its
+/// parameters become literals. None unless that subquery reads just this table. `schema` is the session's default.
 pub fn excluding(
     sql: &str,
     mode: SqlMode,
@@ -140,8 +149,8 @@ pub fn rows_with(table: &Table, columns: &[&str], values: &[Vec<String>]) -> Vec
     values.chunks(ROWS_PER_QUERY).map(query).collect()
 }
 
-/// Queries that return those of `rows` that can be locked through this key at once, and the rows that they try. Rows with a
-/// NULL in the key are not tried.
+/// Returns queries that select those of `rows` that can be locked through this key without a wait, and the list of rows that
+/// those queries try. Rows with a NULL in the key are not tried.
 pub fn lockable<'r>(
     table: &Table,
     key: &Key,
@@ -162,8 +171,9 @@ pub fn lockable<'r>(
     (values.chunks(ROWS_PER_QUERY).map(query).collect(), tried)
 }
 
-/// Queries for a client's session. Each fails at once if another transaction has the row with that key locked
-/// exclusively. A last one clears their errors, which MariaDB would keep. None if a key is damaged.
+/// Queries by which a client's session tells its own row locks from those of others. There is one for each key, and it fails at
+/// once if another transaction has the row with that key locked exclusively. A last one clears their errors, which MariaDB would
+/// keep. None if a key is damaged.
 pub fn ownership_tests(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<String>> {
     // On MariaDB either setting would turn the test into a rollback of the transaction.
     const NO_SNAPSHOT: &str = "/*M!110402 SET STATEMENT innodb_snapshot_isolation = OFF FOR */";

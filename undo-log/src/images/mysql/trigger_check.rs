@@ -1,6 +1,9 @@
 //! The queries that ask the server whether a trigger would change a stored row, if an undo wrote that row again.
 //!
 //! The table gets the alias `NEW`. The trigger's expressions then read its columns with their own types and collations.
+//!
+//! For example, a BEFORE trigger has `SET NEW.code = UPPER(NEW.code)`. An undo cannot restore a row that holds `'abc'`, since the
+//! trigger would store `'ABC'`. A `NewAssignment` is one such `SET NEW.column = value`, with the condition under which it runs.
 
 use super::column::MySqlColumn;
 use super::column::cast_type;

@@ -25,7 +25,7 @@ pub(crate) fn is_row(table: &Table, qualifier: &str, row: &Row) -> Option<String
     let mut conditions = Vec::new();
     for (column, value) in table.columns.iter().zip(&row.0) {
         let name = format!("{qualifier}{}", identifier(&column.name));
-        // This one lets the server use an index.
+        // The plain equality lets the server use an index. The comparison of the images, below, makes the match exact.
         if let Some(value) = value.as_ref().filter(|_| is_searchable(&column.kind)) {
             conditions.push(format!("{name} = {}", column.kind.literal(value)?));
             // Equal numbers have equal images. In a second condition MySQL would replace the column by the literal, which lacks
@@ -68,7 +68,8 @@ impl Scope {
         is_searchable(kind) || matches!(kind, ColumnKind::Char(_) | ColumnKind::Timestamp)
     }
 
-    /// A scope that contains these rows, whatever the `open` columns hold. None if a value is damaged.
+    /// A scope that contains these rows. The columns for which `open` is true are not restricted, so it still contains them after
+    /// a write to those. None if a value is damaged.
     pub fn around<'r>(
         table: &Table,
         rows: impl IntoIterator<Item = &'r Row>,
@@ -107,6 +108,7 @@ impl Scope {
 
     /// The condition that a row is in the scope.
     pub(crate) fn condition(&self, table: &Table) -> String {
+        // Each column adds `AND (c IN (…) OR c IS NULL)`, with only the parts that it needs.
         let mut query = "TRUE".to_owned();
         query.reserve(48 * self.0.len());
         for (column, values) in &self.0 {

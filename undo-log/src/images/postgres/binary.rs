@@ -42,7 +42,7 @@ pub fn record_values(bytes: &[u8]) -> Option<Vec<Option<Vec<u8>>>> {
     Some(record(bytes)?.into_iter().map(|(_, v)| v.map(<[u8]>::to_vec)).collect())
 }
 
-/// Where the values of a type have arrays.
+/// Where the values of a type contain arrays. An image needs that to normalize them (see `normalize`).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Nesting {
     /// Nowhere.

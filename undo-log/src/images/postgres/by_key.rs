@@ -9,7 +9,7 @@ use atone_sql::{
     table::{ColumnKind, Table},
 };
 
-/// The query that reads rows by key: `keys` of them. Its parameters are one array for each column of the key if
+/// The query that reads rows by key. `keys` is the number of keys. Its parameters are one array for each column of the key if
 /// [`key_array_types`] has types for those, and otherwise each key's values in turn.
 ///
 /// Its columns are the table or partition of the row, and the row in binary form.
@@ -27,7 +27,7 @@ pub fn hold_rows(table: &Table, keys: usize, strength: &str) -> String {
     format!("SELECT {} FOR {strength} SKIP LOCKED", rows_by_key(0, table, keys))
 }
 
-/// `FROM … WHERE …` for this many keys, whose parameters follow the one with this number.
+/// `FROM … WHERE …` for this many `keys`. `number` is the count of the parameters before theirs.
 fn rows_by_key(mut number: usize, table: &Table, keys: usize) -> String {
     if key_array_types(table, keys).is_some() {
         return format!("FROM {} t WHERE {}", target(table), is_in_arrays(table, number));

@@ -6,7 +6,12 @@
 //! ) u WHERE (("atone 0") IN (VALUES ($2::int4))) IS NOT TRUE
 //! ```
 //!
-//! The filter stands outside the UNION, and the images have `OFFSET 0`. Otherwise a join with it would scan the whole table.
+//! Committed rows are the table's rows, with those of undecided transactions replaced by their before images. In the example,
+//! `$2` is the key of an undecided row, and `$1` is its old `due`. The filter removes the table's own version of that row. The
+//! image has NULL in place of its key, and so passes.
+//!
+//! The filter stands outside the UNION, and the images have `OFFSET 0`. Otherwise a join with this query would scan the whole
+//! table.
 
 use crate::images::committed::OldRow;
 use atone_sql::{
@@ -42,7 +47,8 @@ pub fn committed_rows(
         return None;
     }
 
-    // The old rows have no key in the further columns, so they pass the filter.
+    // Collect the key of each undecided row, and its image if it has one. An image has NULL in the added key columns, so that it
+    // passes the filter.
     let mut keys = Vec::new();
     let mut images = Vec::new();
     for row in rows {

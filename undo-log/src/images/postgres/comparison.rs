@@ -3,6 +3,9 @@
 //!
 //! Sources: the types' send and comparison functions in PostgreSQL's source (`interval_cmp_value`,
 //! `btarraycmp`, `range_cmp`, `multirange_cmp`, `btrecordcmp`, `compareJsonbContainers`).
+//!
+//! A lock key is made of these bytes, so that the `numeric` values 1.0 and 1.00 share one lock. The input is a value in
+//! PostgreSQL's binary format.
 
 use super::binary::{float, numeric, record};
 
@@ -39,8 +42,8 @@ pub enum Form {
 }
 
 impl Form {
-    /// The form of a built-in base type. None if equal values may differ in an unknown way. `image` means
-    /// that the server reports bytewise equality.
+    /// The form of a built-in base type. None if equal values may differ in an unknown way. `image` says that the server reports
+    /// equal values of this type to have equal bytes.
     pub fn of_base(oid: u32, image: bool) -> Option<Self> {
         match oid {
             // The OIDs of `numeric`, of `real` and `double precision`, of `character`, of `interval` and of `jsonb`.
@@ -85,6 +88,7 @@ impl Form {
                 return Some(value[..value.len() - padding].to_vec());
             }
             Self::Interval => {
+                // An interval is microseconds, days and months. Reduce it to microseconds.
                 let time = i128::from(i64::from_be_bytes(rest.take(8)?.try_into().ok()?));
                 let (days, months) = (i128::from(rest.int()?), i128::from(rest.int()?));
                 out.extend((time + (days + months * 30) * 86_400_000_000).to_be_bytes());
@@ -95,6 +99,7 @@ impl Form {
                 // Skip the has-nulls flag, which may be set without any NULL, and the element type.
                 rest.take(8)?;
                 out.extend(dimensions.to_be_bytes());
+                // Each dimension has a length and a lower bound.
                 for _ in 0..dimensions {
                     out.extend(rest.take(8)?);
                 }
@@ -103,6 +108,7 @@ impl Form {
                 }
             }
             Self::Range(bound) => {
+                // A byte of flags comes before the bounds.
                 out.extend(rest.take(1)?);
                 while !rest.0.is_empty() {
                     rest.element(bound, depth, &mut out)?;
@@ -110,6 +116,7 @@ impl Form {
             }
             Self::Multirange(bound) => {
                 let range = Self::Range(bound.clone());
+                // The number of ranges comes first.
                 out.extend(rest.take(4)?);
                 while !rest.0.is_empty() {
                     rest.element(&range, depth, &mut out)?;
@@ -143,6 +150,7 @@ fn add(form: &Form, value: Option<&[u8]>, depth: usize, out: &mut Vec<u8>) -> Op
     Some(())
 }
 
+/// The bytes of a value that have not been read yet.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -166,6 +174,7 @@ impl<'a> Reader<'a> {
 
 /// The jsonb text, whose object keys are already ordered, without trailing zeros in fractions.
 fn json(value: &[u8]) -> Option<Vec<u8>> {
+    // The binary form is the version byte 1, and then the text.
     let (1, text) = value.split_first().map(|(version, text)| (*version, text))? else { return None };
     let mut out = Vec::with_capacity(text.len());
     let (mut at, mut quoted) = (0, false);

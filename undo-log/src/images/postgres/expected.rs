@@ -5,6 +5,18 @@
 //! query reads the keys.
 //!
 //! The analysis is made once for a statement's template. A *run* is one execution, whose values fill the template's *markers*.
+//!
+//! There are three ways to the keys:
+//!
+//! * `key_sources` notes which constants make which keys, and `KeySources::given_keys` computes those for a run, without the
+//!   server.
+//! * `query` reads the keys of the rows that the condition matches.
+//! * `proposed_rows` has the server compute the unique values that a write will store, such as those of an index on
+//!   `lower(email)`.
+//!
+//! A `Fragment` is a query with markers that each run fills in. `TableKeys` has what the catalog says about a table's keys. A
+//! *derived* key is one on generated columns or expressions. `across` selects the encoding of a value that is compared across a
+//! foreign key.
 
 use super::extra_columns::{Columns, rewrite_locking_read};
 use super::{
@@ -29,7 +41,7 @@ use atone_sql::{
 };
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
-/// The most combinations of listed values.
+/// The most values of one key that are computed from a WHERE clause. `a IN (1, 2) AND b IN (3, 4, 5)` has six.
 const MAX_COMBINATIONS: usize = 1000;
 
 /// The words of the casts that keep an integer, a string or a UUID as it is.
@@ -107,8 +119,9 @@ pub struct ExpectedRows {
     conditions: BTreeMap<String, Vec<Constant>>,
     /// The columns of `values`. Empty for an INSERT without a column list.
     columns: Vec<String>,
-    /// The inserted rows, or the assignments of an UPDATE.
+    /// The inserted rows, or the assignments of an UPDATE as one row. A value that is no constant is `None`.
     values: Vec<Vec<Option<Constant>>>,
+    /// The analysis of the statement, which is a write or a locking read.
     class: Class,
     outline: Arc<Outline<'static>>,
     /// The value of `standard_conforming_strings`.
@@ -130,6 +143,7 @@ impl ExpectedRows {
                 Verb::Update => Intent::Update,
                 Verb::Delete => Intent::Delete,
             },
+            // SKIP LOCKED waits for no row.
             Class::Locking(Some(locking)) if locking.skips => return None,
             Class::Locking(Some(locking)) if locking.exclusive => Intent::Update,
             Class::Locking(Some(_)) => Intent::Share,
@@ -157,7 +171,7 @@ impl ExpectedRows {
             |one| outline.listed_values(one)?.into_iter().map(constant).collect::<Option<Vec<_>>>();
         let listed = comparisons.into_iter().filter_map(|(column, one)| Some((column, alternatives(one)?)));
         let mut conditions = BTreeMap::from_iter(listed);
-        // A limit may spare most of the listed rows.
+        // With a limit, the statement may lock only a few of the listed rows, so a list of several values is dropped.
         conditions.retain(|_, values| values.len() == 1 || !outline.cursor().has("LIMIT FETCH"));
         Some(Self { intent, conditions, columns, values, class: class.clone(), outline, standard })
     }
@@ -258,6 +272,7 @@ impl ExpectedRows {
     /// Whether a write to these columns may give a row a unique value that [`KeySources`] cannot compute.
     fn needs_server(&self, keys: &TableKeys<'_>, is_written: impl Fn(usize) -> bool) -> bool {
         let table = keys.table;
+        // The proxy can compute a column's value itself if every row has a constant for it, of a type that it can encode.
         let is_given = |column: usize| {
             let place = self.place_of(table, column);
             let has_constant =
@@ -266,9 +281,10 @@ impl ExpectedRows {
                 && self.values.iter().all(has_constant)
                 && Constant::has_binary_form(&table.columns[column].kind)
         };
+        // A key on stored columns needs the server if the write sets one of its columns, and not all of them are given.
         let needs_plain = |key: &Key| {
             let columns = || key.parts.iter().map(|part| part.column);
-            // A key with a generated number is new.
+            // A key is exempt if one of its columns gets a default such as `nextval(…)`, since that value is new.
             let has_generated = self.intent == Intent::Insert
                 && columns().any(|column| {
                     !is_written(column)
@@ -276,6 +292,7 @@ impl ExpectedRows {
                 });
             !has_generated && columns().any(&is_written) && !columns().all(is_given)
         };
+        // A derived key needs the server whenever one of its inputs is written.
         let derived = keys.derived().flat_map(Derived::names).filter_map(|name| keys.column_named(name));
         table.unique_keys().any(needs_plain) || derived.chain(keys.inputs()).any(&is_written)
     }
@@ -345,8 +362,8 @@ impl ExpectedRows {
 }
 
 impl KeySources {
-    /// The keys that consist of integers, strings and UUIDs in one run of the statement, and whether they name all rows that it
-    /// can match.
+    /// The keys that one run of the statement gives, as far as they consist of integers, strings and UUIDs. The `bool` says that
+    /// no query for further rows is needed: the statement is an INSERT, or its WHERE clause lists values of the row key.
     pub fn given_keys(
         &self,
         table: &Table,
@@ -396,6 +413,7 @@ impl MatchedKey {
     fn rows(&self, table: &Table, key: &Key, arguments: Arguments<'_, '_>) -> Option<Vec<Row>> {
         let combinations: usize = self.alternatives.iter().map(Vec::len).product();
         let mut rows = Vec::with_capacity(combinations);
+        // Read the number as digits in a mixed radix, of which each picks one part's value.
         for mut combination in 0..combinations {
             let mut row = Row::of_nulls(table);
             for (part, values) in key.parts.iter().zip(&self.alternatives) {
@@ -437,6 +455,7 @@ impl Argument<'_> {
         let text = || std::str::from_utf8(&value).ok().map(str::trim);
         let integer = || match (binary, kind, value.len()) {
             (false, ..) => text()?.parse().ok(),
+            // The OIDs are those of `int2`, `int4` and `int8`. With 0 the type is not declared, and the length decides.
             (true, 0 | 21, 2) | (true, 0 | 23, 4) | (true, 0 | 20, 8) => Some(
                 value[1..]
                     .iter()

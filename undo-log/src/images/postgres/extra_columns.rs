@@ -2,6 +2,9 @@
 //!
 //! For example, `UPDATE t SET n = 0` gets a RETURNING clause with the table's OID and each row as a binary record in hexadecimal.
 //! The proxy removes those columns before the client gets the result.
+//!
+//! `KeyParts` lists the columns and index expressions of a table's keys. Where it is given, only those are returned in place of
+//! the whole row. A `Rewrite` is a list of edits to the statement's text.
 
 use super::index_values::{KeyParts, sent};
 use atone_sql::postgres::{Locking, Rewrite, Write, derived::Derived};
@@ -36,13 +39,15 @@ impl Columns {
     }
 }
 
-/// Gives the statement four extra columns: target table, the row's table or partition, the row, and the
-/// old row (NULL if inserted, empty if unavailable). A client's RETURNING stays in place, because error
-/// positions count from the start. `keys` limits each row to its key parts.
+/// Gives a write four extra columns: the table that it names, the row's own table or partition, the row, and the old row. The old
+/// row is NULL for an inserted row, and empty if it is not available. `keys` limits each row to its key parts.
+///
+/// A client's RETURNING stays in place, and the columns are appended to it, because error positions count from the start.
 pub fn rewrite_write(write: &Write, sql: &str, columns: Columns, keys: Option<&KeyParts<'_>>) -> Rewrite {
     let table = columns.named_table(&sql[write.table.clone()]);
     let row = &sql[write.reference.clone()];
     let before = sent("\"atone old\"", keys);
+    // The old row needs a `WITH (OLD AS …)` directly after RETURNING, so it is available only in a clause that the proxy adds.
     let (clause, old) = match (write.returning, columns.old_rows && !write.assigned.is_empty()) {
         (true, _) => (",", "''"),
         (false, false) => (" RETURNING", "''"),
@@ -65,6 +70,7 @@ pub fn rewrite_locking_read(
         let (name, row) = (&sql[table.clone()], &sql[reference.clone()]);
         let oid = format!("{row}.tableoid::pg_catalog.text");
         let image = sent(row, keys.get(at).and_then(Option::as_ref));
+        // The columns of a table inside a derived table are computed there, and passed out under an alias.
         let (oid, image) = match read.derived.as_ref().filter(|derived| at < derived.tables) {
             None => (oid, image),
             Some(Derived { alias, from, .. }) => {

@@ -10,7 +10,8 @@ use std::{collections::BTreeMap, sync::Arc};
 pub struct Folds {
     /// The folded form of each value of [`super::Form::Folded`].
     folded: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Each row's unique index values, as a record of [`super::IndexValues`].
+    /// For each row in binary form: the names of its unique indexes' expressions, and their values as one binary record. See
+    /// [`super::IndexValues`].
     indexed: BTreeMap<Vec<u8>, (IndexNames, Vec<u8>)>,
 }
 
@@ -38,7 +39,7 @@ impl Folds {
         self.folded.is_empty()
     }
 
-    /// Stores a row's unique index values.
+    /// Stores the values of a row's index expressions. `held` is a binary record whose fields have these `names`.
     pub fn insert_row(&mut self, row: &[u8], names: &IndexNames, held: Vec<u8>) {
         self.indexed.insert(row.to_vec(), (names.clone(), held));
     }

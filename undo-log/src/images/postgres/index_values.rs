@@ -4,6 +4,9 @@
 //! queried separately.
 //!
 //! Source: PostgreSQL manual, 11.7 (indexes on expressions) and 11.8 (partial indexes).
+//!
+//! For example, `CREATE UNIQUE INDEX ON account (lower(email)) WHERE active` has two such values for each row: that of the
+//! expression `lower(email)`, and that of the *predicate* `active`. An *input* is a column that one of them uses.
 
 use super::binary::{Value, record};
 use atone_sql::postgres::{quote, token_list, tokens};
@@ -19,7 +22,7 @@ pub struct IndexValues {
     expressions: Vec<IndexExpression>,
     /// The columns that they use.
     inputs: Vec<Input>,
-    /// By name, each of them as its index has it. Only in this form can the server use the index for a search.
+    /// By name, each expression and predicate as its index has it. Only in this form can the server use the index for a search.
     indexed: BTreeMap<String, String>,
 }
 
@@ -30,7 +33,7 @@ struct IndexExpression {
     name: String,
     /// An expression over the table's columns.
     sql: String,
-    /// Any role can evaluate it, under any session settings.
+    /// Any role can evaluate it, under any session settings. Only then may it be added to a client's statement.
     common: bool,
     /// It names only built-in objects.
     built_in: bool,
@@ -58,8 +61,9 @@ pub fn is_index_value(name: &str) -> bool {
 }
 
 impl IndexValues {
-    /// For a table in this schema with these columns and collations. Expressions must be deparsed with only
-    /// `pg_catalog` in the search path. Those that cannot be evaluated from a row's values are omitted.
+    /// Builds them for a table in this `schema`. Each of the `columns` is a name with its collation, and each of the
+    /// `expressions` is a name from `index_value` with its SQL. Expressions must be deparsed with only `pg_catalog` in the
+    /// search path. Those that cannot be evaluated from a row's values are omitted.
     pub fn new(
         schema: &str,
         columns: &[(String, Option<String>)],
@@ -77,8 +81,8 @@ impl IndexValues {
                 // A function of the whole row.
                 continue;
             }
-            // Any role that writes the table can use an enum label from its schema. A function may lack
-            // privileges, or depend on the search path.
+            // `label` matches `'x'::schema.type`, in which the dot is four tokens after the string. Any role that writes the
+            // table can use such an enum label from its schema. A function may lack privileges, or depend on the search path.
             let label = |at: usize| {
                 words.name(at - 1).is_some_and(|qualifier| qualifier == schema)
                     && at >= 4
@@ -105,8 +109,8 @@ impl IndexValues {
         values
     }
 
-    /// Adds the expressions and predicates as their indexes have them, by name. Those of [`Self::new`] are guarded by their
-    /// index's predicate.
+    /// Adds the expressions and predicates as their indexes have them, by name. The ones given to [`Self::new`] differ: each
+    /// expression is wrapped so that it is evaluated only where its index's predicate holds.
     pub fn with_indexed(mut self, expressions: impl IntoIterator<Item = (String, String)>) -> Self {
         for (name, sql) in expressions {
             if let Ok(tokens) = tokens(sql.as_bytes(), true) {
@@ -186,7 +190,8 @@ impl IndexValues {
         self.inputs.iter().map(|input| values.get(input.place).copied()).collect()
     }
 
-    /// The query that returns one record for each of `rows` rows, whose inputs are its parameters.
+    /// The query that evaluates the expressions for this many `rows`, and returns one binary record for each, in order. Its
+    /// parameters are the inputs of each row in turn.
     pub fn query(&self, rows: usize) -> String {
         let mut number = 0;
         let mut row = |at: usize| {

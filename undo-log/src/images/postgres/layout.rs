@@ -3,6 +3,11 @@
 //! The binary form is that of `record_send` (`super::binary`). A lock key has a key's *canonical* bytes, which are equal exactly
 //! when the server considers two values equal. A *derived* key is one on generated columns or expressions. To *fold* a `citext`
 //! value is to have the server put it in lower case.
+//!
+//! A row has several lock keys: its row key, its other unique keys, the keys that foreign keys reference, its own foreign keys,
+//! and its derived keys. `Captured` is an image with all of them. `Form` says how the values of a type compare. `Folds` holds
+//! what only the server can compute: folded values, and the values of index expressions. `KeyParts` lists only the columns and
+//! expressions of the keys, for a statement that returns no whole rows.
 
 use super::{
     binary::{Nesting, for_each_value, record, shown},
@@ -91,7 +96,7 @@ impl Layout {
         }
     }
 
-    /// Whether a row in binary form has its columns.
+    /// Whether a row in binary form has the number and types of this layout's columns.
     pub fn fits(&self, bytes: &[u8]) -> bool {
         let mut fields = self.fields.iter();
         let has_types = for_each_value(bytes, |(kind, _)| (fields.next()?.kind == kind).then_some(()));
@@ -104,7 +109,8 @@ impl Layout {
         self.key_columns(table).into_iter().filter(folded).collect()
     }
 
-    /// The key values that the server must fold before the row is decoded.
+    /// The values that the server must fold before the row is decoded. They are picked by their type, so that this works for a
+    /// whole row and for a record of key parts.
     pub fn to_fold<'r>(&self, table: &Table, bytes: &'r [u8]) -> Vec<&'r [u8]> {
         if !self.forms.iter().any(|form| matches!(form, Form::Folded)) {
             return Vec::new();
@@ -177,8 +183,8 @@ impl Layout {
         Some(row)
     }
 
-    /// The value of a derived key. An unknown expression is omitted, so the lock covers all its values. If a
-    /// partial index's predicate is unknown, the row counts as indexed.
+    /// The value of a derived key. `None` if the row is not in the index. An expression whose value is unknown is left out of the
+    /// key, so one lock covers all its values. If a partial index's predicate is unknown, the row counts as indexed.
     fn derived(
         &self,
         table: &Table,
@@ -186,6 +192,7 @@ impl Layout {
         (row, others): (&Row, &Others<'_>),
         folds: &Folds,
     ) -> Option<Canonical> {
+        // The predicate's value is NULL for a row that is outside the partial index.
         if let Some((_, None)) = index.condition.as_ref().and_then(|name| others.get(name.as_str())) {
             return None;
         }
@@ -200,6 +207,7 @@ impl Layout {
                 }
             };
             match (value, &part.kind) {
+                // Under NULLS NOT DISTINCT, NULL is a value like any other. Otherwise a key with a NULL has no value.
                 (None, _) if self.nulls_equal.contains(&index.name) => parts.null(),
                 (Some(value), Some(ColumnKind::Postgres(kind))) if index.links() => {
                     parts.value(&linking(kind, value)?, kind, value);
@@ -426,6 +434,8 @@ fn linking(kind: &str, value: &[u8]) -> Option<Vec<u8>> {
 /// A numeric as an integer, if it is one. Its format is count, weight, sign, scale and base-10,000 digits.
 fn whole_numeric(value: &[u8]) -> Option<i64> {
     let words: Vec<u16> = value.chunks_exact(2).map(|two| u16::from_be_bytes([two[0], two[1]])).collect();
+    // The weight is the power of 10,000 of the first digit, and five digits hold any `i64`. The sign 0x4000 is negative. Any
+    // digit beyond `places` belongs to a fraction.
     let [_, weight @ 0..=4, sign @ (0 | 0x4000), _, ref digits @ ..] = words[..] else { return None };
     let places = usize::from(weight) + 1;
     let number = (0..places).fold(0, |sum, at| sum * 10_000 + digits.get(at).copied().map_or(0, i128::from));

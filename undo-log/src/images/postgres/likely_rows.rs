@@ -3,6 +3,9 @@
 //! Such a row is usually new, or has a key that the transaction has mentioned. For example, `SELECT pay(7)` probably updates the row
 //! with the key 7, and a trigger on a purchase probably updates the buyer whose id is in that purchase. A guess may be wrong. The
 //! server's row counters decide whether it has found all changes.
+//!
+//! The *row counters* are the server's statistics of how many rows the transaction has changed in each table. A row's *position*
+//! is its `ctid`.
 
 use super::{
     Argument,
@@ -50,7 +53,7 @@ impl MentionedValues {
         }
     }
 
-    /// Adds a literal or parameter of a statement.
+    /// Adds a literal or parameter of a statement. A binary value is tried as each type whose length it has.
     pub fn add_argument(&mut self, Argument { binary, value, .. }: &Argument<'_>) {
         if *binary {
             for kind in ["pg_catalog.int2", "pg_catalog.int4", "pg_catalog.int8", "pg_catalog.uuid"] {
@@ -134,6 +137,7 @@ impl MentionedValues {
             let values = self.array_for(&column.kind)?;
             Some(format!("{} OPERATOR(pg_catalog.=) ANY ({values})", quote(&column.name)))
         }));
+        // An index needs a condition on its first column. Later columns of other types are left out.
         conditions.first()?.as_ref()?;
         let conditions = Vec::from_iter(conditions.into_iter().flatten());
         Some(format!("SELECT ctid FROM {} WHERE {}", target(table), conditions.join(" AND ")))
@@ -151,7 +155,8 @@ fn type_name(kind: &ColumnKind) -> Option<&str> {
     name.strip_prefix("pg_catalog.")
 }
 
-/// A condition on the table `t` for the rows that a transaction has probably changed.
+/// A condition on the table `t`, which has this `oid`, for the rows that a transaction has probably changed. With `newest`, it
+/// also covers the rows that were probably inserted last.
 ///
 /// `removed_parents` gives the values of the rows that it has deleted or updated in the table with a given name. A foreign key
 /// may have cascaded from those.

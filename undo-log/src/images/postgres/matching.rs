@@ -1,4 +1,7 @@
 //! Conditions that find rows of the table `t` by their images. The values are parameters in binary form.
+//!
+//! In a table without a key, several rows may be equal. Each of them is a *copy*. The *wanted* rows are the images that are
+//! looked for.
 
 use super::{array_types, equals, rows_of_arrays, target};
 use atone_sql::postgres::quote;
@@ -13,7 +16,7 @@ const INDEXABLE: [&str; 10] =
 pub struct Matching<'r> {
     /// The SQL.
     pub condition: String,
-    /// The values.
+    /// Each parameter's value, after the index of the column that gives its type.
     pub params: Vec<(usize, Option<&'r [u8]>)>,
     /// The parameters in place of `params`, if the rows travel as arrays: each array's type and its values.
     pub arrays: Vec<(u32, Vec<Option<&'r [u8]>>)>,
@@ -64,6 +67,9 @@ impl<'r> Matching<'r> {
     }
 
     /// Without a key: the query for the `tableoid` and `ctid` of one copy for each wanted row. It reads the table once.
+    ///
+    /// If a row is wanted twice and the table has three copies, two are returned. The query numbers the copies of each image, and
+    /// keeps as many as that image is wanted.
     pub(crate) fn one_copy_each(&self, table: &Table) -> String {
         let text = text_of_row(table);
         let list = format!("t.tableoid, t.ctid, {text}, pg_catalog.row_number() OVER (PARTITION BY {text})");
@@ -112,8 +118,8 @@ impl<'r> Matching<'r> {
 /// The condition that a row of `t` is a copy of one of `rows`, which the query `wanted` gives.
 ///
 /// Some types have no `=`, and others call different values equal. So the text forms of the rows are compared. The comparison of
-/// further columns only lets the server use an index. It joins the query by an index or a hash, but would try each part of an OR
-/// on each row.
+/// further columns only lets the server use an index. The condition uses IN and not OR, because the server joins a subquery by an
+/// index or a hash, but would try each part of an OR on each row.
 fn is_copy(table: &Table, rows: &[&Row], wanted: &str) -> String {
     let is_indexable = |at: &usize| {
         let name = kind(table, *at).strip_prefix("pg_catalog.");

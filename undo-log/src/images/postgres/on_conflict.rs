@@ -2,6 +2,10 @@
 //!
 //! A skipped insert relies on the existing row. If an undecided branch has written that row, an undo may remove it, so the proxy
 //! must find it and check its global lock.
+//!
+//! A *proposed* row is one that the INSERT tries to add. In the SQL here, `v` is a proposed row and `t` an existing one.
+//! `TableKeys` has what the catalog says about the table's keys. A `Derived` is a partial index or one on expressions, and
+//! `IndexValues` has the SQL of those expressions and predicates.
 
 use super::{
     index_values::{is_index_value, sent},
@@ -21,9 +25,10 @@ use std::collections::BTreeSet;
 pub struct SkippingInsert {
     /// The table as written.
     pub table: String,
-    /// The statement's row count if it skips nothing.
+    /// The statement's row count if it skips nothing. `None` unless the INSERT lists its rows after VALUES and is the whole
+    /// statement.
     pub full_count: Option<u64>,
-    /// It locks the rows that it conflicts with.
+    /// It locks the rows that it conflicts with, as DO UPDATE does and DO NOTHING does not.
     pub locks: bool,
     /// The proposed rows, if its text lists them.
     pub rows: Option<ProposedRows>,
@@ -85,8 +90,9 @@ fn arbiter(target: Cursor<'_>) -> Arbiter {
 }
 
 impl SkippingInsert {
-    /// The query for the rows that have a key value of one of the proposed `rows`. Its columns are the existing row in binary format
-    /// and that row's version. The row is NULL if there is none. The version is NULL if the snapshot may be too old to show a change.
+    /// The query for the rows that have a key value of one of the proposed `rows`. Its columns are the existing row in binary
+    /// format and that row's version (`xmin`). The row is NULL if there is none. The version is NULL if the snapshot may be too
+    /// old to show a change: the row has an `xmax`, and the level is above READ COMMITTED.
     ///
     /// `None` if the statement does not give the values of a key on which it may conflict.
     pub fn conflict_query(
@@ -152,6 +158,7 @@ impl SkippingInsert {
         let values = keys.index_values;
         let names =
             index.parts.iter().map(|part| Some(part.value.as_str()).filter(|name| !is_index_value(name)));
+        // `exact_indexes` are those whose parts are exactly what the index compares.
         if !keys.exact_indexes.contains(&index.name)
             || !self.may_conflict_in(&index.name, &Vec::from_iter(names))
         {

@@ -1,4 +1,8 @@
 //! Converts the constants of a condition to the form that a row image has, so that the proxy can compare the two itself.
+//!
+//! An *operand* is the SQL that a column is compared with, such as `$1::int8` or `'abc'`. An `Argument` is a value as the client
+//! sent it: its bytes, its format, and the OID of its declared type in `kind`. `Arguments` looks one up for a marker such as
+//! `$1`. A `None` anywhere here means that the proxy cannot repeat the server's comparison exactly.
 
 use super::expected::{Argument, Arguments};
 use crate::record::decimal::{from_numeric, from_text, to_numeric};
@@ -42,12 +46,12 @@ const FLOAT8: u32 = 701;
 /// The digits of an integer that stay exact when the server compares it as a `float8`.
 const EXACT_DIGITS: usize = 15;
 
-/// The OIDs of some array types, each with that of its elements.
+/// The OIDs of the array types of `int2`, `int4`, `int8`, `text`, `varchar` and `uuid`, each with that of its elements.
 const ARRAYS: [(u32, u32); 6] = [(1005, 21), (1007, 23), (1016, 20), (1009, 25), (1015, 1043), (2951, 2950)];
 
 /// The OIDs of `text` and `varchar`.
 const TEXT_OIDS: [u32; 2] = [25, 1043];
-/// The declared types that leave the choice to the server.
+/// The declared types that leave the choice to the server: none, and `unknown`.
 const INFERRED_OIDS: [u32; 2] = [0, 705];
 
 /// An operand as the images of a column have it. `None` unless it is a constant of the column's own kind.
@@ -60,7 +64,7 @@ pub fn operand_value(kind: &ColumnKind, operand: &str, arguments: Arguments<'_, 
         return Some([u8::from(truth == 1)].into());
     }
     let value = converted(name, family, argument_of(bare, arguments)?)?;
-    // A cast from a number may write it in another way.
+    // A cast from a number to text may write it in another way: `007::text` is `'7'`.
     let is_respelled = bare != operand && family.oids == TEXT_OIDS && is_unusual_number(&value);
     (!is_respelled).then_some(value)
 }
@@ -117,6 +121,7 @@ fn converted(name: &str, family: &Family, mut argument: Argument<'_>) -> Option<
         "date" => days(&argument),
         "timestamp" | "timestamptz" => microseconds(&argument, name == "timestamptz"),
         "numeric" if !argument.binary => to_numeric(&from_text(value)?).map(Datum::from),
+        // The parameter is a binary `int8`, `int2` or `int4`.
         "numeric" if [20, 21, 23].contains(&argument.kind) => {
             to_numeric(&i64::from_be_bytes(argument.into_binary("int8")?[..].try_into().ok()?).into())
                 .map(Datum::from)
@@ -136,6 +141,7 @@ fn binary_elements(array: &[u8]) -> Option<(u32, Vec<&[u8]>)> {
     let mut elements = Vec::new();
     while let Some((length, after)) = rest.split_first_chunk() {
         rest = after;
+        // The length -1 is a NULL.
         if let Ok(length) = usize::try_from(i32::from_be_bytes(*length)) {
             elements.push(rest.split_off(..length)?);
         }
@@ -163,7 +169,8 @@ fn is_unusual_number(value: &[u8]) -> bool {
     text.parse::<f64>().is_ok() && !text.parse::<i64>().is_ok_and(|number| number.to_string() == text)
 }
 
-/// An operand without its parentheses, and without its casts within the family. Each type's name must end with `suffix`.
+/// An operand without its parentheses, and without its casts within the family. Each type's name must end with `suffix`, which is
+/// `[]` for an array.
 fn without_casts<'s>(mut operand: &'s str, family: &Family, suffix: &str) -> &'s str {
     let is_member = |name: &str| {
         name.trim()
@@ -198,7 +205,8 @@ fn argument_of<'a: 's, 's>(operand: &'s str, arguments: Arguments<'_, 'a>) -> Op
     }
 }
 
-/// A date in binary format. As text, only the ISO format means the same under every `DateStyle`.
+/// A date in binary format, which is the days since 2000-01-01. As text, only the ISO format means the same under every
+/// `DateStyle`.
 fn days(argument: &Argument<'_>) -> Option<Datum> {
     let value = argument.value.as_ref();
     if argument.binary {
@@ -211,7 +219,8 @@ fn days(argument: &Argument<'_>) -> Option<Datum> {
     Some(day.since(date(2000, 1, 1)).ok()?.get_days().to_be_bytes().into())
 }
 
-/// A timestamp in binary format. As text it must have the ISO format, and an offset if its type `has_zone`.
+/// A timestamp in binary format, which is the microseconds since 2000-01-01. As text it must have the ISO format, and an offset
+/// if its type `has_zone`.
 fn microseconds(argument: &Argument<'_>, has_zone: bool) -> Option<Datum> {
     let value = argument.value.as_ref();
     if argument.binary {
