@@ -1,4 +1,7 @@
 //! The HTTP API for operators and monitoring. The CLI and the console can do only what this API can.
+//!
+//! This file has the routes, the error type and the parsing of parameters. The handlers are in the submodules. Most routes need
+//! the leader, and another node redirects them there. An error is marked *untried* if the request has certainly had no effect.
 
 mod access;
 mod activity;
@@ -145,7 +148,8 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// Maps an unsuccessful answer to an HTTP error.
+/// Maps an unsuccessful answer of the leader to an HTTP error. `status` is the transaction's status, for a refusal that does not
+/// carry one.
 fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
     match answer {
         Answer::Refused(Refusal::Unknown) => ApiError::unknown(xid),
@@ -315,6 +319,7 @@ async fn redirect_to_leader(Shared(admin): Shared<SharedAdmin>, request: Request
     let deadline = Instant::now() + ELECTION;
     loop {
         if let Some(leader) = admin.cluster.leader() {
+            // A begin may have been accepted and not be logged yet. The request must find its transaction in the state.
             leader.flush_begins().await;
             return next.run(request).await;
         }
@@ -385,6 +390,7 @@ fn limit(parameters: &BTreeMap<String, String>, default: usize) -> Result<usize,
     }
 }
 
+/// Parses the name of a transaction's status.
 fn status(text: &str) -> Result<TxStatus, ApiError> {
     use TxStatus::{Active, Blocked, Committed, RolledBack, RollingBack};
     let all = [Active, Committed, RollingBack, Blocked, RolledBack];

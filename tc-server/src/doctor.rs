@@ -56,6 +56,8 @@ pub fn diagnose_config(config: &Config) -> Vec<Finding> {
     }
     found.extend(config.check_members().err().map(Err));
     found.extend(crate::configured_targets::open(&config.targets).err().map(Err));
+
+    // Only a running coordinator can say whether rollbacks are blocked.
     let blocked =
         http.as_ref().ok().filter(|_| in_use).and_then(|(at, _)| count_blocked(*at, config.tls.is_some()));
     found.extend(blocked.map(blocked_rollbacks));
@@ -133,7 +135,8 @@ fn count_blocked(mut http: SocketAddr, tls: bool) -> Option<u64> {
         .map(|count| count as u64)
 }
 
-/// Checks that an address is free, or in use by the running coordinator.
+/// Checks that an address is free, or in use by the running coordinator. `in_use` says that one runs. Returns the resolved
+/// address, and the message of the passed check.
 fn port(key: &str, address: &str, in_use: bool) -> Result<(SocketAddr, String), String> {
     let wrong = |error: &dyn std::fmt::Display| {
         format!("{key} = \"{address}\": {error}; choose a free address of this machine")

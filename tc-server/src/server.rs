@@ -23,7 +23,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-/// How long a single node may go without applying an entry before it must be the leader.
+/// A single node's start fails if it applies no entry for this long, and has not become the leader.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a coordinator cannot start.
@@ -285,6 +285,9 @@ impl Running {
         if let Some(nacos) = self.nacos {
             nacos.stop().await;
         }
+
+        // Log what only this leader's memory has: accepted begins, the databases' progress, and the proxies that the next leader
+        // need not wait for. That must not delay the stop for long.
         if let Some(leader) = self.cluster.leader() {
             let flush = async {
                 tokio::join!(leader.flush_begins(), leader.flush_progress(), leader.retire_reporters())

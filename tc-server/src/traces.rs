@@ -20,7 +20,7 @@ use ureq::tls::TlsConfig;
 const QUEUE: usize = 16_384;
 /// The most transactions in one request.
 const BATCH: usize = 512;
-/// How long a batch that is not full waits for more.
+/// The pause after a batch that was not full, in which more transactions gather.
 const DELAY: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How a batch is sent again, while later transactions wait in the queue.

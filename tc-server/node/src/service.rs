@@ -4,6 +4,9 @@
 //!
 //! A stream begins with the proxy's *hello*. The leader then sends three kinds of message: answers to requests, *events* of the
 //! feed that keeps the proxy's view of the locks up to date, and *pushed* messages such as phase-two tasks.
+//!
+//! The proxy's *view* is its copy of the global locks. A *frame* is one gRPC message, which carries many of these messages. A
+//! *task* tells a proxy to work on a branch, for example to undo it.
 
 mod embedded;
 mod event_frames;
@@ -78,7 +81,8 @@ impl Service {
     }
 }
 
-/// The service for other nodes.
+/// The service for other nodes. It hands forwarded HTTP requests to the `ApiHandler`, relayed requests of Seata's clients to
+/// `Seata`, and all other messages to the `Cluster`.
 pub struct PeerService(Arc<Cluster>, ApiHandler, Arc<Seata>);
 
 /// Serves a request to the HTTP API that another node has passed on.
@@ -99,6 +103,7 @@ impl PeerService {
             (true, PeerMessage { request: PeerRequest::Seata(request), .. }) => {
                 self.2.answer_peer(&request).await.map_or_else(PeerReply::Refused, PeerReply::Seata)
             }
+            // `Cluster::answer` also refuses the messages above if they were meant for another node or cluster.
             (_, message) => self.0.answer(message).await,
         }
     }
@@ -178,6 +183,8 @@ impl Service {
             frames,
         };
         self.spawner.spawn("session", session.run(inbound));
+
+        // The response's metadata has the log position, the cluster's time and the number of the tenant's blocked rollbacks.
         let mut response = Response::new(ReceiverStream::new(outbound));
         if let Ok(log) = log.to_string().parse() {
             response.metadata_mut().insert(LOG, log);
@@ -199,15 +206,20 @@ struct Session {
     handles: HashMap<u64, AbortHandle>,
     /// Messages that came in the hello's frame.
     ready: Vec<wire::ProxyMessage>,
+    /// The messages that the leader initiates for this proxy.
     pushed: mpsc::Receiver<ToProxy>,
     /// The other end of `events`, until the proxy subscribes to the feed.
     event_queue: Option<mpsc::Sender<SharedEvent>>,
+    /// The feed's events, as the leader queues them.
     events: mpsc::Receiver<SharedEvent>,
+    /// The events and pushed messages that have left their queues, and wait for the next frame. It decides when that is due.
     outgoing: Outgoing,
+    /// Hands finished frames to the transport. An `Err` ends the stream with that status.
     frames: mpsc::Sender<Result<wire::ToProxy, Status>>,
 }
 
 impl Session {
+    /// Serves the stream until the proxy leaves, breaks the protocol or falls too far behind, or until this node stops leading.
     async fn run(mut self, mut inbound: Inbound) {
         for message in std::mem::take(&mut self.ready) {
             if self.take(message).is_err() {
@@ -264,16 +276,22 @@ impl Session {
         }
     }
 
-    /// Sends the feed's events so far, then these answers, and then the pushed messages. The answers were given after those events.
+    /// Sends the feed's events so far, then the answers in `messages`, and then the pushed messages. `Err` ends the stream.
+    ///
+    /// The answers were given after those events, and the proxy relies on that order. For example, its view must have a branch by
+    /// the time that the answer to the branch's Register arrives.
     async fn send_after_events(&mut self, mut messages: Vec<CoordinatorMessage>) -> Result<(), ()> {
         let queued = (0..self.events.len()).map_while(|_| self.events.try_recv().ok());
         self.outgoing.add_to_next_frame(queued);
         let (events, pushed) = self.outgoing.take(!messages.is_empty());
         messages.extend(pushed.into_iter().map(convert::push_to_wire));
-        // An answer must not follow an event that was dropped.
+
+        // The leader closes the queue when an event does not fit. An answer must not follow an event that was dropped.
         if self.events.is_closed() {
             return Err(());
         }
+
+        // The events may need several frames. The other messages go into the last one.
         let mut events = events.into_iter();
         loop {
             let mut frame = event_frames::next(&mut events);
@@ -297,6 +315,7 @@ impl Session {
         self.frames.send(Ok(wire::ToProxy { members, ..self.frame(Vec::new()) })).await.map_err(drop)
     }
 
+    /// Makes a frame, which also carries the leader's applied log index and the cluster's time.
     fn frame(&self, messages: Vec<CoordinatorMessage>) -> wire::ToProxy {
         let leader = &self.stream.leader;
         wire::ToProxy { messages, applied: leader.applied(), clock_ms: leader.now(), members: Vec::new() }
@@ -311,6 +330,8 @@ impl Session {
                 if matches!(request, messages::Request::Feed(FeedRequest::Lease)) {
                     self.outgoing.note_lease_request();
                 }
+
+                // A pipelined begin gets two answers under one id: `Accepted` at once, and another when it is logged.
                 if let Some(logged) = leader.accept_begin(&self.stream.tenant, &request) {
                     let accepted = std::future::ready(convert::answer_to_wire(id, Answer::Accepted));
                     let logged = logged.map(move |answer| convert::answer_to_wire(id, answer));
@@ -338,6 +359,7 @@ impl Session {
             }
             Ok(FromProxy::Hello { .. }) => return Err(Status::invalid_argument("a second hello")),
             Ok(report) => self.stream.report(report),
+            // A malformed request fails alone. A malformed message with id 0 expects no answer, so it ends the stream.
             Err(error) if id != 0 => {
                 let refusal = Answer::Refused(Refusal::Invalid(error.to_string()));
                 let answer = std::future::ready(convert::answer_to_wire(id, refusal)).boxed();
@@ -348,9 +370,9 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the answers that are ready, and adds the tasks that fit into their frame to `outgoing`.
+    /// Returns `first` and the other answers that are ready, up to one frame. Pushed messages that still fit go to `outgoing`.
     async fn gather(&mut self, first: Option<CoordinatorMessage>) -> Vec<CoordinatorMessage> {
-        // One applied command answers many requests. Yield, so that they all make this frame.
+        // Other requests are pending, and one applied command answers many. Yield, so that they all make this frame.
         if self.handles.len() > usize::from(first.is_some()) {
             tokio::task::yield_now().await;
         }

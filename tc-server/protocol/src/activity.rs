@@ -35,7 +35,7 @@ pub struct Origin {
 pub struct Details {
     /// The transaction.
     pub xid: Xid,
-    /// `None`: the session began the transaction.
+    /// The branch. `None` means that these details describe the begin of the transaction.
     pub branch: Option<BranchId>,
     /// The session.
     pub origin: Origin,
@@ -88,11 +88,15 @@ impl TraceParent {
     pub fn parse(text: &str) -> Option<Self> {
         let fields: Vec<&str> = text.split('-').collect();
         let [version, trace, span, flags, ref more @ ..] = fields[..] else { return None };
+
+        // Each field is lowercase hexadecimal of a fixed length.
         let number = |text: &str, length| {
             let hex =
                 text.len() == length && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
             u128::from_str_radix(text, 16).ok().filter(|_| hex)
         };
+
+        // Version `ff` is invalid, and only versions after `00` may have further fields. An id of all zeros is invalid too.
         number(version, 2).filter(|version| *version != 0xff && (*version != 0 || more.is_empty()))?;
         let id = |text, length| number(text, length).filter(|id| *id != 0);
         Some(Self { trace: id(trace, 32)?, span: id(span, 16)? as u64, flags: number(flags, 2)? as u8 })

@@ -1,5 +1,10 @@
 //! Conversion between protobuf messages and domain types. Malformed messages are rejected here, so later code
 //! need not validate them.
+//!
+//! The module `wire` is generated from `proto/atone.proto`. The domain types, such as `Request` and `Answer`, are documented in
+//! `messages.rs`. Protobuf's empty string or 0 stands for a missing xid, lineage or undo key.
+//!
+//! Each message has an `id`. A request has one above 0, and its answer repeats it. A message that has no answer has the id 0.
 
 use crate::feed::{Event, Subscription};
 use crate::messages::{
@@ -17,6 +22,7 @@ use std::time::Duration;
 #[error("{0}")]
 pub struct WireError(String);
 
+/// The error for a message that lacks `what`, such as "a body".
 fn missing(what: &str) -> WireError {
     WireError(format!("malformed message without {what}; the peer may not use protocol version {VERSION}"))
 }

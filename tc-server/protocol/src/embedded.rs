@@ -39,12 +39,13 @@ pub struct OpenedStream {
     pub log: LogPosition,
 }
 
-/// The leader's end of a stream. No method blocks, or calls the client.
+/// The leader's end of a stream. No method blocks, or calls the client. The client is the proxy's end of the stream.
 pub trait EmbeddedLeader: Send + Sync {
     /// Handles a message that has no answer.
     fn report(&self, message: FromProxy);
 
-    /// Starts the feed. The leader calls `sink` before it answers the request that has caused an event.
+    /// Starts the feed, which is the leader's stream of lock events. The leader calls `sink` with an event before it answers the
+    /// request that has caused the event.
     fn subscribe(&self, subscription: Subscription, sink: Sink);
 
     /// Starts a request.

@@ -1,8 +1,11 @@
-//! Enlisted tables: those that can hold global locks. A proxy with a lease on the set does not check local writes to
-//! other tables.
+//! The messages about *enlisted tables*, which are the tables that can hold global locks.
 //!
-//! A table gets its first lock only after every lease holder has seen it in the set and has finished its unchecked
-//! statements on it, or has lost its lease. An open transaction need not end: it holds the locks of the rows it wrote.
+//! A local write, which is one outside any global transaction, must check that no global lock covers its rows. The coordinator
+//! keeps the *set* of each database's enlisted tables, so that most such checks can be skipped. A proxy takes a *lease* on that
+//! set. While the lease lasts, its local writes to other tables run *unchecked*.
+//!
+//! A table gets its first lock only after every lease holder has seen it in the set and has finished its unchecked statements on
+//! it, or has lost its lease. An open transaction need not end: it holds the locks of the rows it wrote.
 
 use std::time::Duration;
 
@@ -38,7 +41,7 @@ pub enum EnlistmentRequest {
 pub struct LeaseRequest {
     /// The resource name.
     pub resource: String,
-    /// A random id. It is refused while the end of its lease is being logged.
+    /// A random id of the lease holder. The leader refuses an id while the end of its lease is being logged.
     pub holder: u64,
     /// The version of the set that the holder applies to new statements; 0 if none.
     pub seen: u64,

@@ -1,8 +1,11 @@
 //! Failed writes: statements that got an error which only Atone gives, and that the application may swallow.
 //!
-//! A failed write stays on its transaction until the same statement, by its text without literals, has committed on the
-//! same database. While one stays, a commit rolls back. A strict transaction records all of them. Any other records only
-//! the writes of a registered branch whose commit has failed.
+//! For example, an `UPDATE` times out on a global lock. The application logs the error and goes on to commit, so the global
+//! transaction would commit without that change.
+//!
+//! So a failed write stays on its transaction until it is *repeated*: the same statement, by its text without literals, has
+//! committed on the same database. While one stays, a commit rolls back. A *strict* transaction records all failed writes. Any
+//! other records only the writes of a registered branch whose commit has failed.
 
 use crate::{BranchId, LockKey, Xid};
 use serde::{Deserialize, Serialize};
@@ -58,7 +61,7 @@ impl Cause {
 pub struct FailedWrite {
     /// The resource name.
     pub resource: String,
-    /// Identifies its repetition.
+    /// The statement's hash. A later write with the same hash can count as its repetition.
     pub id: WriteId,
     /// Its text without literals.
     pub statement: String,
@@ -75,7 +78,7 @@ pub struct WritesFailed {
     pub xid: Xid,
     /// The branch that has registered them, and will never commit.
     pub branch: Option<BranchId>,
-    /// The one that got the error comes first.
+    /// The writes that are lost. The statement that got the error comes first.
     pub writes: Vec<FailedWrite>,
 }
 

@@ -74,7 +74,9 @@ mod active {
     pub(super) struct Point {
         pub name: String,
         pub act: Act,
+        /// The `N` of `@N`: the visit, counted from 1, at which the failpoint first acts.
         pub from: u64,
+        /// The number of visits so far.
         pub reached: AtomicU64,
     }
 

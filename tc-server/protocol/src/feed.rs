@@ -9,6 +9,9 @@
 //!
 //! Events describe only applied log entries. On each stream they precede the answers that the leader gives later. So a proxy has
 //! its own branch in its view when its Register returns, and has seen a lock's release when its wait for that lock ends.
+//!
+//! The *lock view* is a proxy's copy of those locks. *Register* is the request by which a branch takes its global locks. A
+//! *reservation* is a statement's place in the queue for a global lock.
 
 use crate::undecided::{TableColumns, UndecidedBranch};
 use crate::{BranchId, LockKey, TxStatus, Xid};
@@ -82,7 +85,7 @@ pub enum Change {
     Counted(Releases),
     /// An XA branch is about to be prepared. The bytes describe its writes, and are empty if those are not known.
     XaRegistered((Xid, BranchId), Vec<u8>),
-    /// A transaction with such branches is decided.
+    /// A transaction with XA branches is decided.
     XaDecided(Xid),
 }
 
@@ -90,9 +93,9 @@ pub enum Change {
 /// be compared. They show a proxy whether anything has happened between the end of one stream and the snapshot of the next.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Releases {
-    /// For any reason.
+    /// The branches that have released their locks for any reason.
     pub all: u64,
-    /// Those that were undone.
+    /// The branches among them that were undone.
     pub undone: u64,
 }
 
@@ -131,7 +134,7 @@ pub struct Reservation {
 /// A request about the stream's feed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FeedRequest {
-    /// Asks for the newest event. A view of this resource that has it is current.
+    /// Asks for the position of the newest event. Once a view has that event, it is current for the resource with this name.
     Position(String),
     /// Takes or renews the stream's lease. The answer is like that to [`Self::Position`], or a refusal.
     Lease,

@@ -7,7 +7,8 @@ use ulid::Ulid;
 /// The id of a global transaction: 48 bits of Unix milliseconds, then 80 random bits. Xids sort by begin time
 /// and cannot be guessed. The text form is a ULID: 26 characters of Crockford's base 32.
 ///
-/// The first ten of those bits say whether the transaction has chosen to be strict, so a proxy knows that without the coordinator.
+/// The first ten of those bits say whether the transaction has chosen to be strict, so a proxy knows that without the
+/// coordinator. A strict transaction cannot commit after Atone has failed one of its writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Xid(u128);
 
@@ -46,7 +47,8 @@ pub struct ParseIdError {
 const LENGTH: usize = ulid::ULID_LEN;
 /// The length of the prefix that errors show: the time and 20 random bits.
 const PREFIX_LENGTH: usize = 14;
-/// The two characters after the time. They are part of the prefix, so the secret is no shorter.
+/// The mask of the first ten random bits, which are the two characters after the time. They are part of the prefix that others
+/// may see, so the secret rest of the xid is no shorter.
 const STRICT_OPTION: u128 = 0x3ff << 70;
 /// `ZZ` there: the transaction is strict.
 const STRICT: u128 = STRICT_OPTION;
@@ -65,12 +67,14 @@ impl Xid {
         match strict {
             Some(true) => Self(cleared | STRICT),
             Some(false) => Self(cleared | NOT_STRICT),
+            // The random bits may spell one of the two options by chance.
             None if self.strict_option().is_some() => Self(cleared),
             None => self,
         }
     }
 
-    /// Whether a [failed write](crate::failed_writes) prevents its commit. `None`: each proxy applies its own default.
+    /// Whether a [failed write](crate::failed_writes) prevents the transaction's commit. `None`: each proxy applies its own
+    /// default.
     pub fn strict_option(self) -> Option<bool> {
         match self.0 & STRICT_OPTION {
             STRICT => Some(true),
@@ -133,7 +137,7 @@ impl FromStr for Xid {
 }
 
 impl XidPrefix {
-    /// The bits that it leaves open.
+    /// The mask of the low bits that the prefix leaves open. Each character stands for 5 bits.
     fn missing(self) -> u128 {
         (1 << (5 * (LENGTH - self.length))) - 1
     }

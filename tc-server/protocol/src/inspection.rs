@@ -1,5 +1,8 @@
 //! The rows of a branch, formatted by a proxy for an operator. The coordinator forwards them and never stores
 //! them. A database keeps their JSON in its [record of resolutions](crate::resolutions).
+//!
+//! An operator inspects a branch whose rollback is blocked. A *resolution* is the operator's way to finish such a branch anyway.
+//! The fields `becomes` show its result.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Inspection {
-    /// The state of the undo record: `normal`, `guard`, `undone` or `none`.
+    /// The state of the undo record: `normal`, `guard` (a guard row stands in its place), `undone` or `none`.
     pub record: String,
     /// The returned rows.
     pub rows: Vec<InspectedRow>,

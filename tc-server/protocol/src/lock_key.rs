@@ -1,4 +1,7 @@
 //! The key of a global lock: a row's primary key, or a value of a unique index.
+//!
+//! A key has three parts: a table, an index and a value. Two special index names make keys that are no rows. `EXISTENCE` locks
+//! the fact that a parent row exists, for foreign keys. `FENCE` keeps other transactions out of a whole table.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Cow;
@@ -26,6 +29,7 @@ pub struct LockKey {
     /// The table, a NUL, the index, a NUL, the value, and the display form. NUL sorts first, so the keys of a table
     /// are neighbors, and so are those of an index.
     bytes: Arc<[u8]>,
+    /// This and the next two fields are the offsets in `bytes` at which those parts end.
     table_end: u32,
     index_end: u32,
     value_end: u32,
@@ -52,7 +56,8 @@ impl LockKey {
         }
     }
 
-    /// The [`FENCE`] for a table that is written, or (`referred`) only referenced by foreign keys.
+    /// The [`FENCE`] for a table that is written. With `referred`, it is the weaker fence for a table that foreign keys only
+    /// reference.
     pub fn fence(table: &str, referred: bool) -> Self {
         let (value, rows) = if referred { (EXISTENCE, "which rows there are") } else { ("", "all rows") };
         Self::new(table, FENCE, value.as_bytes(), &format!("{rows}, while a procedure or DDL runs"))

@@ -2,6 +2,9 @@
 //!
 //! A log that lacks a known entry was restored from an old backup. A log with another cluster id was started
 //! on an empty disk. Either would treat committed transactions as undecided or unknown.
+//!
+//! A *run* is one period of leadership. A proxy remembers the run and the applied index of a leader that it has used. Each later
+//! run must have begun at that index or above.
 
 use std::fmt;
 use std::pin::Pin;
@@ -51,14 +54,19 @@ impl LogPosition {
         Some(Self { cluster, entry, run, since, predecessors, former: former.collect::<Option<_>>()? })
     }
 
-    /// Whether its cluster replaces that one.
+    /// Whether this position's cluster was rebuilt from `cluster`, and so replaces it.
     pub fn succeeds(&self, cluster: &str) -> bool {
         self.cluster != cluster && self.predecessors.iter().any(|former| former == cluster)
     }
 
-    /// Whether this log lacks the entry that the leader of `run` had applied. It does if another run wrote
-    /// that index, however long the log has grown since.
+    /// Whether this log lacks the index `entry`, which the leader of `run` had applied. It does if another run wrote that index,
+    /// however long the log has grown since.
+    ///
+    /// For example, run A has applied entry 900. The node is restored from a backup that ends at 500, and begins run B with
+    /// `since` 500. The entries 501 to 900 of run A are lost, even when B has reached 1,000.
     pub fn lacks(&self, entry: u64, run: &str) -> bool {
+        // Find the run that followed `run`. If `run` is not listed, take the oldest known run. Past the list's end is the current
+        // one.
         let later = self.former.iter().position(|(former, _)| former == run).map_or(0, |at| at + 1);
         self.run != run && self.former.get(later).map_or(self.since, |(_, since)| *since) < entry
     }

@@ -2,6 +2,17 @@
 //!
 //! A *resource* is one database, under the name that it has in the proxies' configuration. A *branch* is one local transaction
 //! that belongs to a global one. The *hello* is the first message on a proxy's stream.
+//!
+//! Other terms in these messages:
+//!
+//! * The *feed* is the leader's stream of lock events, from which a proxy keeps its *view*, a copy of the global locks.
+//! * An *open branch* is a local transaction that has written under an xid and has not ended.
+//! * A *reservation* is a statement's place in the queue for a global lock, taken before the row lock.
+//! * A table is *enlisted* if it can hold global locks.
+//! * The *binding* of a connection is the global transaction in which it works.
+//! * The *guard insert* puts a row under the key of a branch's undo record. If that succeeds, the branch has not committed, and
+//!   never can.
+//! * A *dirty* row matches neither image of its branch, because a write has bypassed the proxy.
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::coverage::CoverageList;
@@ -84,8 +95,8 @@ pub struct Check {
     pub session: u64,
 }
 
-/// Waits for the writers whose undecided rows a read has seen. The wait ends when all have committed, or when one has voided
-/// the read.
+/// Waits for the writers whose undecided rows a read has seen. The wait ends when all have committed, or when one has voided the
+/// read, for example by its undo. The read must then run again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckRead {
     /// The reader's own transaction, whose locks are ignored.
@@ -120,6 +131,7 @@ pub struct RowLockWait {
 }
 
 impl RowLockWait {
+    /// The bit that marks a number in `by` as prepared XA branches, and not as a connection.
     const PREPARED: u64 = 1 << 63;
 
     /// The number that stands for a transaction's prepared branches in `by`, because they have no connection.
@@ -202,11 +214,12 @@ pub enum ToProxy {
     Outbox(OutboxRequest),
     /// Whether the proxy's server is the primary.
     Verdict(Verdict),
-    /// A resource, and all its tables that DDL has closed.
+    /// A resource, and all its tables that DDL has closed. A global transaction that has no lock or reservation in a closed table
+    /// must wait before it writes there.
     DdlNotice(String, Vec<String>),
     /// Asks for a [`Pong`] with this number, by which the leader judges the proxy's health.
     Ping(u64),
-    /// A resource, and which proxy maintains it. That holds until the next such message, or the end of the stream.
+    /// A resource, and which proxy does its background work. That holds until the next such message, or the end of the stream.
     Maintainer(String, crate::primaries::Maintainer),
 }
 
@@ -241,15 +254,15 @@ pub enum Request {
         /// The id of its [owner](crate::owners), or empty.
         owner: String,
     },
-    /// Concerns the enlisted tables.
+    /// Enlists tables, or takes a lease on the set of enlisted tables.
     Enlistment(EnlistmentRequest),
-    /// Makes a commit wait for a local transaction.
+    /// Announces an open branch, so that a commit waits for it.
     Open(OpenBranch),
     /// An open branch has ended without its writes.
     Close {
         /// The branch.
         key: OpenKey,
-        /// Its session has ended. Otherwise it has rolled back.
+        /// True if its session has ended, and false if it has rolled back.
         lost: bool,
     },
     /// Waits for keys before their row locks are taken.
@@ -260,7 +273,7 @@ pub enum Request {
     Check(Check),
     /// Waits for the writers of a read.
     CheckRead(CheckRead),
-    /// Concerns the stream's feed.
+    /// Asks for the feed's newest event, or takes or returns a lease on the view.
     Feed(FeedRequest),
     /// A registered branch did not commit locally, and never will.
     Failed {
@@ -273,7 +286,8 @@ pub enum Request {
     WritesFailed(WritesFailed),
     /// Records the undecided transactions whose rows a global transaction has read.
     Depend(Dependencies),
-    /// Like `Depend`, for firm dependencies. The commit waits this many milliseconds for them.
+    /// Like `Depend`, for firm dependencies: the transaction cannot commit while such a writer is undecided. The commit waits
+    /// this many milliseconds for them.
     DependFirmly(Dependencies, u64),
     /// Waits for the decisions of other transactions.
     AwaitDecisions(AwaitDecisions),
@@ -307,7 +321,7 @@ pub enum Request {
         /// How long to wait for its branches before answering "rolling back".
         wait: Duration,
     },
-    /// Concerns a TCC branch or a message.
+    /// Registers a TCC branch, an XA branch or a branch of messages, or concerns the delivery of a message.
     Target(TargetRequest),
     /// Asks for the active transaction whose xid has this prefix.
     FindActive {
@@ -379,7 +393,7 @@ pub enum FromProxy {
     Hold(Reserve),
     /// Ends reservations.
     Release(Vec<Ticket>),
-    /// Follows the hello.
+    /// All open branches of the proxy. It follows the hello.
     OpenBranches(OpenBranches),
     /// The primary that a probe has just found.
     Primary(Resource),
@@ -499,7 +513,7 @@ pub enum TaskKind {
         /// Includes rows that are not dirty.
         all: bool,
     },
-    /// Answers the task's `request`. Sent once.
+    /// Answers the task's `request`, which previews, applies or lists an operator's resolutions. Sent once.
     Operate,
 }
 
@@ -518,7 +532,7 @@ pub struct Task {
     pub kind: TaskKind,
     /// The key that the branch was registered with. Its undo record must be signed with it.
     pub undo_key: Option<UndoKey>,
-    /// For `Operate`.
+    /// The operator's request, if `kind` is `Operate`.
     pub request: Option<Box<crate::resolutions::Request>>,
 }
 
@@ -527,7 +541,8 @@ pub struct Task {
 pub enum TaskOutcome {
     /// A task that finishes a branch is done.
     Done,
-    /// `RollBack` is done, and has kept these direct changes of other columns.
+    /// `RollBack` is done. Writes that bypassed the proxy had changed other columns of its rows, and those changes were kept. The
+    /// text describes them.
     DoneBesideWrites(String),
     /// `Resolve`: the undo record exists, so the branch is locally committed. `ResolveXa`: it is prepared.
     Committed,

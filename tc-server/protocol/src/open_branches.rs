@@ -1,4 +1,8 @@
 //! Open branches: local transactions that have written under an xid and have not ended. A commit waits for them.
+//!
+//! A branch registers only at its local commit, so until then the coordinator would know nothing of it. If a service answered
+//! before its local commit, the global transaction could commit without that write. So a proxy announces a branch at its first
+//! write, and reports its end.
 
 use crate::{BranchId, Xid};
 

@@ -4,6 +4,12 @@
 //! database's address, and reports that server's *identity*. The leader answers with a *verdict*, which says whether the server
 //! counts as the primary. A server's *contents* are the branches that it has kept, from which the leader learns what a failover
 //! has lost.
+//!
+//! When the primary is in question, the leader starts a numbered *round*, and the proxies probe again. Their reports repeat the
+//! round's number, which tells them from old reports.
+//!
+//! Each database has a row in `atone.progress`, in which proxies write the cluster's time. A server that shows a time there has
+//! every branch that had committed by then.
 
 use crate::{BranchId, Xid};
 use serde::{Deserialize, Serialize};
@@ -13,9 +19,9 @@ use serde::{Deserialize, Serialize};
 pub struct Evidence {
     /// The servers found at the address so far, oldest first. Sent only in a hello.
     pub history: Vec<String>,
-    /// The last one is read-only, or fails the proxy's checks.
+    /// The last server in that history is read-only, or fails the proxy's checks.
     pub unusable: bool,
-    /// The last [`Standing::Undecided`] received before the probe began.
+    /// The round of the last [`Standing::Undecided`] that the proxy received before the probe began.
     pub round: u64,
 }
 
@@ -28,11 +34,12 @@ pub struct Contents {
     pub server: String,
     /// The start of that identity, which a restart does not change.
     pub machine: String,
-    /// It has every branch whose transaction had committed by this time. `None` if it has no such record.
+    /// The time in its `atone.progress`. The server has every branch whose transaction had committed by then. `None` if it has no
+    /// such record.
     pub progress: Option<u64>,
     /// The branches that have an undo record or are prepared.
     pub branches: Vec<(Xid, BranchId)>,
-    /// The last [`Standing::Undecided`] received before the reading began. It is not logged.
+    /// The round of the last [`Standing::Undecided`] that the proxy received before the reading began. It is not logged.
     #[serde(skip)]
     pub round: u64,
 }
@@ -68,11 +75,11 @@ pub struct Verdict {
 /// Whether a server is the primary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Standing {
-    /// It is.
+    /// The server is the primary.
     Primary,
-    /// The leader needs a new probe, reported with this round.
+    /// The leader has not decided yet. It needs a new probe, reported with the number of this round.
     Undecided(u64),
-    /// It is not, for this reason.
+    /// The server is not the primary, for this reason.
     Refused(String),
 }
 
@@ -83,15 +90,16 @@ pub enum Maintainer {
     /// The leader has named none, so each proxy does what its own use of the database needs.
     #[default]
     Unassigned,
-    /// The proxy that is told so.
+    /// The proxy that receives this value.
     This,
     /// Another proxy. The number changes when a third one takes over.
     Other(u64),
 }
 
 impl Maintainer {
-    /// Whether a proxy must probe at once after this change. The last maintainer may have been replaced because it could not log
-    /// in, and every proxy must then find out whether it can.
+    /// Whether a proxy must probe at once after the maintainer has changed from `before` to this. It must if it has become the
+    /// maintainer, or if one other proxy has replaced another. The last maintainer may have been replaced because it could not
+    /// log in, and every proxy must then find out whether it can.
     pub fn calls_for_probe(self, before: Self) -> bool {
         self != before && matches!((before, self), (_, Self::This) | (Self::Other(_), Self::Other(_)))
     }

@@ -1,6 +1,8 @@
 //! Reservations: a session waits for its keys at the leader before it takes their row locks.
 //!
-//! They are advice, and are lost with the leader or the stream. Register and the lock check decide.
+//! The undo of a global lock's holder needs the row lock. A session that waited with that row lock would block the undo.
+//!
+//! Reservations are advice, and are lost with the leader or the stream. The registration of a branch and the lock check decide.
 
 use crate::{LockKey, Xid};
 use std::sync::Arc;
@@ -8,7 +10,8 @@ use std::time::Duration;
 
 /// The longest wait of a session that does not hold the row locks of the keys that it waits for.
 pub const MAX_WAIT: Duration = Duration::from_secs(600);
-/// The longest wait of one that does. It keeps the holder from writing those rows again.
+/// The longest wait of a session that holds those row locks. It is short, because the session keeps the holder of the global
+/// locks from writing those rows again.
 pub const MAX_WAIT_WITH_ROW_LOCKS: Duration = Duration::from_secs(3);
 
 /// Identifies a reservation among those of its proxy.
@@ -26,9 +29,9 @@ pub struct Reserve {
     pub resource: Arc<str>,
     /// The database's id of the session's connection.
     pub session: u64,
-    /// The keys to write.
+    /// The keys that the session wants exclusively, to write their rows.
     pub keys: Vec<LockKey>,
-    /// The keys to share.
+    /// The keys that the session wants in shared mode.
     pub shared: Vec<LockKey>,
     /// The rows that only the database will lock, to check foreign keys. They delay the request, but never fail it.
     pub parents: Vec<LockKey>,

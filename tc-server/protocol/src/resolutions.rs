@@ -1,7 +1,11 @@
 //! An operator's resolution of blocked branches with a preview, and the lasting record of all resolutions.
 //!
-//! A request goes to one proxy once, as an inspection does. Requests and replies travel as JSON, and the record stores that JSON. So a
-//! field may be added, but not renamed.
+//! A rollback is *blocked* when a branch's rows were changed *directly*, by a write that bypassed the proxy. The operator chooses
+//! a *remedy*, and gets a preview of its result as a list of steps. Those steps are then applied, unless the rows have changed
+//! again. The database keeps a record of each resolution.
+//!
+//! A request goes to one proxy, and is sent only once. Requests and replies travel as JSON, and the record stores that JSON. So a
+//! field may be added, but not renamed. The `UndoKey` beside a branch is the secret with which its undo record is signed.
 
 use crate::{BranchId, Inspection, UndoKey, Xid};
 use serde::{Deserialize, Serialize};
@@ -57,7 +61,7 @@ pub enum Reply {
     Preview(Vec<Previewed>),
     /// How many of the steps are done, and why the next one is not.
     Applied(usize, String),
-    /// Newest first.
+    /// The records, newest first.
     List(Vec<Record>),
 }
 

@@ -65,8 +65,8 @@ pub enum Refusal {
         holder_status: TxStatus,
         /// The wait-for cycle, starting with the caller. Empty unless this is a deadlock.
         deadlock: Vec<String>,
-        /// Why the holder's rollback is blocked, as far as the caller may know, that it is idle, or that it is another
-        /// kind of writer; usually empty.
+        /// A remark on the holder, usually empty. It says why the holder's rollback is blocked, as far as the caller may know. Or
+        /// it says that the holder is idle, or is another kind of writer.
         blocked: Box<str>,
     },
     /// A branch failed, so the transaction can only be rolled back.

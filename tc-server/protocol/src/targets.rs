@@ -155,7 +155,8 @@ impl Operation {
     }
 }
 
-/// For the token of a cancel or a compensation, the token of the operation that it reverses.
+/// Given the token of a cancel, returns the token of its try. Given that of a compensation, returns that of its action. `None`
+/// for any other token.
 pub fn reversed_token(token: &str) -> Option<String> {
     let [xid, branch, operation] = token.split('.').collect::<Vec<_>>()[..] else { return None };
     let pairs = [(Operation::Cancel, Operation::Try), (Operation::Compensate, Operation::Action)];

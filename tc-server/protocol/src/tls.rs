@@ -24,7 +24,7 @@ use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 /// without a restart.
 pub struct Tls {
     files: Files,
-    /// The files' stamp at the last look, and what was last loaded from them.
+    /// The files' stamp when they were last checked, and what was last loaded from them. The stamp changes when a file does.
     now: Mutex<(Stamp, Arc<Loaded>)>,
 }
 

@@ -1,7 +1,7 @@
 //! The undecided branches of a table: those that hold global locks there and may still be undone.
 //!
-//! The leader knows their keys and which columns they have changed, but no values. A proxy reads those from the
-//! branches' undo records. It lists the branches from its own lock view.
+//! The leader knows their keys and which columns they have changed, but no values. A proxy reads the values from the branches'
+//! undo records. It lists the branches from its *lock view*, its own copy of the global locks.
 
 use crate::{BranchId, LockKey, TxStatus, UndoKey, Xid};
 use std::sync::Arc;
@@ -19,7 +19,8 @@ pub struct TableColumns {
 }
 
 impl TableColumns {
-    /// Whether both have a column in common. A condition without columns still depends on which rows exist.
+    /// Whether both have a column in common. Whole rows overlap with any list of columns, even an empty one: a condition without
+    /// columns still depends on which rows exist.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.table == other.table
             && match (&self.columns, &other.columns) {
@@ -51,7 +52,7 @@ pub struct UndecidedBranch {
     pub id: BranchId,
     /// The status of its transaction.
     pub status: TxStatus,
-    /// The key of its undo record, unless that is unsigned or belongs to another tenant.
+    /// The secret with which its undo record is signed. `None` if the record is unsigned or belongs to another tenant.
     pub undo_key: Option<UndoKey>,
     /// Its exclusive keys in the requested tables.
     pub keys: Vec<LockKey>,

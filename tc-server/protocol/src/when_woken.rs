@@ -12,6 +12,7 @@ pub struct WhenWoken<'a> {
     signal: Option<Arc<Signal>>,
 }
 
+/// The waker that the inner future gets. It notes the wake-up, and passes it on to the task.
 struct Signal {
     is_woken: AtomicBool,
     task: Waker,
@@ -43,6 +44,7 @@ impl Future for WhenWoken<'_> {
     #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         match &self.signal {
+            // The inner future has not woken the task since its last poll, and its waker still leads to this task.
             Some(last) if !last.is_woken.load(Ordering::Acquire) && last.task.will_wake(context.waker()) => {
                 Poll::Pending
             }

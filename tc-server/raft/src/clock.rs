@@ -1,18 +1,20 @@
 //! The cluster's clock. It starts from the wall clock, and then advances by monotonic time. It is never behind the log.
 //!
-//! A step of the wall clock therefore times nothing out. If the log is ahead nevertheless, it stays so: xids take their time
-//! from it, and operators are shown times by the wall clock.
+//! A step of the wall clock therefore times nothing out. The log may still have a time that is ahead of the wall clock, for
+//! example from an earlier leader. This clock then stays ahead: xids take their time from it, and only the times that operators
+//! see are converted to the wall clock.
 
 use atone_protocol::wall_clock::wall_ms;
 use std::sync::{Mutex, PoisonError};
 use tokio::time::Instant;
 
+/// `Clock::skew` reports differences up to this size as 0.
 const MAX_IGNORED_SKEW_MS: u64 = 5_000;
 
 /// A monotonic clock that advances at least as fast as real time.
 pub struct Clock {
     wall: Box<dyn Fn() -> u64 + Send + Sync>,
-    /// The wall clock at the start.
+    /// The wall clock at the start, and the monotonic time of that reading.
     started: (u64, Instant),
     /// The time that `at_least` last set, and when.
     last: Mutex<(u64, Instant)>,
@@ -40,7 +42,7 @@ impl Clock {
     }
 
     /// This host's time: the earlier of the wall clock, and its value at the start plus the monotonic time since. Either reading
-    /// may be wrong, and only a time that is too late could not be taken back.
+    /// may be wrong. The earlier one is the safe choice, because the clock can catch up but can never go back.
     pub fn local(&self) -> u64 {
         (self.wall)().min(self.started.0.saturating_add(self.started.1.elapsed().as_millis() as u64))
     }

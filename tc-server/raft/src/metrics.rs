@@ -26,7 +26,7 @@ const RETRY_REASONS: [&str; 4] = ["put off", "no report", "proxy gone", "proxy u
 pub enum CallOutcome {
     /// The target accepted it.
     Ok,
-    /// It did not.
+    /// The target did not accept it.
     Failed,
     /// A broker stored the message, but its disk or its replica did not confirm it.
     Unconfirmed,
@@ -37,7 +37,7 @@ pub enum CallOutcome {
 /// Values of the `outcome` label, in the order of [`CallOutcome`].
 const CALL_OUTCOMES: [&str; 4] = ["ok", "failed", "unconfirmed", "throttled"];
 
-/// How the wait of a commit for the transactions whose rows it has read has ended.
+/// How a commit's wait for its dependencies has ended. Those are the transactions whose undecided rows it has read.
 #[derive(Debug, Clone, Copy)]
 pub enum CommitWaitOutcome {
     /// They have all committed.
@@ -48,7 +48,8 @@ pub enum CommitWaitOutcome {
     Cycle,
     /// The commit goes on without a decision, because the wait has lasted too long.
     Timeout,
-    /// The commit fails, because a firm dependency has met a cycle or the timeout.
+    /// The commit fails, because the wait for a firm dependency has met a cycle or the timeout. A firm dependency must be decided
+    /// first.
     Refused,
 }
 
@@ -68,6 +69,7 @@ pub struct NodeMetrics {
     pub kept_direct_writes: Counter,
     calls: [Counter; CALL_OUTCOMES.len()],
     commit_waits: [Counter; COMMIT_WAIT_OUTCOMES.len()],
+    /// The duration of phase two of committed transactions. The next field is the same for those that rolled back.
     committed: Latency,
     rolled_back: Latency,
     retries: [Counter; RETRY_REASONS.len()],

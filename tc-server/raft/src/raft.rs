@@ -58,7 +58,7 @@ use openraft::type_config::alias;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The replies to a command's entries, in order. Empty for Raft's own entries.
+/// The reply and the effects of each entry of a command, in order. Empty for Raft's own entries.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Applied(pub Vec<(Reply, Effects)>);
 

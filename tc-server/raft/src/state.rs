@@ -3,6 +3,15 @@
 //! [`State::apply`] is the only way to change it. It is total (every entry gets a reply) and deterministic:
 //! it uses only ordered maps and takes the time from the entry, never from a clock. Lock waiters, branch
 //! reports and tasks are in the leader's memory, not here. Rows never reach the coordinator.
+//!
+//! A transaction is *undecided* until its commit or rollback is logged. It is *finished* once phase two of all its branches is
+//! done. A finished one is then *retained* for a while, so that its status can be queried, in ever smaller forms:
+//!
+//! 1. in full, in `transactions`;
+//! 2. encoded, in the *archive* of `retention`;
+//! 3. as a mere commit or rollback, in `outcomes`.
+//!
+//! After that it is *forgotten*. The *format* says which entries and stored fields all nodes understand. It only rises.
 
 mod apply;
 mod archive;
@@ -67,7 +76,7 @@ pub const MAX_TIMEOUT_MS: u64 = 600_000;
 pub const MAX_SAGA_TIMEOUT_MS: u64 = 30 * 86_400_000;
 /// The default timeout of a transaction.
 pub const DEFAULT_TIMEOUT_MS: u64 = 60_000;
-/// An xid older than this can have no live branch, so it may be forgotten.
+/// The horizon: an xid older than this can have no live branch, so it may be forgotten.
 pub const HORIZON_MS: u64 = 15 * 60_000;
 /// How long a finished transaction is retained.
 pub const KEEP_MS: u64 = 60 * 60_000;
@@ -77,7 +86,7 @@ pub const MAX_FINISHED: usize = 200_000;
 pub const AHEAD_MS: u64 = 5 * 60_000;
 /// Maximum branches in one transaction.
 pub const MAX_BRANCHES: usize = 10_000;
-/// Maximum events in a timeline. Later events are dropped.
+/// Maximum events in a transaction's timeline, its history for operators. Later events are dropped.
 pub const MAX_EVENTS: usize = 1_000;
 
 /// The replicated state. The fields that it does not serialize are derived, or are among the [`stored::Sections`].
@@ -86,19 +95,22 @@ pub struct State {
     /// The format of the last [`Entry::Upgrade`], or 0.
     #[serde(skip)]
     format: u8,
+    /// The latest time of any applied entry. The state knows no other time.
     clock: Millis,
     /// Behind `Arc`, so that copying for a snapshot is cheap. A transaction is copied on write.
     transactions: BTreeMap<Xid, Arc<Transaction>>,
     /// Derived from the branches, and so not stored.
     #[serde(skip)]
     locks: Locks,
+    /// Counts of transactions and branches, for metrics.
     totals: Totals,
     /// Undecided transactions by deadline.
     deadlines: BTreeSet<(Millis, Xid)>,
     /// Finished transactions by the time they may be forgotten.
     expiries: BTreeSet<(Millis, Xid)>,
+    /// Whether each transaction has committed, for those of which nothing else remains.
     outcomes: outcomes::Outcomes,
-    /// Decided transactions that still have open branches.
+    /// Decided transactions that still have branches to finish.
     unfinished: BTreeSet<Xid>,
     /// The latest begin time of any forgotten transaction. No xid up to this time may begin.
     forgotten: Millis,
@@ -107,24 +119,34 @@ pub struct State {
     /// Sagas by tenant and id. Derived from the transactions.
     #[serde(skip)]
     sagas: BTreeMap<(String, String), Xid>,
+    /// The tables of each database that can have global locks.
     #[serde(skip)]
     enlistments: Enlistments,
+    /// Each database's primary, and the proxies that may have open branches.
     #[serde(skip)]
     topology: Topology,
+    /// The headers of TCC and saga calls, and the ids of ended sagas.
     #[serde(skip)]
     callback_data: callbacks::CallbackData,
+    /// The statements that Atone has failed, and that keep their transactions from committing until they are repeated.
     #[serde(skip)]
     failed_writes: FailedWrites,
+    /// The commits that databases have lost in a failover or restore.
     #[serde(skip)]
     losses: Losses,
+    /// The proxies' streams that may hold a lease on their copy of the global locks.
     #[serde(skip)]
     view_leases: ViewLeases,
+    /// The undecided transactions whose rows each transaction has read.
     #[serde(skip)]
     dependencies: AllDependencies,
+    /// The dependencies that must be decided before their reader may commit.
     #[serde(skip)]
     firm_dependencies: BTreeMap<Xid, FirmDependencies>,
+    /// The archive of older finished transactions, and its memory budget.
     #[serde(skip)]
     retention: retention::Retention,
+    /// Each database's newest known progress, which reveals a restore from a dump, and the rows of lost commits.
     #[serde(skip)]
     restores: losses::Restores,
     /// The undecided transactions that only one account may commit, each with that account.

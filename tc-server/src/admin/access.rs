@@ -1,7 +1,10 @@
-//! Authentication and authorization for the HTTP API. With tokens, the token's role decides. Without them,
-//! the process's own user and root may do anything, except through a web page of another site. Other users get health and metrics.
+//! Authentication and authorization for the HTTP API.
 //!
-//! Without tokens, a *stranger* is a client that is neither of those two users.
+//! The roles are ordered, and each includes the ones before it: `Monitor` reads metrics, `View` reads the rest except database
+//! rows, and `Operate` may do anything. `None`, for no role, is below all of them.
+//!
+//! With tokens, the token's role decides. Without them, the process's own user and root may do anything, except through a web
+//! page of another site. Any other client is a *stranger*, and gets only health and metrics.
 
 use super::ApiError;
 use atone_tc_server_management::api;
@@ -62,7 +65,8 @@ pub(super) async fn whoami(principal: Principal) -> axum::Json<api::Whoami> {
     axum::Json(api::Whoami { name, role: principal.role.map(|role| role.as_str().to_owned()) })
 }
 
-/// The role a request needs. Changing anything, or reading database rows, needs `operate`.
+/// The role a request needs, or `None` if anyone may send it. Changing anything, or reading database rows, needs `operate`. The
+/// record of resolutions has such rows.
 pub(super) fn needed(method: &Method, path: &str) -> Option<Role> {
     match *method {
         Method::GET | Method::HEAD if matches!(path, "/v1/health" | "/v1/health/alive") => None,
@@ -161,8 +165,8 @@ fn unreadable(error: &TokensError) -> ApiError {
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "the coordinator cannot read its tokens_file; see its log")
 }
 
-/// Without tokens the user of a browser may have full access, so requests that a web page makes through it are
-/// refused. They have a foreign `Origin`, or, with DNS rebinding, a foreign `Host`.
+/// Authenticates a client when no tokens are configured. The user of a browser may then have full access, so requests that a web
+/// page makes through it are refused. They have a foreign `Origin`, or, with DNS rebinding, a foreign `Host`.
 fn anonymous(client: &HttpClient, headers: &HeaderMap) -> Result<Principal, ApiError> {
     let peer = client.address;
     let text = |name: HeaderName| headers.get(name).map(|value: &HeaderValue| value.to_str().unwrap_or("?"));

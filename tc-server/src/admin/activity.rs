@@ -1,4 +1,7 @@
 //! Handlers for what is going on now: waits, sessions and the overview.
+//!
+//! A *wait* is a session's wait for a lock. An *origin* describes the session that has run a branch. A *sample* is the leader's
+//! reading of its counters at one moment, and rates are the differences between samples.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -73,6 +76,7 @@ pub(super) async fn sessions(
     Ok(Json(api::Sessions { sessions: rows, missing_proxies: missing }))
 }
 
+/// A session in the API's form. If it is the waiter of one of `waits`, its state is `waiting`.
 fn session(session: &SessionInfo, waits: &[Wait]) -> api::Session {
     let SessionInfo { resource, origin, xid, state, statement, connected } = session;
     let own = |wait: &&Wait| {
@@ -174,6 +178,8 @@ pub(super) async fn overview(
 /// The rates between two samples, and the counts at the second.
 fn interval(from: &Sample, to: &Sample, clock: show::Now) -> api::Interval {
     let seconds = to.at.saturating_sub(from.at).max(1) as f64 / 1000.0;
+
+    // Per second, rounded to one decimal.
     let rate =
         |of: fn(&Sample) -> u64| (of(to).saturating_sub(of(from)) as f64 / seconds * 10.0).round() / 10.0;
     api::Interval {
@@ -189,6 +195,7 @@ fn interval(from: &Sample, to: &Sample, clock: show::Now) -> api::Interval {
     }
 }
 
+/// Lists the clients of Seata that are connected to any node.
 pub(super) async fn seata_clients(
     Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,

@@ -1,4 +1,6 @@
 //! Records operator actions before and after they run, and serves `GET /v1/audit`.
+//!
+//! There are two logs. `audit` has the actions of operators, and `requests` has what applications ask for their own transactions.
 
 use super::access::Principal;
 use super::forward::{Caller, Forwarded};
@@ -24,8 +26,8 @@ const NODE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 /// Maximum entries in [`Begun`]. Beyond it, the oldest is evicted.
 const BEGUN: usize = 100_000;
 
-/// The undecided transactions begun over HTTP on this node, with their client. When that client decides one
-/// without a `by`, it is an application's request, not an operator action.
+/// The undecided transactions begun over HTTP on this node, each with its client's token name and IP address. If that client
+/// decides one without naming an operator in `by`, it is an application's request, not an operator action.
 #[derive(Default)]
 pub(crate) struct Begun(Mutex<BTreeMap<Xid, String>>);
 
@@ -65,7 +67,7 @@ fn clean(what: &str, text: &str, most: usize) -> Result<String, ApiError> {
     }
 }
 
-/// Builds an audit event from a request.
+/// Builds an audit event from a request. `who` and `why` are the request's `by` and `reason`. `xid` may be empty.
 pub(super) fn event(
     action: &str,
     xid: String,

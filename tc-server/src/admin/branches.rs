@@ -1,4 +1,7 @@
 //! Handlers for one branch: inspecting its rows and resolving it.
+//!
+//! A branch is *blocked* if its undo has found rows that were changed outside the proxy. An operator inspects those rows, and
+//! then *resolves* the branch: retries the undo, restores the before images, keeps the current rows, or gives the branch up.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -117,7 +120,7 @@ pub(super) async fn resolve(
     Ok(Json(done.await?))
 }
 
-/// The response to a resolution.
+/// The response to a resolution. It is an error if the branch is blocked again.
 fn ended(xid: Xid, id: BranchId, how: Resolution, resolved: &Resolved) -> Result<api::Resolved, ApiError> {
     let Resolved { status, branch, reason } = resolved;
     if *branch == BranchStatus::Blocked {

@@ -1,4 +1,9 @@
 //! Handlers for TCC branches, sagas and messages.
+//!
+//! A *TCC* branch (try, confirm, cancel) is a reservation in a service, which the coordinator confirms or cancels after the
+//! decision. A *saga* is a list of steps that the coordinator calls and, on failure, compensates. A *message* waits in a
+//! database's *outbox* table until it is delivered. A *barrier token* names one call, so that a service can recognize its
+//! repetition.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -98,6 +103,8 @@ pub(super) async fn saga(
         steps: steps.collect(),
         headers,
     };
+
+    // If a saga with this id and the same steps exists, its xid is returned in place of the new one.
     let begin = async {
         let xid = leader.begin_saga(saga).await.map_err(|answer| api_error(new, answer, None))?;
         let xid =
@@ -133,6 +140,7 @@ pub(super) async fn saga(
 
 pub(super) const MESSAGES_QUERY: &[&str] = &["target", "limit"];
 
+/// Lists the undelivered messages of all databases.
 pub(super) async fn messages(
     Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,

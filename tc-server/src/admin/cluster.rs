@@ -49,6 +49,7 @@ impl From<ChangeError> for ApiError {
     }
 }
 
+/// The error of a node that belongs to no cluster.
 fn waiting() -> ApiError {
     let why = "this node belongs to no cluster yet: use atone cluster init or atone cluster add";
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why)
@@ -115,6 +116,7 @@ fn line(me: Identity, member: &Member, description: &Result<Description, PeerErr
     }
 }
 
+/// The only address in a request's `nodes`.
 fn one(nodes: &[String]) -> Result<&str, ApiError> {
     match nodes {
         [node] => Ok(node),
@@ -139,6 +141,7 @@ async fn add_node(leader: &LeaderRef, address: &str) -> Result<u64, ApiError> {
     Ok(leader.node().add(leader.proposer(), address).await?)
 }
 
+/// Adds a node. The reply also names the member that it has replaced at that address, if any.
 pub(super) async fn add(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -159,6 +162,7 @@ pub(super) async fn add(
     Ok(Json(api::NodeAdded { node, address: address.to_owned(), replaced }))
 }
 
+/// Removes a node from the cluster.
 pub(super) async fn remove(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -183,6 +187,7 @@ pub(super) async fn remove(
     Ok(Json(api::NodeRemoved { node, status: "removed".to_owned() }).into_response())
 }
 
+/// Transfers the leadership to the given node, or else to the voter with the longest log.
 pub(super) async fn transfer(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -222,9 +227,11 @@ pub(super) async fn init(
             let leader = leader.ok_or_else(ApiError::starting)?;
             let members = leader.node().members();
             let [address, rest @ ..] = left else { return Ok(members.len()) };
+
+            // `taken` says that an attempt which seemed to fail has added this node.
             let taken = again > 0 && members.iter().any(|m| m.address == *address && m.role == Role::Voter);
             if !taken && let Err(api_error) = add_node(&leader, address).await {
-                // A slow disk can cost this node its leadership, and it is then elected again.
+                // A slow disk can cost this node its leadership, and it is then elected again. Only such a failure is retried.
                 again += 1;
                 if again > MAX_REELECTIONS
                     || tokio::time::timeout(DEPOSED, leader.leadership_lost()).await.is_err()

@@ -1,7 +1,9 @@
 //! The coverage report: the writes of all proxies by table, with and without an xid.
 //!
-//! It shows an operator which writes bypass global transactions. A *tagged* write had an xid, and an *untagged* one had none. The
-//! *gateway* is a proxy's HTTP listener, and its entries count requests in place of statements.
+//! It shows an operator which writes bypass global transactions. A *tagged* write had an xid, and an *untagged* one had none.
+//!
+//! The *gateway* is a proxy's HTTP listener. Its entries have a `request` in place of a statement, and count the *unrouted*
+//! requests, whose method and path matched none of its routes. Their `resource` is the gateway's address.
 
 use super::transactions::JsonResult;
 use super::{SharedAdmin, limit, parameters};
@@ -15,6 +17,7 @@ use std::collections::BTreeMap;
 
 pub(super) const QUERY: &[&str] = &["database", "table", "account", "limit"];
 
+/// Collects the counts from all proxies, and applies the request's filters.
 pub(super) async fn report(
     Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,
@@ -33,7 +36,9 @@ pub(super) async fn report(
     found.retain(|entry| is("database", &entry.resource) && is("account", &entry.account));
     found.retain(|entry| table.as_ref().is_none_or(|table| *table == entry.table));
     let mut tables = by_table(found);
-    // A proxy without a lease also counts writes to tables that no global transaction uses.
+
+    // Keep the tables that global transactions use or have tried to use. A proxy also counts writes to other tables while it has
+    // no lease on the set of *enlisted* tables, which are those that can have global locks.
     leader.node().read(|state| {
         tables.retain(|table| {
             let is_enlisted = state

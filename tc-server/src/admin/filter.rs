@@ -10,13 +10,14 @@ use std::ops::RangeInclusive;
 pub(super) const PARAMETERS: [&str; 7] =
     ["status", "name", "account", "search", "older_than_ms", "newer_than_ms", "limit"];
 
-/// All conditions but the status, which has indexes.
+/// The conditions of the transaction list. The status is not among them, because the caller selects by it from an index.
 pub(super) struct Filter {
     /// A part of the name, in lower case.
     name: Option<String>,
     account: Option<String>,
     /// The start of the xid, or a part of the name or of an account, in lower case.
     search: Option<String>,
+    /// The range in which the transaction must have begun.
     begun: RangeInclusive<Millis>,
 }
 
@@ -37,9 +38,11 @@ impl Filter {
         })
     }
 
+    /// Whether a transaction meets all conditions. `record` gives the sessions that have worked in it, with their accounts.
     pub(crate) fn matches(&self, xid: Xid, tx: &Transaction, record: &Record) -> bool {
         let has = |text: &str, part: &str| text.to_lowercase().contains(part);
         let found = |part: &String| {
+            // An xid starts with its time, whose first digit is 0. Testing for that saves formatting each xid.
             let of_xid = part.starts_with('0') && xid.to_string().to_lowercase().starts_with(part);
             of_xid || has(&tx.name, part) || record.origins(tx).any(|origin| has(&origin.account, part))
         };

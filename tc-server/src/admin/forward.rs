@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 #[derive(Clone)]
 pub(super) struct Forwarded;
 
-/// The client on whose behalf a request is sent.
+/// The client on whose behalf a request is sent, and the headers of its own request, which have its token.
 pub(super) struct Caller<'a>(pub &'a Principal, pub &'a HeaderMap);
 
 impl Caller<'_> {

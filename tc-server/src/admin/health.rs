@@ -28,6 +28,8 @@ pub(super) async fn health(
     headers: HeaderMap,
 ) -> Response {
     let (me, node) = (admin.cluster.identity().map(|me| me.node), admin.cluster.node());
+
+    // A request that another node has passed on must not be passed on again.
     let caller = forwarded.is_none().then_some(Caller(&principal, &headers));
     let Readiness { leader, leaders_page, obstacle } = Readiness::of(&admin, caller).await;
     let code = if obstacle.is_some() { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };

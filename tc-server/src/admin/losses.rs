@@ -43,6 +43,7 @@ fn find(leader: &LeaderRef, number: &str) -> Result<(u64, Arc<Loss>), ApiError> 
     number.parse().ok().and_then(found).ok_or_else(missing)
 }
 
+/// Lists all losses, newest first.
 pub(super) async fn list(Shared(admin): Shared<SharedAdmin>) -> JsonResult<api::Losses> {
     let leader = admin.leader()?;
     let (all, now) = (leader.node().read(|state| state.losses().all.clone()), Now::of(&leader));
@@ -51,6 +52,7 @@ pub(super) async fn list(Shared(admin): Shared<SharedAdmin>) -> JsonResult<api::
     }))
 }
 
+/// One loss with its transactions, and the rows and statements of their branches as far as those are known.
 pub(super) async fn show(
     Shared(admin): Shared<SharedAdmin>,
     Path(number): Path<String>,
@@ -96,6 +98,7 @@ pub(super) async fn show(
     }))
 }
 
+/// Records that an operator has taken note of a loss.
 pub(super) async fn acknowledge(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,

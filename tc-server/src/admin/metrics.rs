@@ -11,6 +11,8 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use std::{collections::BTreeMap, sync::Arc};
 
+/// Collects and encodes this node's metrics.
+///
 /// Only the leader exports cluster-wide gauges, so that a sum over all nodes is right. Every node exports the cluster-wide
 /// counters: a counter that moved to another node with each election would look like an increase.
 pub(super) async fn render(
@@ -18,7 +20,8 @@ pub(super) async fn render(
     Extension(tls): Extension<Option<Arc<Tls>>>,
 ) -> Response {
     if let Some(leader) = admin.cluster.leader() {
-        // A leader that is cut off must still be scraped.
+        // Wait until the accepted begins are logged and so counted, but only briefly. A leader that is cut off must still be
+        // scraped.
         let _ = tokio::time::timeout(std::time::Duration::from_millis(500), leader.flush_begins()).await;
     }
     let mut scrape = Scrape::default();

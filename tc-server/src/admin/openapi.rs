@@ -56,6 +56,7 @@ impl Route {
         Self { reply: Some((SchemaGenerator::subschema_for::<T>, codes)), ..self }
     }
 
+    /// The route's entry in the document. The types of its body and its reply are added to the two generators.
     fn operation(&self, requests: &mut SchemaGenerator, replies: &mut SchemaGenerator) -> Value {
         let in_path = self.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
         let in_query = self.query.iter().map(|name| parameter(name, "query"));
@@ -106,6 +107,8 @@ pub(super) fn router(routes: Vec<Route>) -> Router<SharedAdmin> {
     routes.into_iter().fold(Router::new(), |router, route| router.route(route.path, route.handler))
 }
 
+/// The OpenAPI document. Requests and replies have separate schema generators, because only the fields of replies become
+/// required.
 pub(super) fn document(leader_routes: &[Route], node_routes: &[Route]) -> Value {
     let mut settings = SchemaSettings::draft2019_09();
     settings.definitions_path = "#/components/schemas/".to_owned();
@@ -134,8 +137,10 @@ pub(super) fn document(leader_routes: &[Route], node_routes: &[Route]) -> Value 
     })
 }
 
-/// Marks the fields that a reply always has as required. A reply's defaults serve only to read other releases. schemars records a
-/// default unless `skip_serializing_if` omits it, so each field that has one is always written.
+/// Marks the fields that a reply always has as required.
+///
+/// A reply's fields have defaults only so that replies of other releases can be read. schemars records such a default unless
+/// `skip_serializing_if` omits it. So each field with a recorded default is always written.
 fn require_written_fields(schema: &mut Schema) {
     let Schema::Object(SchemaObject { object: Some(object), .. }) = schema else { return };
     for (name, field) in &mut object.properties {

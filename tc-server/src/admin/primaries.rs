@@ -17,6 +17,7 @@ pub(super) async fn list(Shared(admin): Shared<SharedAdmin>) -> JsonResult<api::
     Ok(Json(api::Databases { databases: admin.leader()?.databases() }))
 }
 
+/// Makes a server the primary of a database. The operator names it by its address or its identity.
 pub(super) async fn set(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -36,7 +37,7 @@ pub(super) async fn set(
     Ok(Json(api::Primary { resource, primary }))
 }
 
-/// Replies with the databases that remain.
+/// Makes the cluster stop expecting a database that has no proxy. Replies with the databases that remain.
 pub(super) async fn retire(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,

@@ -19,8 +19,8 @@ pub(super) struct Readiness {
 }
 
 impl Readiness {
-    /// Finds out whether this node is ready. `caller` is missing if another node has passed the request on. Only a leader is
-    /// ready for that.
+    /// Finds out whether this node is ready. A follower asks the leader on behalf of `caller`. That is `None` if another node has
+    /// passed the request on, and then this node is ready only if it leads.
     pub(super) async fn of(admin: &AdminState, caller: Option<Caller<'_>>) -> Self {
         let Some(me) = admin.cluster.identity().map(|me| me.node) else {
             return Self::without_leader(
@@ -47,7 +47,7 @@ impl Readiness {
             let page = caller.health(admin, (id, &address), LEADER_TIMEOUT).await;
             let serves = match &page {
                 Ok(page) => page.leader == Some(id),
-                // It may only be busy. A load balancer must not drop all nodes for that.
+                // The leader has not answered, but may only be busy. A load balancer must not drop all nodes for that.
                 Err(_) => is_majority(node.count_voters(None).await) && node.leader().is_some(),
             };
             if serves {
@@ -76,6 +76,7 @@ impl Readiness {
     }
 }
 
+/// Whether the voters that answer are a majority of all voters.
 fn is_majority((there, all): (usize, usize)) -> bool {
     there > all / 2
 }

@@ -29,6 +29,7 @@ pub(super) const LIST_QUERY: &[&str] = &["xid", "limit"];
 
 /// Which blocked branches a request means.
 enum Scope {
+    /// Those of one transaction, or only this branch of it.
     Transaction(Xid, Option<BranchId>),
     /// Those with rows in this table, named with or without its schema.
     Table(String),
@@ -65,7 +66,8 @@ impl Scope {
     }
 }
 
-/// The preview of one blocked branch and those behind it.
+/// The preview for one blocked branch. `undo` has that branch first, followed by the older branches in its database that wait for
+/// it. `previews` has a step for each of them, up to the first with an *obstacle*, a reason why it would fail.
 struct Planned {
     undo: BlockedUndo,
     previews: Vec<Previewed>,
@@ -154,7 +156,8 @@ fn code_of(plan: &[Planned]) -> String {
     format!("{:x}", hash.finalize())[..CODE_LENGTH].to_owned()
 }
 
-/// Takes the steps that have no obstacle. Those that are not done get one. Returns the first obstacle.
+/// Takes the steps up to the first that has an obstacle. A step that fails or is not reached gets the failure as its obstacle.
+/// Returns the first obstacle, or `None` if all is done.
 async fn apply(leader: &LeaderRef, planned: &mut Planned, operator: Operator) -> Option<String> {
     let Planned { undo, previews } = planned;
     let possible = previews.iter().take_while(|one| one.obstacle.is_empty()).map(|one| one.step.clone());

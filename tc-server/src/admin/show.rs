@@ -209,7 +209,7 @@ fn lock(row: &LockRow<'_>) -> api::Lock {
     }
 }
 
-/// A lock with its holder and waiters.
+/// A lock with its holder and waiters. `waits` are the waits for this key, of which those for this holder are shown.
 pub(super) fn held_lock(row: &LockRow<'_>, waiting: &Waiting<'_>, waits: &[Wait], now: Now) -> api::HeldLock {
     let waiters = waits.iter().filter(|wait| wait.blockers.iter().any(|by| by.xid == Some(row.xid)));
     api::HeldLock {

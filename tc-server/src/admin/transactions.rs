@@ -1,4 +1,7 @@
 //! Handlers for transactions and locks.
+//!
+//! A read is *linearized* first: the node confirms with a majority that it still leads. Each change is written to an audit log
+//! before it runs. `by` in a request is the name of the operator.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -51,6 +54,7 @@ pub(super) fn xid(admin: &SharedAdmin, text: &str) -> Result<Xid, ApiError> {
     }
 }
 
+/// Begins a global transaction, and remembers its client, so that the client's own decision is not audited as an operator's.
 pub(super) async fn begin(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -105,12 +109,16 @@ pub(super) async fn list(
     let wanted = parameters.get("status").map(|text| status(text)).transpose()?;
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let (mut rows, mut before) = (Vec::new(), None);
-    // A search may scan every retained transaction, and must not hold up commits meanwhile.
+
+    // A search may scan every retained transaction, and must not hold up commits meanwhile. So it takes the state's lock for one
+    // step at a time. `before` is the last xid that a step has examined, and `None` once the list is full or the scan is over.
     loop {
         before = leader.read_origins(|state, origins| {
             let mut last = None;
             for (xid, tx) in newest(state, wanted, before).take(SCAN_STEP) {
                 let record = origins.of(xid);
+
+                // A commit or a saga can also have a blocked branch, although its status is not `blocked`.
                 let has = |status| tx.status() == status || status == TxStatus::Blocked && tx.is_blocked();
                 if wanted.is_none_or(has) && filter.matches(xid, &tx, record) {
                     rows.push(show::summary(state, xid, &tx, record, now));
@@ -158,6 +166,7 @@ fn newest(
 
 pub(super) const SHOW_QUERY: &[&str] = &["limit"];
 
+/// The details of one transaction. `limit` bounds the number of its locks that are listed.
 pub(super) async fn show(
     Shared(admin): Shared<SharedAdmin>,
     Path(text): Path<String>,

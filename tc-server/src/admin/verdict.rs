@@ -1,4 +1,7 @@
 //! The one verdict on a deployment's health. The leader computes it, and the command line, the console and the alerts show it.
+//!
+//! The verdict is `healthy`, `degraded` or `down`. A node that gets none from a leader answers `unknown`, or `down` if the
+//! cluster has no quorum.
 
 use super::access::Principal;
 use super::forward::{Caller, Forwarded};
@@ -36,6 +39,8 @@ pub(super) async fn show(
     let caller = || forwarded.is_none().then_some(Caller(&principal, &headers));
     let Readiness { leader, obstacle, .. } = Readiness::of(&admin, caller()).await;
     let address = admin.cluster.node().and_then(|node| node.leader()).filter(|(id, _)| Some(*id) == leader);
+
+    // The first value is set if a leader serves and this node may ask it. The second is why this node is not ready.
     let (verdict, why) = match (caller().zip(address), obstacle) {
         (Some((caller, (id, address))), _) => {
             match caller.get(&admin, (id, &address), "/v1/health/verdict", LEADER_TIMEOUT).await {

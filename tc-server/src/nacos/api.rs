@@ -19,8 +19,9 @@ use std::fmt;
 
 /// The key in an instance's metadata that has the id of its Atone cluster.
 const CLUSTER_ID_KEY: &str = "atone.cluster";
-/// By default, Nacos lists a silent instance as unhealthy from 15 s on, and drops it after 30 s. Seata's client ignores an empty
-/// list, but has no coordinator if all are unhealthy. So a node that is cut off from Nacos asks to be dropped at once.
+/// A key and value of the instance's metadata. By default, Nacos lists a silent instance as unhealthy from 15 s on, and drops it
+/// after 30 s. Seata's client ignores an empty list, but has no coordinator if all are unhealthy. So a node asks to be dropped
+/// after 15 s already, and is never listed as unhealthy when it is cut off from Nacos.
 const DELETE_TIMEOUT: (&str, &str) = ("preserved.ip.delete.timeout", "15000");
 /// The `code` values in replies. Nacos 2 serves the `/v1` API.
 const V1_OK: i64 = 10_200;
@@ -36,7 +37,7 @@ pub(super) enum Version {
     Three = 3,
 }
 
-/// The place in Nacos where clients look.
+/// The place in Nacos where clients look. `cluster` is Nacos's own grouping of instances, and not the Atone cluster.
 #[derive(Debug, Clone)]
 pub(super) struct Service {
     pub namespace: String,
@@ -204,7 +205,7 @@ fn live_instances(list: &Value) -> Option<Vec<Instance>> {
     Some(live.map(instance).collect())
 }
 
-/// Says that these instances are not the coordinators of this cluster, and what to do.
+/// The error for *foreign* instances, which are not coordinators of this Atone cluster. It also says what to do.
 pub(super) fn describe_foreign(service: &Service, foreign: &[&Instance]) -> String {
     const MAX_NAMED: usize = 5;
     let named = foreign.iter().take(MAX_NAMED).map(|instance| match instance.cluster_id {

@@ -1,4 +1,8 @@
 //! Runs an operation on any server of a Nacos cluster. It detects the version and logs in as needed.
+//!
+//! Nacos is the service registry in which Seata's clients find their coordinator. Nacos 2 and Nacos 3 have different HTTP APIs
+//! (see `api`). The attempts nest: `run` tries each server, `run_on` tries each version's API there, and `attempt` logs in and
+//! sends one request.
 
 use super::api::{self, Instance, Operation, Reply, Version};
 use super::http::{Http, Response};
@@ -34,7 +38,7 @@ pub(super) struct Client {
     /// The version whose API has answered last.
     detected: Option<Version>,
     token: Option<String>,
-    /// The last operation has succeeded although its login had failed.
+    /// The last operation has succeeded although its login had failed. The warning about that is then not repeated.
     is_login_ignored: bool,
 }
 

@@ -1,4 +1,6 @@
 //! `atone doctor`'s checks of Nacos. They log in and list the instances, and change nothing.
+//!
+//! Nacos is the service registry in which Seata's clients find their coordinator. An *instance* is one coordinator's entry there.
 
 use super::api::{Instance, describe_foreign};
 use super::client::Client;
@@ -8,7 +10,7 @@ use futures_util::future::join_all;
 /// The message of a check that passed or failed.
 type Finding = Result<String, String>;
 
-/// The node whose configuration is checked.
+/// The node whose configuration is checked. A `Member` already belongs to the Atone cluster with the id `cluster_id`.
 #[derive(Clone, Copy)]
 pub(crate) enum Node<'a> {
     Member {
@@ -70,6 +72,8 @@ async fn list_at(settings: &Settings, server: &str) -> Result<(String, Vec<Insta
 /// Fails if Nacos lists a coordinator of another cluster, or lacks this node although it is running.
 fn check_instances(settings: &Settings, listed: &[Instance], node: Node<'_>) -> Finding {
     let Settings { service, address, .. } = settings;
+
+    // The Atone cluster whose instances may be listed. For a founder, every listed instance is foreign.
     let cluster_id = match node {
         Node::Member { cluster_id, .. } => Some(cluster_id),
         Node::Founder => None,

@@ -77,6 +77,7 @@ impl Registration {
     }
 }
 
+/// The state of the background task.
 struct Registrar {
     client: Client,
     seata: Arc<Seata>,
@@ -118,7 +119,9 @@ impl Registrar {
             }
         };
 
-        // An instance at this node's address may have lost its metadata, as when a heartbeat has created it in r-nacos.
+        // Find the foreign instances. One at this node's address without a cluster id is this node's own, if the node may be
+        // listed. Its metadata can get lost, as when a heartbeat has created the instance in r-nacos, another implementation of
+        // Nacos.
         let settings = self.client.settings();
         let is_of_cluster = |one: &Instance| one.cluster_id.as_ref() == Some(&cluster_id);
         let is_listed = listed.iter().any(|one| one.address == settings.address && is_of_cluster(one));
@@ -132,6 +135,7 @@ impl Registrar {
             return Err(self.withdraw(&why).await);
         }
 
+        // Renew the instance. If Nacos has dropped it meanwhile, register it again.
         if is_listed {
             let reply = self.client.run(Operation::Heartbeat).await;
             if reply.map_err(|why| format!("cannot renew its registration in Nacos: {why}"))? == Reply::Done {

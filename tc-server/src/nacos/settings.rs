@@ -11,7 +11,8 @@ use std::time::Duration;
 use tokio_rustls::rustls::ClientConfig;
 
 const DEFAULT_PORT: u16 = 8848;
-/// Nacos drops an instance after 15 s without a heartbeat, and must not drop it for one that is lost.
+/// The allowed pauses between heartbeats. Nacos drops an instance after 15 s without one, and a single lost one must not cause
+/// that.
 const INTERVAL_MS: RangeInclusive<u64> = 50..=5_000;
 
 /// The checked section.
@@ -58,6 +59,7 @@ impl Settings {
         settings.map(Some).map_err(|why| format!("[seata.nacos] {why}"))
     }
 
+    /// Checks each key. `grpc` is the address that this node advertises to other nodes, if one is set.
     fn new(section: &NacosConfig, listen: SocketAddr, grpc: Option<&str>) -> Result<Self, String> {
         if section.servers.is_empty() {
             return Err("servers: list Nacos's addresses, such as [\"nacos:8848\"]".into());
@@ -162,7 +164,8 @@ fn advertised(text: &str, listening_port: u16) -> Result<Address, String> {
     Ok(Address { host: host.to_owned(), port: port.unwrap_or(listening_port) })
 }
 
-/// The listener's own address. For one on every interface, it is the host that this node advertises for gRPC.
+/// The address to register if `advertise` is not set: the listener's own. For a listener on every interface, it is the host that
+/// this node advertises for gRPC.
 fn default_address(listen: SocketAddr, grpc: Option<&str>, servers: &[Server]) -> Result<Address, String> {
     if listen.ip().is_loopback() && servers.iter().any(|server| !server.is_loopback) {
         return Err(format!(

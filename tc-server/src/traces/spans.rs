@@ -1,6 +1,8 @@
-//! The spans of a finished transaction: its own, and one for each branch, lock wait and undo. Pure.
+//! The spans of a finished transaction: its own, and one for each branch, lock wait and undo. This module does no I/O.
 //!
-//! A trace has only the prefix of the xid, as errors do.
+//! A trace has only the prefix of the xid, as errors do, because the whole xid would let its reader decide the transaction. The
+//! `record` is what the leader's memory knows of the transaction: its waits, and the *origin* of each branch, which is the
+//! session that ran it.
 
 use atone_protocol::activity::{Origin, TraceParent};
 use atone_tc_server_node::leader::Finished;
@@ -14,7 +16,7 @@ const STATUS_ERROR: u8 = 2;
 
 /// Builds the spans of one trace.
 struct Spans {
-    /// Ids are derived from it, so that a transaction that two leaders export has the same ones.
+    /// The xid. Ids are derived from it, so that a transaction that two leaders export has the same ones.
     seed: u128,
     all: Vec<Value>,
 }
@@ -26,7 +28,8 @@ impl Spans {
         u128::from_be_bytes(std::array::from_fn(|at| hash[at]))
     }
 
-    /// Adds a span, and returns it as a parent. A parent with the span id 0 only names the trace.
+    /// Adds a span, and returns it as a parent. A parent with the span id 0 only names the trace. `times` are its start and end,
+    /// `pairs` its attributes, and `error` is empty unless it has failed.
     fn add(
         &mut self,
         parent: TraceParent,
@@ -67,7 +70,8 @@ pub(super) fn attributes(pairs: &[(&str, &str)]) -> Value {
 pub(super) fn of(Finished { xid, transaction: tx, record }: &Finished, ratio: f64) -> Vec<Value> {
     let mut spans = Spans { seed: xid.as_u128(), all: Vec::new() };
 
-    // Join the trace of the first session that has a `traceparent`, or begin a new trace.
+    // Join the trace of the first session that has a `traceparent`, or begin a new trace. A new one is sampled if the low 32 bits
+    // of its id, as a fraction of 2^32, are below `ratio`.
     let parent_of = |origin: &Origin| TraceParent::parse(&origin.traceparent);
     let sampled = |parent: &TraceParent| parent.flags & TraceParent::SAMPLED != 0;
     let parent = record.origins(tx).find_map(parent_of).unwrap_or_else(|| {
@@ -111,7 +115,8 @@ pub(super) fn of(Finished { xid, transaction: tx, record }: &Finished, ratio: f6
 
         let done = tx.timeline.iter().position(|event| own(EventKind::BranchDone)(&event));
         if let (Some(Decision::Rollback(_)), Some(done)) = (&tx.decision, done) {
-            // The branches of one database are undone one after another.
+            // The start of an undo is not recorded. The branches of one database are undone one after another, so it starts when
+            // the previous one there is done, or at the decision.
             let beside = |event: &Event| {
                 let other = event.branch.and_then(|other| tx.branches.get(&other));
                 event.kind == EventKind::BranchDone

@@ -12,7 +12,8 @@ pub struct Capacity {
     all: Semaphore,
     /// A repeated attempt holds one of these too.
     retries: Semaphore,
-    /// Saga steps and TCC branches queue here first, so that a message never waits behind a burst of them.
+    /// A call of a saga step or a TCC branch holds one of these too. A burst of them then queues here and not on `all`, so that a
+    /// message never waits behind it.
     callbacks: Semaphore,
 }
 

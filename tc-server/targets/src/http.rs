@@ -83,6 +83,8 @@ impl Http {
         if !call.key.is_empty() {
             request = request.header("atone-key", utf8_percent_encode(&call.key, ESCAPED).to_string());
         }
+
+        // The signature is the HMAC-SHA-256 of `time.token.path.body`, with the time in Unix seconds.
         if let Some(mut signer) = self.signer.clone() {
             let now = wall_ms() / 1000;
             signer.update(format!("{now}.{}.{}.", call.token, call.path).as_bytes());
@@ -146,11 +148,13 @@ impl Transport for Http {
     }
 }
 
+/// A failure with the message of the innermost error.
 fn root_cause(error: &dyn Error) -> Failure {
     error.source().map_or_else(|| error.to_string().into(), root_cause)
 }
 
-/// The start of a response, for display. A service may repeat the token that it refuses.
+/// The start of a response, for display. A service may repeat the token that it refuses, so each long word of the sent headers is
+/// masked.
 fn excerpt(body: &[u8], sent: &Headers) -> String {
     let secrets = sent.iter().flat_map(|(_, value)| value.split(' ')).filter(|part| part.len() >= MIN_SECRET);
     let text =

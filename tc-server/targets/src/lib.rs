@@ -1,4 +1,7 @@
 //! The services and brokers that the coordinator may call. A client names a target and a path below it, never a URL.
+//!
+//! The coordinator calls a *target* to confirm or cancel a TCC branch, to run or compensate a saga step, or to deliver a message.
+//! This crate makes single attempts, and its caller repeats them.
 
 mod capacity;
 mod config;
@@ -23,7 +26,8 @@ const MAX_PATH: usize = 1_024;
 pub struct Call {
     /// The path below the target's URL. Empty for a message.
     pub path: String,
-    /// The barrier token, which is the id of a message.
+    /// The barrier token, which is the same in each attempt, so that a service can ignore a duplicate. For a message it is its
+    /// id.
     pub token: String,
     /// The key of a message.
     pub key: String,

@@ -63,6 +63,8 @@ pub fn policy(config: &TargetConfig) -> Result<Policy, String> {
     if max_attempts == Some(0) {
         return Err("max_attempts: must be at least 1; leave it out to retry without a limit".into());
     }
+
+    // If only one of the two pauses is set, the other's default moves so that they do not cross.
     let initial = duration("retry_initial_ms", config.retry_initial_ms, MAX_PAUSE_MS)?;
     let longest = duration("retry_max_ms", config.retry_max_ms, MAX_PAUSE_MS)?;
     let retry_max = longest.unwrap_or(default.retry_max.max(initial.unwrap_or_default()));

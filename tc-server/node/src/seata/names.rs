@@ -4,6 +4,7 @@ use crate::leader::SEATA_PREFIX;
 use atone_protocol::LockKey;
 use sha2::{Digest, Sha256};
 
+/// About how many bytes of a client's text are kept.
 const MAX_LABEL: usize = 200;
 /// The most keys in one request.
 const MAX_KEYS: usize = 100_000;
@@ -14,7 +15,8 @@ pub(crate) fn label(text: &str) -> String {
     start.map(|(_, c)| c).filter(|c| !c.is_control()).collect()
 }
 
-/// The resource name for a JDBC URL or a TCC action. The prefix keeps its locks apart from those of proxies.
+/// The resource name for a JDBC URL or a TCC action. The prefix keeps its locks apart from those of proxies. An id that had to be
+/// shortened or cleaned gets a hash of the whole id, so that two such ids still get different names.
 pub(crate) fn resource(id: &str) -> String {
     let id = without_secrets(id);
     match label(&id) {
@@ -40,6 +42,9 @@ fn without_secrets(url: &str) -> String {
                 b',' | b'(' => &[',', ')'],
                 _ => &[';'],
             };
+
+            // A value in braces, such as `password={a;b}`, may contain the separator. The search for its end starts at the brace
+            // that closes it.
             let braces = if value.starts_with('{') { value.rfind('}').unwrap_or(value.len()) } else { 0 };
             rest = value[braces..].find(ends).map_or("", |end| &value[braces + end..]);
         }
@@ -52,7 +57,8 @@ fn without_secrets(url: &str) -> String {
         Some(user) => clean[user..at].find(':').map(|colon| user + colon),
         None => clean[..at].find('/').or_else(|| clean[..at].rfind(':')),
     };
-    // `host:port/name?user=a@b` has no password.
+
+    // The `@` may belong to a parameter: `host:port/name?user=a@b` has no password, and its colon only starts the port.
     let is_port = |from: &usize| {
         let rest = clean[from + 1..at].trim_start_matches(|c: char| c.is_ascii_digit());
         rest.starts_with(['/', ';', '?']) && rest.contains('=')
@@ -63,7 +69,8 @@ fn without_secrets(url: &str) -> String {
     clean
 }
 
-/// Parses `stock:1,2;line:7_1`. Seata does not escape values, so one with a separator locks each of its parts.
+/// Parses a list of tables with primary keys, such as `stock:1,2;line:7_1`, which is two rows of `stock` and one of `line`. Seata
+/// does not escape values, so a value that contains a separator locks each of its parts.
 pub(crate) fn lock_keys(text: &str) -> Result<Vec<LockKey>, String> {
     let (mut keys, mut table) = (Vec::new(), String::new());
     for mut rows in text.split(';').filter(|rows| !rows.is_empty()) {

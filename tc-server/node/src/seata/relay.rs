@@ -1,4 +1,11 @@
 //! Relays between the nodes: requests to the leader, and phase two to a node that has a client.
+//!
+//! An application that uses Seata's client library connects to any node of the coordinator, but only the leader decides. So the
+//! node passes each request on to the leader. Phase two goes the other way: the client itself commits or undoes a branch, so the
+//! leader must find a node to which a suitable client is connected.
+//!
+//! In Seata's terms, the *transaction manager* is the part of a client that begins and ends global transactions. The *resource
+//! manager* is the part that registers branches and runs their phase two.
 
 use super::clients::{Clients, Reach, TASK_TIMEOUT};
 use crate::cluster::Cluster;
@@ -26,18 +33,21 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(28);
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node may lack a leader before it counts as unable to serve. An election takes less.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
+/// The pause between two rounds of `watch_table_writers`.
 const WRITERS_INTERVAL: Duration = Duration::from_millis(500);
 const DAY_MS: u64 = 86_400_000;
 /// The time before the first purge of old undo records, and the days for which those are kept. Both are as in Seata's server.
 const FIRST_PURGE: Duration = Duration::from_secs(180);
 const KEEP_DAYS: u64 = 7;
+/// The metric label of each counter in `Seata::requests`.
 const OUTCOMES: [&str; 4] = ["ok", "lock_conflict", "refused", "unavailable"];
 
 /// Why a request failed.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum CallError {
+    /// The request was refused, for this reason.
     Refused(Box<Refusal>),
-    /// Its outcome is unknown.
+    /// No leader has answered, so the request's outcome is unknown.
     Unavailable(String),
 }
 
@@ -47,9 +57,13 @@ pub(crate) type CallResult = Result<Option<TxStatus>, CallError>;
 /// A request to another node. Encoded with postcard, so the order of the variants must not change.
 #[derive(Serialize, Deserialize)]
 enum Relayed {
+    /// A client's request for the leader, with the client's tenant.
     Call(String, SeataCall),
+    /// Runs phase two on one of the receiver's clients. The reply is `None` if it has no suitable client.
     Finish(SeataTask, Reach),
+    /// Asks for the receiver's clients.
     List,
+    /// Has the receiver's clients delete the undo records that are older than this many days.
     Purge(i16),
 }
 
@@ -67,6 +81,7 @@ impl Seata {
         self.cluster.time()
     }
 
+    /// Creates this node's part, and registers it as the way in which the leader sends phase two to Seata's clients.
     pub fn new(cluster: &Arc<Cluster>) -> Arc<Self> {
         let (clients, refused_connections, requests) = Default::default();
         let seata = Arc::new(Self { cluster: Arc::clone(cluster), clients, refused_connections, requests });
@@ -97,6 +112,7 @@ impl Seata {
             .collect()
     }
 
+    /// Sends a request to another node, and waits for its reply for at most `limit`.
     async fn ask<T: DeserializeOwned>(
         &self,
         (id, address): &(u64, String),
@@ -147,7 +163,8 @@ impl Seata {
     #[dyn_future]
     pub async fn check_leader(&self) -> Result<ClusterId, String> {
         let me = self.cluster.identity().ok_or("it belongs to no cluster yet")?;
-        // The leader confirms its majority before it calls an xid unknown.
+
+        // Ask for the status of a random xid. The leader confirms its majority before it calls an xid unknown.
         let call = SeataCall::Status(Xid::new(self.now(), rand::random()));
         let answered = async {
             while let Err(CallError::Unavailable(_)) = Box::pin(self.call_once("", call.clone())).await {
@@ -158,6 +175,7 @@ impl Seata {
         timeout(LEADER_TIMEOUT, answered).await.map_err(|_| "it reaches no leader with a majority".to_owned())
     }
 
+    /// Sends a request to the node that is believed to lead. If no other node is, this node tries to answer.
     async fn call_once(&self, tenant: &str, call: SeataCall) -> CallResult {
         match self.cluster.node().and_then(|node| node.leader()).filter(|(id, _)| Some(*id) != self.node()) {
             Some(leader) => self
@@ -168,6 +186,7 @@ impl Seata {
         }
     }
 
+    /// Answers a request on this node. It fails as unavailable unless this node leads.
     async fn call_here(&self, tenant: &str, call: SeataCall) -> CallResult {
         let no_leader = || CallError::Unavailable("the cluster has no leader; try again".to_owned());
         let leader = self.cluster.leader().ok_or_else(no_leader)?;
@@ -186,7 +205,11 @@ impl Seata {
         }
     }
 
-    /// Attempts phase two on the closest client. Only an AT branch may go to another application.
+    /// Attempts phase two on the client that is closest to the one that registered the branch.
+    ///
+    /// A `Reach` says which clients qualify. The search widens in steps: the same connection, the same application on the same
+    /// host, the same application anywhere, and any client that serves the resource. Only an AT branch may go to another
+    /// application. Each step tries this node's clients first, and then those of the other nodes.
     async fn finish(&self, task: SeataTask) -> SeataOutcome {
         let (first, mut unreachable) = (&task.branch.client, Vec::new());
         let any = (task.branch.mode == SeataMode::At).then_some(Reach::Any);
@@ -195,6 +218,8 @@ impl Seata {
                 return outcome;
             }
             for peer in self.peers() {
+                // A node that has failed once is not awaited again. The original connection can only be on the node that accepted
+                // it.
                 if unreachable.contains(&peer.0) || reach == Reach::Connection && peer.0 != first.node {
                     continue;
                 }
@@ -212,8 +237,8 @@ impl Seata {
         ))
     }
 
-    /// Clients queue the deletion of undo records in memory, so a crash leaves some. The leader has them deleted daily,
-    /// but none that is as young as an unfinished transaction.
+    /// Has clients delete old undo records once a day, while this node leads. Clients queue the deletion of undo records in
+    /// memory, so a crash leaves some. The age limit grows with the oldest unfinished transaction, whose records must stay.
     #[dyn_future]
     pub async fn purge_daily(self: Arc<Self>) {
         sleep(FIRST_PURGE).await;
@@ -234,7 +259,10 @@ impl Seata {
         }
     }
 
-    /// Tells the leader which applications are still connected, whenever a proxy has written one of their tables. Runs forever.
+    /// Helps the leader to find tables that are written both through a proxy and by Seata's client. Runs forever.
+    ///
+    /// When a proxy writes a table that a Seata client has written, the leader suspects two writers. That client's application
+    /// may have moved behind the proxy since. So this task gives the leader the list of the clients that are still connected.
     #[dyn_future]
     pub async fn watch_table_writers(self: Arc<Self>) {
         loop {

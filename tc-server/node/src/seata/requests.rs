@@ -1,4 +1,7 @@
 //! Translates a client's request for the leader, and the answer into the codes that the client's release acts on.
+//!
+//! The client is an application with Seata's client library. A `release` is the major and minor number of that library, such as
+//! `(1, 6)`. Releases differ in the codes that they know, and in the statuses for which they throw an exception.
 
 use super::clients::Client;
 use super::codec::{Branch, Failure, Request, Response, kind};
@@ -30,7 +33,9 @@ mod code {
     pub(crate) const LOCK_CONFLICT: u8 = 2;
     pub(crate) const NO_TRANSACTION: u8 = 10;
     pub(crate) const NOT_ACTIVE: u8 = 11;
+    /// A lock conflict that the client must not retry. This is its number in releases 1.5 and later of 1.x.
     pub(crate) const FAIL_FAST_IN_1: u8 = 19;
+    /// The same error, as releases from 2.0 on number it.
     pub(crate) const FAIL_FAST: u8 = 20;
 }
 
@@ -100,6 +105,7 @@ impl Handler<'_> {
         self.call(call(parse_xid(xid)?)).await
     }
 
+    /// Begins a global transaction, and returns its xid.
     async fn begin(&self, timeout_ms: i32, name: &str) -> Result<String, CallError> {
         // By default a state machine registers no branch, and its report comes only after its writes.
         if name.starts_with(SAGA_NAME_PREFIX) {
@@ -117,8 +123,10 @@ impl Handler<'_> {
         Ok(xid.to_string())
     }
 
+    /// Registers a branch with its lock keys, and returns the branch id.
     async fn register(&self, Branch { xid, mode, resource, keys, data }: Branch) -> Result<u64, CallError> {
         let mode = match mode {
+            // The numbers are those of Seata's `BranchType`.
             0 => SeataMode::At,
             1 => SeataMode::Tcc,
             3 => SeataMode::Xa,
@@ -143,6 +151,7 @@ impl Handler<'_> {
         Ok(id)
     }
 
+    /// Whether no other transaction holds a global lock on one of the keys. The xid is empty outside a global transaction.
     async fn is_free(&self, Branch { xid, resource, keys, .. }: Branch) -> Result<bool, CallError> {
         let xid = (!xid.is_empty()).then(|| parse_xid(&xid)).transpose()?;
         let check =
@@ -153,6 +162,8 @@ impl Handler<'_> {
         }
     }
 
+    /// Passes on what a client reports after a branch's phase one: new data for phase two, or that the branch has nothing to
+    /// commit. Any other status needs no call to the leader.
     async fn report(&self, xid: &str, id: BranchId, status: u8, data: String) -> Result<(), CallError> {
         check_payload(data.len())?;
         let data = (!data.is_empty()).then(|| SeataReport::Data(data.into()));
@@ -171,10 +182,11 @@ fn failure(release: (u32, u32), error: CallError) -> Failure {
         CallError::Unavailable(why) => return (code::OTHER, why),
     };
     let code = match *refusal {
+        // The client may retry while the holder is active. Releases before 1.5 have no other code for a conflict.
         Refusal::Conflict { holder_status, .. } if holder_status == TxStatus::Active || release < (1, 5) => {
             code::LOCK_CONFLICT
         }
-        // The holder's undo needs the client's row locks.
+        // The holder is rolling back, and its undo needs the client's row locks. So the client must give up at once.
         Refusal::Conflict { .. } if release < (2, 0) => code::FAIL_FAST_IN_1,
         Refusal::Conflict { .. } => code::FAIL_FAST,
         Refusal::Unknown => code::NO_TRANSACTION,
@@ -196,6 +208,7 @@ fn commit_response(release: (u32, u32), result: CallResult) -> Response {
     };
     let status = match &error {
         CallError::Refused(refusal) if release >= (1, 6) => match **refusal {
+            // Each rollback is reported as a timeout, whatever its cause, because the client throws for those statuses.
             Refusal::Finished { status: TxStatus::RolledBack, .. } => Some(status::TIMEOUT_ROLLED_BACK),
             Refusal::Finished { .. } | Refusal::RollbackOnly { .. } | Refusal::ReadUndone { .. } => {
                 Some(status::TIMEOUT_ROLLING_BACK)
@@ -205,10 +218,13 @@ fn commit_response(release: (u32, u32), result: CallResult) -> Response {
         },
         CallError::Refused(_) | CallError::Unavailable(_) => None,
     };
+
+    // No status makes this release throw, so the commit is answered with the type of a rollback's response.
     let kind = if status.is_some() { kind::COMMIT } else { kind::ROLLBACK };
     Response::Status(kind, status.unwrap_or(status::UNKNOWN), Some(failure(release, error)))
 }
 
+/// The response to a rollback or to a status query. `kind` is the message type of that response.
 fn status_response(kind: u16, result: CallResult) -> Response {
     let status = match result {
         Ok(None) => status::UNKNOWN,
@@ -222,7 +238,7 @@ fn status_response(kind: u16, result: CallResult) -> Response {
             let status = if kind == kind::ROLLBACK { status::ROLLBACK_FAILED } else { status::UNKNOWN };
             return Response::Status(kind, status, Some((code::OTHER, refusal.to_string())));
         }
-        // The wrong type, so that the client retries.
+        // The outcome is unknown. The response has the wrong type on purpose, so that the client retries.
         Err(CallError::Unavailable(why)) => {
             return Response::Status(kind::COMMIT, status::UNKNOWN, Some((code::OTHER, why)));
         }

@@ -42,6 +42,7 @@ impl Service {
     }
 }
 
+/// The leader as the embedded proxy sees it, for the length of one stream.
 struct Session {
     /// Each waiting request shares it, so the proxy is disconnected only after the last of them has ended.
     stream: Arc<ProxyStream>,
@@ -66,7 +67,9 @@ impl EmbeddedLeader for Session {
 
     fn start(&self, request: &Request) -> Started {
         let ProxyStream { leader, id, tenant, .. } = &*self.stream;
-        // The begin is in the log's queue now. Its second answer matters only where another node can become the leader.
+
+        // A pipelined begin is accepted at once, and only queued for the log. Over gRPC a second answer says that it is logged.
+        // That answer matters only where another node can become the leader.
         if leader.accept_begin(tenant, request).is_some() {
             return Started::Answered(Answer::Accepted);
         }
@@ -75,8 +78,8 @@ impl EmbeddedLeader for Session {
             Response::Later(answer) => answer,
         };
 
-        // The request gets its own task. A commit then goes on without its caller, and a caller that is busy with its
-        // database holds up nobody in the leader's queues.
+        // The request gets its own task. A commit then goes on without its caller, and a caller that is busy with its database
+        // holds up nobody in the leader's queues. Only a request that waits for locks ends when its caller gives up.
         let (mut reply, receiver) = oneshot::channel();
         let ends_with_caller = request.waits_for_locks();
         let stream = Arc::clone(&self.stream);

@@ -1,15 +1,20 @@
-//! The events and pushed messages that a proxy has not been sent yet.
-//!
-//! An event that a session may be waiting for is sent at once.
-//! The others keep their order, and go with the next frame or after [`MAX_DELAY`]. A view
-//! that lacks such events only sees too many locks. Its session then asks the leader, and the events precede the answer.
-//!
-//! A proxy that only listens, with neither a lease nor requests of its own, has hardly any session that could be waiting. While its
-//! databases are busy, it gets all changes in batches. Its checks ask the leader, so the delay changes no result.
+//! Collects the events and pushed messages for one proxy, and decides when the next frame is sent.
 //!
 //! An *event* is one change of the global locks, with which a proxy updates its *view*, its copy of those locks. A *pushed*
 //! message is one that the leader initiates, such as a task. A proxy with a *lease* on its view must acknowledge each new branch
 //! before that is registered.
+//!
+//! There are three speeds, and all keep the order:
+//!
+//! * An event that a session may be waiting for is *awaited*, and is sent at once.
+//! * Other events go with the next frame, or after [`MAX_DELAY`]. A view that lacks such events only sees too many locks. Its
+//!   session then asks the leader, and the events precede the answer.
+//! * A proxy that *only listens*, with neither a lease nor requests of its own, has hardly any session that could be waiting.
+//!   While its databases are busy, it gets all changes in batches. Its checks ask the leader, so the delay changes no result.
+//!
+//! The counter `unasked` detects a proxy that only listens. A frame with nothing but changes adds 1. A frame with an answer takes
+//! 2 off, and every 100 ms takes 1 off. Batching starts at 64. So a silent proxy that gets 1,000 frames a second is batched after
+//! about 65 ms, and one that gets 10 a second never is.
 
 use crate::leader::SharedEvent;
 use atone_protocol::TaskKind;
@@ -26,17 +31,18 @@ const MAX_DELAY: Duration = Duration::from_millis(25);
 const MAX_DEFERRED: usize = 256;
 /// The delay for a proxy that only listens.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
-/// A proxy counts as only listening once it has had this many frames with nothing but changes, beyond what it has earned.
+/// A proxy counts as only listening while `unasked` is at least this.
 const MAX_UNASKED: u32 = 64;
-/// The count goes this much higher, so that one request of its own does not end the batches.
+/// `unasked` can rise this far above `MAX_UNASKED`, so that one request of the proxy does not end the batches.
 const SPARE_UNASKED: u32 = 8;
-/// It earns so many with each frame that has answers for it, or asks it for an acknowledgement.
+/// `unasked` falls by this much with each frame that has answers for the proxy, or asks it for an acknowledgement.
 const EARNED_BY_WORK: u32 = 2;
-/// It also earns one in this time, so that light traffic is never batched.
+/// `unasked` also falls by one in this time, so that light traffic is never batched.
 const EARNED_EVERY: Duration = Duration::from_millis(100);
 /// A proxy may hold a lease for less than this long after it has asked for one.
 const LEASE_BOUND: Duration = Duration::from_secs(3);
 
+/// What one proxy has not been sent yet.
 #[derive(Default)]
 pub(super) struct Outgoing {
     events: Vec<SharedEvent>,
@@ -45,12 +51,13 @@ pub(super) struct Outgoing {
     is_awaited: bool,
     /// When the oldest waiting event or message must be sent.
     due: Option<Instant>,
-    /// The frames with nothing but changes, less those that were earned until `earned_until`.
+    /// The frames with nothing but changes, less the deductions for work and for time.
     unasked: u32,
+    /// The time up to which the deduction for time has been made.
     earned_until: Option<Instant>,
     /// When the proxy last asked for a lease, unless that is over. Registrations wait for a proxy with a lease.
     lease_asked_at: Option<Instant>,
-    /// The last verdict for each resource, without its progress.
+    /// The last verdict for each resource, with `progress` set to 0. A verdict says whether the proxy's server is the primary.
     verdicts: BTreeMap<String, Verdict>,
 }
 
@@ -67,7 +74,9 @@ impl Outgoing {
 
     pub(crate) fn add_pushed(&mut self, message: ToProxy) {
         let is_awaited = match &message {
+            // A `Forget` task only deletes undo records, and nobody waits for that.
             ToProxy::Task(task) => task.kind != TaskKind::Forget,
+            // A verdict can wait if it differs from the last one only in `progress`, a time that advances with the traffic.
             ToProxy::Verdict(verdict) => {
                 let standing = Verdict { progress: 0, ..verdict.clone() };
                 self.verdicts.insert(verdict.resource.clone(), standing.clone()) != Some(standing)
@@ -84,12 +93,15 @@ impl Outgoing {
         self.pushed.push(message);
     }
 
+    /// Whether this event must be sent at once. That holds for every event that is not a change in a database.
     fn is_awaited_event(&self, event: &EventKind) -> bool {
         let EventKind::Changed(resource, change) = event else { return true };
         match change {
             _ if self.only_listens() => false,
+            // Without these, the view assumes that all columns have changed, or that a key is still reserved. Both are safe.
             Change::Reported(..) | Change::Unreserved(_) => false,
-            // A read during which several branches of one database commit is void. Late news would void later reads too.
+            // A commit's release can wait, unless it is the transaction's second in this database. A read must be repeated if
+            // several branches of one database commit while it runs. Late news of them would hit later reads too.
             Change::Released((xid, _), Outcome::Committed) => self.events.iter().any(|earlier| {
                 matches!(earlier.kind(), EventKind::Changed(at, Change::Released((of, _), _)) if of == xid && at == resource)
             }),
@@ -117,12 +129,14 @@ impl Outgoing {
         self.only_listens() && self.due.is_some()
     }
 
-    /// Counts the frame that is about to be sent.
+    /// Updates `unasked` for the frame that is about to be sent, and forgets a lease request that has expired.
     fn count_frame(&mut self, has_answers: bool) {
         let now = Instant::now();
         // A batch counts as the frames that it has replaced.
         let frames = if self.only_listens() { self.events.len().min(MAX_DEFERRED) as u32 } else { 1 };
         self.lease_asked_at = self.lease_asked_at.filter(|at| now - *at < LEASE_BOUND);
+
+        // Deduct one for each whole `EARNED_EVERY` that has passed. The remainder counts next time.
         let since = *self.earned_until.get_or_insert(now);
         let earned = (now - since).div_duration_f32(EARNED_EVERY) as u32;
         self.earned_until = Some(since + EARNED_EVERY * earned);

@@ -1,4 +1,7 @@
 //! The leader's end of a proxy's stream, whether that is a gRPC call or lies within one process.
+//!
+//! A stream starts with the proxy's *hello*, which names its protocol version, its tenant and its databases. `accept` checks
+//! that. `ProxyStream::report` then hands each message that needs no answer to the leader.
 
 use crate::cluster::Cluster;
 use crate::leader::{LeaderRef, SessionId};
@@ -39,6 +42,8 @@ pub(super) async fn accept(
     hello: Hello,
 ) -> Result<Accepted, Status> {
     let Hello { version, proxy, resources, tenant } = hello;
+
+    // The log position includes the ids of the clusters from which this one was rebuilt.
     let predecessors = atone_tc_server_raft::raft::predecessors(cluster.directory().path());
     let log = LogPosition { predecessors, ..leader.reached() };
     if let Some(why) = unsupported_version(version) {
@@ -72,6 +77,8 @@ impl ProxyStream {
     /// Handles a message that has no answer. It takes effect at once.
     pub(crate) fn report(&self, message: FromProxy) {
         let leader = &self.leader;
+
+        // A message about another tenant's transaction is ignored.
         if leader.is_foreign_to(&self.tenant, &message) {
             return;
         }

@@ -1,4 +1,7 @@
 //! Conversion of the messages about commit dependencies. Their sizes are bounded here, whatever a proxy sends.
+//!
+//! A global transaction *depends* on another if it has read that one's undecided change. `AwaitDecisions` waits until such
+//! writers are decided, and `Decisions` is its answer. The domain types are documented in `crate::dependencies`.
 
 use super::{WireError, missing, xid};
 use crate::activity::truncate;

@@ -1,4 +1,6 @@
 //! Conversion of the messages about enlisted tables.
+//!
+//! A table is *enlisted* if it can hold global locks. The domain types are documented in `crate::enlistment`.
 
 use crate::enlistment::{EnlistmentRequest, Lease, LeaseRequest};
 use crate::wire::{self, proxy_message::Body};

@@ -1,4 +1,7 @@
 //! Conversion of the messages about failed writes. Their sizes are bounded here, whatever a proxy sends.
+//!
+//! A *failed write* is a statement that Atone has failed, and that keeps its transaction from committing until it is repeated.
+//! The domain types are documented in `crate::failed_writes`.
 
 use super::{WireError, missing, xid};
 use crate::activity::truncate;
@@ -38,6 +41,7 @@ pub(super) fn failed(message: wire::WritesFailed) -> Result<WritesFailed, WireEr
     Ok(WritesFailed {
         xid: xid(&message.xid)?,
         branch: message.branch.map(BranchId::new),
+        // One write beyond the limit is kept, so that the state can tell that the limit is exceeded.
         writes: message.writes.into_iter().take(MAX_WRITES + 1).map(write).collect::<Result<_, _>>()?,
     })
 }

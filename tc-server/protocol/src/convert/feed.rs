@@ -1,4 +1,7 @@
 //! Conversion of the feed's messages.
+//!
+//! The *feed* is the stream of events by which the leader keeps a proxy's copy of the global locks up to date. The domain types
+//! are documented in `crate::feed`.
 
 use super::undecided::{self, all};
 use super::{WireError, missing, open_branches, shown, some_xid, status, wire_status, xid};
@@ -79,12 +82,13 @@ fn change_to_wire(change: Change) -> Body {
     }
 }
 
-/// Appends an event to the bytes of [`wire::PackedEvents`].
+/// Appends an event to the bytes of [`wire::PackedEvents`]. The event's number is left out, so the same bytes serve every proxy.
 pub fn pack_event(kind: EventKind, packed: &mut Vec<u8>) {
     let event = wire::FeedEvent::from(Event { number: 0, kind });
     event.encode_length_delimited(packed).expect("a vector grows as needed");
 }
 
+/// Decodes packed events, and numbers them consecutively from `first_number`.
 pub(super) fn unpack_events(packed: &wire::PackedEvents) -> Result<Vec<Event>, WireError> {
     let (mut rest, mut events) = (&packed.events[..], Vec::new());
     while !rest.is_empty() {

@@ -1,4 +1,7 @@
 //! Conversion of inspected rows to and from protobuf.
+//!
+//! An *inspection* compares a branch's row images with the rows as they are now, for an operator. The domain types are documented
+//! in `crate::inspection`. Their field `becomes` has no protobuf form.
 
 use crate::wire;
 use crate::{InspectedColumn, InspectedRow, Inspection};

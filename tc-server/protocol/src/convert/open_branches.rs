@@ -1,4 +1,7 @@
 //! Conversion of the messages about open branches.
+//!
+//! An *open branch* is a local transaction that has written under an xid and has not ended. The domain types are documented in
+//! `crate::open_branches`. `key` also decodes the pair of xid and branch id in other messages.
 
 use super::{WireError, missing, xid};
 use crate::open_branches::{OpenBranch, OpenBranches, OpenKey};

@@ -1,4 +1,7 @@
 //! Conversion of the messages about a database's servers.
+//!
+//! With these messages, proxies and the leader agree on which server is a database's primary. The domain types are documented in
+//! `crate::primaries`.
 
 use super::number;
 use crate::primaries::{Contents, Evidence, Maintainer, Progress, Standing, Verdict};

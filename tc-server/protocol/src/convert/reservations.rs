@@ -1,4 +1,6 @@
 //! Conversion of a reservation.
+//!
+//! A *reservation* is a statement's place in the queue for global locks. `Reserve` is documented in `crate::reservations`.
 
 use super::{WireError, xid};
 use crate::reservations::{Reserve, Ticket};

@@ -1,4 +1,7 @@
 //! Conversion of the requests that concern targets.
+//!
+//! A *target* is an HTTP service or a broker that receives TCC calls, saga steps or messages. The domain types are documented in
+//! `crate::targets`.
 
 use super::{WireError, missing, ms, number, xid};
 use crate::targets::{Failure, FailureKind, Message, OutboxRequest, Policy, TargetRequest, Tcc};

@@ -1,4 +1,7 @@
 //! Conversion of the messages about undecided branches.
+//!
+//! A branch is *undecided* until its global transaction commits or the branch is undone. The domain types are documented in
+//! `crate::undecided`.
 
 use super::{WireError, status, undo_key, undo_key_to_wire, wire_status, xid};
 use crate::BranchId;

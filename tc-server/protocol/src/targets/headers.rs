@@ -9,7 +9,7 @@ const MAX_HEADERS: usize = 32;
 /// The most bytes in all names and values.
 const MAX_BYTES: usize = 16 << 10;
 const TRACEPARENT: &str = "traceparent";
-/// They address or frame a request, or describe one connection (RFC 9110, section 7.6.1).
+/// The headers that cannot be set. They address or frame a request, or describe one connection (RFC 9110, section 7.6.1).
 const RESERVED: &str = "host content-length expect connection keep-alive proxy-authenticate proxy-authorization \
     proxy-connection te trailer transfer-encoding upgrade";
 

@@ -1,8 +1,8 @@
 //! The payload of a message, and the text that stands for it in an outbox and on the way to the coordinator.
 //!
-//! A text stands for itself. Any other payload is in an **envelope**: `atone:ID:3:null`, or
-//! `atone:ID:3:base64:DATA`. `ID` is the id of the message. No text can be taken for an envelope, because the id is chosen after
-//! the payload.
+//! A text stands for itself. Any other payload is in an **envelope**: `atone:ID:3:null`, or `atone:ID:3:base64:DATA`. `ID` is the
+//! id of the message, and `3` is the envelope's version. No text can be taken for an envelope, because the id is chosen after the
+//! payload.
 //!
 //! Only the coordinator opens an envelope. A proxy passes the text on as it is.
 
@@ -25,6 +25,7 @@ pub enum Payload {
     Null,
 }
 
+/// The start of an envelope in the message with this id.
 fn envelope(id: &str) -> String {
     format!("atone:{id}:")
 }
@@ -38,7 +39,8 @@ impl Payload {
             Self::Binary(bytes) if bytes.len() <= MAX_BINARY => {
                 envelope(id) + BASE64 + &BASE64_STANDARD.encode(bytes)
             }
-            // Drivers also send texts as bytes.
+            // Drivers also send texts as bytes. So bytes that are too many for an envelope pass as a text, if they are valid
+            // UTF-8.
             Self::Binary(bytes) => String::from_utf8(bytes).map_err(|error| {
                 let size = error.as_bytes().len();
                 format!("a binary payload of {size} bytes exceeds the limit of {MAX_BINARY}")

@@ -1,4 +1,4 @@
-//! When a call to a target is repeated.
+//! When a call to a target is repeated. A *target* is an HTTP service or a broker that the coordinator calls.
 
 use std::time::Duration;
 
@@ -58,6 +58,8 @@ impl Policy {
                 self.retry_initial.saturating_mul(2_u32.saturating_pow(attempts.saturating_sub(1)))
             }
         };
+
+        // The jitter takes up to a quarter off, but not below the first pause. A longer `Retry-After` of the target wins.
         let own = full.min(self.retry_max).mul_f64(0.75 + jitter / 4.0).max(self.retry_initial);
         own.max(failure.retry_after.unwrap_or_default().min(MAX_RETRY_AFTER))
     }

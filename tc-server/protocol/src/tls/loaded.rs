@@ -30,7 +30,9 @@ impl Stamp {
     }
 }
 
+/// What one reading of the three files has given.
 pub(super) struct Loaded {
+    /// The role and expiry that the program's own certificate states.
     pub(super) holder: Holder,
     /// The earlier expiry of the certificate and the CA certificate.
     pub(super) expires: i64,
@@ -50,6 +52,8 @@ impl Loaded {
         let own = |why| TlsError::File { key: "certificate", path: files.certificate.clone(), why };
         let theirs = |why| TlsError::File { key: "authority", path: files.authority.clone(), why };
         let holder = Holder::of(&chain[0]).map_err(own)?;
+
+        // The file holds several CA certificates during a rotation. The one that expires last counts.
         let mut authorities = RootCertStore::empty();
         let mut expires = 0;
         for authority in trusted {
@@ -133,6 +137,7 @@ fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     })
 }
 
+/// The parsed files, from which the three configurations are built.
 struct Material {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,

@@ -15,12 +15,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub struct Acknowledged {
     path: PathBuf,
     memory: Mutex<Memory>,
-    /// A leader has sent the indexes since this process started.
+    /// Whether a leader has sent the indexes since this process started.
     heard: AtomicBool,
 }
 
 #[derive(Default)]
 struct Memory {
+    /// The acknowledged log index, by node id.
     known: BTreeMap<u64, u64>,
     /// `known` has changed since it was stored.
     fresh: bool,

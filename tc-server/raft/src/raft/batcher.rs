@@ -5,6 +5,11 @@
 //!
 //! An *entry* is one change of the state. A *proposal* is the entries of one caller. A *command* is one Raft log record with many
 //! entries. *Effects* are what applied entries have changed, such as decided transactions and freed locks.
+//!
+//! A *deferred* proposal is one that no client waits for. It waits up to `MAX_DELAY` to share a write with another.
+//!
+//! Each command starts with an entry `Led`, which names the term in which it was proposed. If the command lands in the log of
+//! another term, its reply is `Deposed` and its entries have no effect.
 
 use super::node::{has_others, leadership_lost};
 use super::{Raft, TypeConfig};
@@ -58,7 +63,7 @@ pub(super) struct Proposal {
     /// Closed when the proposing leader loses leadership.
     leadership: watch::Receiver<()>,
     entries: Vec<Entry>,
-    /// It needs no write of its own before this time.
+    /// For a deferred proposal, the time until which it may wait to share a write.
     due: Option<Instant>,
     replies: ReplySender,
 }
@@ -143,7 +148,7 @@ impl Proposer {
 struct InFlight {
     term: u64,
     written: Written,
-    /// For each proposal, the number of its entries.
+    /// For each proposal, the number of its entries and where their replies go.
     callers: Vec<(usize, ReplySender)>,
     _permit: OwnedSemaphorePermit,
 }
@@ -152,6 +157,7 @@ struct InFlight {
 pub(super) struct Batcher {
     pub raft: Raft,
     pub clock: Arc<Clock>,
+    /// Gives the leader the effects of each applied command.
     pub absorb: Box<dyn Fn(Effects) + Send + Sync>,
     /// Each command in flight holds a permit, and a leadership transfer holds all.
     pub proposal_gate: Arc<Semaphore>,
@@ -180,7 +186,9 @@ impl Batcher {
         (proposals, task.boxed())
     }
 
+    /// Turns the queue's proposals into commands, one batch after another, and passes them to the task that runs `finish`.
     async fn submit_all(&self, mut queue: mpsc::Receiver<Proposal>, submitted: mpsc::Sender<InFlight>) {
+        // The number of proposals in the previous batch for which a client waited.
         let mut previous_size = 0;
         while let Some(first) = queue.recv().await {
             let mut batch = vec![first];
@@ -193,7 +201,8 @@ impl Batcher {
                 batch.push(next);
             }
 
-            // A sole voter has no round trip to overlap, and fewer commands cost less.
+            // A sole voter has no round trip to overlap, and fewer commands cost less. So its command takes all permits, and is
+            // the only one in flight.
             let permits = if has_others(&self.raft.metrics().borrow_watched()) { 1 } else { MAX_IN_FLIGHT };
             let Ok(permit) = Arc::clone(&self.proposal_gate).acquire_many_owned(permits).await else {
                 return;
@@ -214,6 +223,7 @@ impl Batcher {
 
     /// Adds the waiting proposals to a batch, up to the limits on entries and keys.
     fn gather(queue: &mut mpsc::Receiver<Proposal>, mut batch: Vec<Proposal>) -> Vec<Proposal> {
+        // A proposal's weight is its number of entries and its number of keys. Payloads count as keys by their size.
         let weigh = |proposal: &Proposal| -> (usize, usize) {
             let keys = |entry: &Entry| match entry {
                 Entry::Register { keys, .. } => keys.len(),
@@ -256,6 +266,7 @@ impl Batcher {
         let mut callers = Vec::new();
         let mut leadership = None;
         for mut proposal in batch {
+            // `has_changed` fails once the channel is closed, which means that the proposer has lost its leadership.
             if proposal.term < term || proposal.leadership.has_changed().is_err() {
                 let _ = proposal.replies.send(Err(deposed()));
                 continue;
@@ -275,8 +286,9 @@ impl Batcher {
 
     /// Returns once the command has its place in the log.
     ///
-    /// openraft refuses writes while it has not lately heard from a majority, which a busy follower can cause. The command is then
-    /// offered again for as long as its leader stays, and no later one may pass it.
+    /// openraft refuses writes while it has not lately heard from a majority, which a busy follower can cause. The command is
+    /// then offered again for as long as its leader stays, and no later one may pass it. The returned future ends when the
+    /// command is applied.
     async fn append(
         &self,
         command: Command,

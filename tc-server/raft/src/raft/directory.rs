@@ -7,7 +7,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// An exiting process, or a child between fork and exec, may hold the lock briefly.
+/// How long to wait for the lock. An exiting process, or a child between fork and exec, may hold it briefly.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 

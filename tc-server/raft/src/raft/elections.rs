@@ -1,11 +1,12 @@
 //! The election timer, which replaces openraft's.
 //!
-//! openraft's timer hears only Raft's own messages, and would replace a leader that is merely busy. This one also hears
-//! `heartbeats`. It lets a node that has applied its log stand before one that has not, because only the first can serve at once.
+//! openraft's timer hears only Raft's own messages, and would replace a leader that is merely busy. This one also hears those of
+//! the module `heartbeats`. It lets a node that has applied its log start an election before one that has not, because only the
+//! former can serve at once.
 //!
-//! openraft's heartbeats go out every 0.2 s, a follower's lease lasts 0.7 s, and an election starts after 0.9 to 1.25 s
-//! of silence. It begins with a pre-vote, which changes no term. So a node that was cut off cannot depose a healthy leader
-//! when it returns.
+//! openraft's heartbeats go out every 0.2 s. After one, a follower refuses other candidates for 0.7 s, which is its *lease*. An
+//! election starts after 0.9 to 1.25 s of silence. It begins with a pre-vote, which changes no term. So a node that was cut off
+//! cannot depose a healthy leader when it returns.
 
 use super::Vote;
 use super::message::{PeerReply, VoteReply, VoteRequest};
@@ -28,7 +29,7 @@ const LEASE_STEPS: u64 = LEASE.as_millis() as u64 / STEP.as_millis() as u64;
 const ELECTION_TIMEOUT: RangeInclusive<u64> = LEASE_STEPS + 4..=LEASE_STEPS + 11;
 /// Steps after an election without a winner. Doubled each time, because disks may be slower than this.
 const RETRY_TIMEOUT: RangeInclusive<u64> = 4..=8;
-/// The same for a node that rejected a candidate with a shorter log. To win, it needs a later term than that
+/// Replaces `RETRY_TIMEOUT` for a node that rejected a candidate with a shorter log. To win, it needs a later term than that
 /// candidate, and it learns that term only by losing once.
 const QUICK_RETRY_TIMEOUT: RangeInclusive<u64> = 1..=2;
 /// How often the retry timeout is doubled at most.
@@ -101,7 +102,8 @@ impl Node {
         let random = |range: RangeInclusive<u64>| range.start() + rng() % (range.end() - range.start() + 1);
 
         // `silent` counts the steps without a leader, and the next election starts when it reaches `due`. `lost` counts the
-        // elections that this node has started since it last had a leader, up to `MAX_DOUBLINGS`.
+        // elections that this node has started since it last had a leader, up to `MAX_DOUBLINGS`. `has_longer_log` says that it
+        // has rejected a candidate with a shorter log in that time.
         let (mut silent, mut due, mut lost, mut has_longer_log) = (0, random(ELECTION_TIMEOUT), 0, false);
         loop {
             tokio::time::sleep(if self.leads_alone() { SOLE_LEADER_PAUSE } else { STEP }).await;
@@ -115,6 +117,7 @@ impl Node {
                     )
                 }
                 Observation::NoLeader => silent += 1,
+                // A sole voter has nobody to wait for, so its first election starts at once.
                 Observation::SoleVoter => silent = if lost == 0 { due } else { silent + 1 },
             }
 
@@ -127,6 +130,8 @@ impl Node {
                 let pre_vote = has_others(&self.metrics().borrow_watched());
                 // An error means that Raft has stopped, which is reported elsewhere.
                 let _ = self.raft.trigger().elect(pre_vote).await;
+
+                // Set the time of the next attempt, in case this one has no winner. The shift doubles the pause each time.
                 due = silent
                     + (random(if has_longer_log { QUICK_RETRY_TIMEOUT } else { RETRY_TIMEOUT }) << lost);
                 lost = (lost + 1).min(MAX_DOUBLINGS);
@@ -180,7 +185,8 @@ impl Node {
         self.signals.is_seeking_votes.load(Ordering::Relaxed)
     }
 
-    /// Resets the timer, for a request of the leader with this vote. Returns false for a leader of an earlier term.
+    /// Resets the timer, because a request has come from the leader with this vote. A vote is a term and that term's leader.
+    /// Returns false, and resets nothing, for a leader of an earlier term.
     pub(super) fn observe_leader(&self, vote: Vote) -> bool {
         let is_current = vote >= self.metrics().borrow_watched().vote;
         if is_current {

@@ -1,7 +1,8 @@
-//! The frame format of the log. Pure. Each write is exactly one frame, so only the last frame can be torn.
+//! The frame format of the log, without any I/O. Each write is exactly one frame, so only the last frame can be torn.
 //!
-//! `magic 4 | length 4 | crc32 4 | sequence 8 | records`, little-endian. The checksum covers length, sequence
-//! and records. Sequence numbers continue across segments without gaps.
+//! A frame is `magic 4 | length 4 | crc32 4 | sequence 8 | records`, with sizes in bytes and little-endian numbers. The length is
+//! that of the records. The checksum covers length, sequence and records. Sequence numbers continue without gaps across
+//! *segments*, the files of the log. A segment has zeros after its last frame.
 
 use super::Record;
 
@@ -39,6 +40,7 @@ fn checksum(length: &[u8], number: &[u8], records: &[u8]) -> u32 {
 struct Frame<'a> {
     sequence: u64,
     records: &'a [u8],
+    /// The size of the whole frame, with its header.
     length: usize,
 }
 

@@ -94,6 +94,7 @@ impl Node {
         }
     }
 
+    /// Sends one heartbeat to the node `to`, and records its time of sending if the node accepts it.
     async fn send_heartbeat(&self, to: u64, address: String, vote: Vote) {
         let request = PeerRequest::Heartbeat(vote);
         let message = PeerMessage { cluster: self.identity.cluster, from: self.identity.node, to, request };

@@ -78,6 +78,8 @@ impl Node {
     async fn answer_chunk(&self, chunk: SnapshotChunk) -> PeerReply {
         let leader = chunk.vote;
         let own_vote = self.metrics().borrow_watched().vote;
+
+        // The sender's term has ended. The vote in the reply tells it so.
         if leader < own_vote {
             return PeerReply::Snapshot(Ok(own_vote));
         }

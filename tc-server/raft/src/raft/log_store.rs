@@ -1,4 +1,5 @@
-//! openraft's log storage. Unpurged entries are kept in memory, and the writer makes them durable.
+//! openraft's log storage. Entries are kept in memory until they are *purged*, which is possible once a snapshot covers them. All
+//! reads come from memory. The *writer* is the thread that makes entries durable, and gets them as `Job`s.
 
 use super::frame::encode_record;
 use super::recover::Recovered;
@@ -28,6 +29,7 @@ struct Memory {
     vote: Option<Vote>,
     /// The last entry that was dropped because a snapshot covers it.
     purged: Option<LogId>,
+    /// The entries by log index.
     entries: BTreeMap<u64, StoredEntry>,
     /// The entry that was appended last, as it came. Its first reader takes it, and need not decode it.
     newest: Option<LogEntry>,
@@ -60,7 +62,7 @@ pub(super) struct LogStore {
     jobs: mpsc::Sender<Job>,
     /// Bytes of entries that no snapshot covers: roughly what a restart must apply.
     pub written: Arc<AtomicU64>,
-    /// The last entry that the state has applied.
+    /// The index of the last entry that the state has applied.
     pub applied: Arc<AtomicU64>,
     /// The data directory.
     pub directory: Arc<Path>,
@@ -87,7 +89,8 @@ impl LogStore {
         Ok(Self { memory, jobs, written, applied, directory: directory.into() })
     }
 
-    /// The newest entry that can be purged while `kept` bytes of later entries remain.
+    /// The index of the newest entry that is not within the last `kept` bytes of the log. A purge up to that entry leaves at most
+    /// those bytes. `None` if the whole log is within them.
     pub(super) fn surplus(&self, kept: usize) -> Option<u64> {
         let memory = self.memory();
         let mut bytes = 0;
@@ -175,6 +178,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let kept: Vec<StoredEntry> = {
             let mut memory = self.memory();
             let kept: Vec<_> = memory.entries.range(range).map(|(_, kept)| kept.clone()).collect();
+
+            // A read of just the newest entry takes its decoded form, if no earlier read has.
             if let [only] = &kept[..]
                 && let Some(newest) = memory.newest.take_if(|newest| newest.log_id == only.id)
             {
@@ -238,8 +243,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
         let from = last_kept.next_index();
-        // Raft never truncates committed entries. If it tries, one of the two nodes has lost its log.
-        // The index is 0 also before the first entry is applied.
+
+        // Raft never truncates committed entries. If it tries, one of the two nodes has lost its log. `applied` is 0 also before
+        // the first entry is applied, so only a value from 1 on counts.
         if (1..=self.applied.load(Ordering::Relaxed)).contains(&from.max(1)) {
             let why = format!(
                 "the leader's log does not have entry {from}, which this node has applied: one of the two data directories was \

@@ -1,4 +1,7 @@
 //! openraft's state machine: applies commands, and builds and installs snapshots.
+//!
+//! A *command* is one Raft log record with many entries of the state. An `Image` is the content of a snapshot: a copy of the
+//! state, the last applied entry and the membership.
 
 use super::snapshot::{self, Image};
 use super::writer::{Disk, run_blocking};
@@ -55,7 +58,7 @@ pub(super) struct Builder {
 }
 
 impl Machine {
-    /// Starts from `image`, or from the empty state.
+    /// Starts from `image`, or from the empty state. Also returns the shared state, for its readers.
     pub(super) fn new(
         image: Option<Image>,
         directory: PathBuf,
@@ -125,7 +128,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        // openraft builds one snapshot at a time. Even if it did not, this must not block.
+        // openraft builds one snapshot at a time, so the lock is free. Even if it were not, this call must not block.
         let building = Arc::clone(&self.building).try_lock_owned().ok();
         Builder {
             image: self.image(),

@@ -5,6 +5,9 @@
 //!
 //! A leadership transfer begins once the successor has the whole log, because openraft cannot take one back. A leader
 //! that is to be removed transfers leadership first.
+//!
+//! A *learner* gets the log, but has no vote. `Metrics` is openraft's view of this node: its role, the membership and, on the
+//! leader, how far each follower has come.
 
 use super::batcher::{MAX_IN_FLIGHT, ProposeError, Proposer};
 use super::message::{Description, PeerMessage, PeerReply, PeerRequest};
@@ -51,7 +54,7 @@ pub struct Member {
     pub role: Role,
     /// Whether it is the leader.
     pub leads: bool,
-    /// The entries it has not acknowledged yet. Known only on the leader.
+    /// The number of entries that it has not acknowledged yet. Known only on the leader.
     pub behind: Option<u64>,
 }
 
@@ -131,6 +134,8 @@ impl Node {
     /// All members, ordered by id.
     pub fn members(&self) -> Vec<Member> {
         let mut members = members(&self.metrics().borrow_watched());
+
+        // This node takes its leader for dead, but openraft goes on naming that leader until a majority agrees to an election.
         if self.is_seeking_votes() {
             members.iter_mut().for_each(|member| member.leads &= member.node == self.identity.node);
         }
@@ -141,6 +146,7 @@ impl Node {
         self.members().into_iter().find(|member| member.node == node)
     }
 
+    /// Sends a request to the node at `address`, which must have the id `to`. `Describe` ignores the id.
     async fn ask(&self, address: &str, to: u64, request: PeerRequest) -> Result<PeerReply, PeerError> {
         let message = PeerMessage { cluster: self.identity.cluster, from: self.identity.node, to, request };
         self.peers.ask(address, &message, PEER_TIMEOUT).await
@@ -199,10 +205,10 @@ impl Node {
         }
     }
 
-    /// Completes a membership change that a former leader began, and updates this node's own address.
+    /// Completes a membership change that a former leader began, and updates this node's own address in the membership.
     ///
-    /// With other voters, the address it was added by is more reliable than its listen address. That is
-    /// replaced only if `advertised` is set.
+    /// With other voters, the address by which this node was added is more reliable than its listen address. So the stored
+    /// address is then replaced only if `advertised` says that `address` comes from the setting `advertise`.
     #[dyn_future]
     pub async fn repair_membership(&self, address: &str, advertised: bool) -> Result<(), ChangeError> {
         let me = self.identity.node;
@@ -211,6 +217,8 @@ impl Node {
             let here = BTreeMap::from([(me, BasicNode::new(address))]);
             self.change(ChangeMembers::SetNodes(here), true).await?;
         }
+
+        // Two sets of voters mean that a change has stopped halfway. A change that adds nobody completes it.
         let joint =
             self.metrics().borrow_watched().membership_config.membership().get_joint_config().len() > 1;
         if joint {
@@ -236,7 +244,8 @@ impl Node {
             Some(_) => return Err(ChangeError::OtherCluster(address.to_owned())),
         };
 
-        // Two voters at one address would fail together, so the former one goes first.
+        // Two voters at one address would fail together, so the former one goes first. That is refused if `node` is a member that
+        // has moved there, because the other member may only have moved too.
         let former = self.displaced_by(node, address).await;
         let has_moved = self.member(node).is_some_and(|member| member.address != address);
         if let Some(other) = former.first().filter(|_| has_moved) {
@@ -258,13 +267,16 @@ impl Node {
             }
             Some(_) | None => {}
         }
-        // openraft's own wait ends as soon as the learner lacks fewer than 10,000 entries, which may be all.
+
+        // Add it as a learner, and wait here until it has caught up. openraft's own wait ends as soon as the learner lacks fewer
+        // than 10,000 entries, which may be all.
         let learner = BTreeMap::from([(node, BasicNode::new(address))]);
         self.change(ChangeMembers::AddNodes(learner), true).await?;
         tokio::time::timeout(CATCH_UP, self.await_catch_up(node))
             .await
             .map_err(|_| ChangeError::CatchingUp(node))??;
-        // In an idle cluster, a learner that has died looks up to date.
+
+        // In an idle cluster, a learner that has died looks up to date. So check that it answers before it gets its vote.
         self.describe(address).await?;
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([node])), true).await?;
         tracing::info!(node, address, "node added to the cluster");
@@ -413,7 +425,7 @@ impl Node {
             Some(winner) if winner == to => Ok(()),
             Some(winner) => Err(ChangeError::OtherNodeElected { to, winner }),
             None => {
-                // This node can write no more in this term.
+                // Once a transfer has begun, this node can write no more in this term. So it starts an election itself.
                 if self.leads(term) {
                     self.raft.trigger().elect(false).await.map_err(stopped)?;
                 }

@@ -3,6 +3,8 @@
 //!
 //! Raft's requests and replies have types of their own here, because openraft's change between its releases. `peers` transports
 //! them, and `Node::answer` and `cluster` handle them.
+//!
+//! A `Vote` is a term with the node that was voted for in it. A leader sends its own to prove its term.
 
 use super::identity::ClusterId;
 use super::{LogEntry, LogId, Membership, Vote};

@@ -48,6 +48,7 @@ impl Peer {
         reply.map_err(|error| Unreachable::new(&error))
     }
 
+    /// Extracts the answer to a vote or pre-vote request from a reply.
     fn vote_in(&self, reply: PeerReply) -> Result<VoteResponse<TypeConfig>, NoReply> {
         let PeerReply::Vote(Ok(reply)) = reply else { return Err(self.unexpected_reply()) };
         Ok(VoteResponse::new(reply.vote, reply.last_log_id, reply.vote_granted))

@@ -1,9 +1,10 @@
 //! A running Raft node: startup, leadership checks, compaction and shutdown.
 //!
-//! `cluster` reacts to changes of leader, and `members` changes the membership.
+//! The node crate's `cluster` reacts to changes of leader, and `members` changes the membership. In this file, `Metrics` and the
+//! method `metrics` are openraft's view of the node: its role, term, log and membership. The field `metrics` is for Prometheus.
 //!
-//! Each node takes its own snapshots, after 16 MiB of log or half of the last snapshot's size, whichever is more.
-//! That bounds the replay at startup. 64 MiB of older log are kept for lagging followers.
+//! Each node takes its own snapshots, after 16 MiB of log or half of the last snapshot's size, whichever is more. That bounds the
+//! replay at startup. 64 MiB of older log are kept for lagging followers.
 
 use super::batcher::{Batcher, Proposal, Proposer};
 use super::directory::{Directory, DirectoryError};
@@ -98,15 +99,20 @@ pub struct Node {
     pub(super) peers: Arc<Peers>,
     /// Each command in flight holds a permit, and a leadership transfer holds all.
     pub(super) proposal_gate: Arc<Semaphore>,
+    /// What the election timer has to know of the messages that have arrived.
     pub(super) signals: Signals,
-    /// The first commit index that this node has learnt since its start.
+    /// The first commit index that this node has learnt since its start. It has caught up once it has applied that entry.
     pub(super) first_commit: OnceLock<u64>,
     /// Held while a node is added, which takes several membership changes.
     pub(super) adding: Mutex<()>,
     pub(super) heartbeats: Heartbeats,
+    /// Tells whether the running write of the log is overdue, which stops this node's heartbeats.
     pub(super) write_deadline: Arc<WriteDeadline>,
+    /// The transactions for `take_changed`.
     changed: ChangedTransactions,
+    /// The queue of the batcher, the task that combines proposals into Raft commands.
     proposals: mpsc::Sender<Proposal>,
+    /// The number of commands that the batcher has committed.
     commands: Arc<AtomicU64>,
     log: LogStore,
     /// Held while a snapshot is built.
@@ -117,7 +123,7 @@ pub struct Node {
 
 /// Bytes of log kept before the snapshot point, for lagging followers and new nodes.
 const KEPT: usize = 64 << 20;
-/// The same on a single-node cluster.
+/// Replaces `KEPT` on a single-node cluster.
 const KEPT_SINGLE_NODE: usize = 1 << 20;
 
 /// openraft's settings. Its own election timer is off, because `elections` times them.
@@ -255,7 +261,7 @@ impl Node {
         self.log.applied.load(Ordering::Relaxed)
     }
 
-    /// The same, if it was proposed in this term.
+    /// The index of the last applied entry, if that entry was proposed in this term.
     pub fn applied_in(&self, term: u64) -> Option<u64> {
         let applied = self.raft.metrics().borrow_watched().last_applied;
         applied.filter(|last| last.leader_id.term == term).map(|last| last.index)
@@ -281,11 +287,11 @@ impl Node {
         Some((leader, node.addr.clone()))
     }
 
-    /// Waits until this node is the leader, is confirmed by a majority and has applied its whole log. Returns
-    /// the term.
+    /// Waits until this node is the leader, is confirmed by a majority and has applied its whole log. Returns the term.
     ///
-    /// A linearizable read is not enough. A node that has regained its majority leads again in the same term, and may have entries
-    /// in flight. Those would never reach the new leader's memory, so a rollback among them would never resume.
+    /// The caller then builds the leader's memory from the state. A linearizable read is not enough for that. A node that has
+    /// regained its majority leads again in the same term, and may have entries in flight. Those would never reach the new
+    /// leader's memory, so a rollback among them would never resume.
     #[dyn_future]
     pub async fn elected(&self) -> u64 {
         let mut metrics = self.raft.metrics();
@@ -315,8 +321,8 @@ impl Node {
         now.last_applied.map(|id| id.index) >= now.last_log_index
     }
 
-    /// Waits until this node is no longer the leader of this term, or has lost the majority, as it also does when it is stuck.
-    /// A node that is only busy stays, because its heartbeats go on.
+    /// Waits until this node is no longer the leader of this term, or has lost its majority. A stuck node loses the majority too,
+    /// because it stops its heartbeats. A node that is only busy stays, because its heartbeats go on.
     #[dyn_future]
     pub async fn deposed(&self, term: u64) {
         let metrics = self.raft.metrics();
@@ -326,7 +332,8 @@ impl Node {
                 let now = metrics.borrow_watched();
                 lacks_quorum(&now) && !self.heartbeats.reach_majority(&now)
             };
-            // Not at once: a new voter counts before its first reply arrives.
+
+            // The majority must be missing for `QUORUM_GRACE`, because a new voter counts before its first reply arrives.
             let since = lacks_quorum.then(|| *no_quorum_since.get_or_insert_with(Instant::now));
             if since.is_some_and(|since| since.elapsed() > QUORUM_GRACE) {
                 return;
@@ -391,7 +398,8 @@ impl Node {
             }
         }
 
-        // Purge what the snapshot covers, except for the newest bytes. More are kept if there are other voters.
+        // Purge what the snapshot covers, except for the newest bytes. `covered` is the snapshot's last entry, unless that is
+        // purged already. `kept` says whether there are other voters, for which more is kept.
         let (covered, kept) = {
             let metrics = self.raft.metrics();
             let now = metrics.borrow_watched();

@@ -71,6 +71,7 @@ struct Connections {
     clients: Mutex<BTreeMap<String, PeersClient<Channel>>>,
 }
 
+/// The real transport, with two connections to each node.
 struct Grpc {
     /// On a shared connection, a heartbeat would queue behind megabytes of entries or of a snapshot.
     for_heartbeats: Connections,
@@ -165,7 +166,7 @@ impl Peers {
         }
     }
 
-    /// Sends a request to the node at `address`.
+    /// Sends a request to the node at `address`, and waits for at most `limit`. A refusal is returned as an error.
     pub async fn ask(
         &self,
         address: &str,

@@ -1,7 +1,8 @@
-//! Makes a stopped node the only member of a new cluster, with the log that it has.
+//! Makes a stopped node the only member of a new cluster, with the log that it has. An operator does that with
+//! `atone-tc --force-new-cluster`, when most nodes have lost their data.
 //!
-//! The cluster id changes, so that a lost node that returns cannot reach it. `data_dir/predecessors` lists the former ids,
-//! which lets proxies and databases accept the new one.
+//! The cluster id changes, so that a lost node that returns cannot reach it. `data_dir/predecessors` lists the former ids, which
+//! lets proxies and databases accept the new one.
 
 use super::frame::encode_record;
 use super::{ClusterId, Directory, Identity, LoadedNode, Record, Vote, log_id};
@@ -36,7 +37,8 @@ pub struct Rebuild {
     pub state: State,
 }
 
-/// The first command of the new cluster. It does not advance the clock.
+/// The first command of the new cluster. Its entry `Rebuilt` puts all undecided transactions in doubt, because their decisions
+/// may have been lost. It does not advance the clock.
 fn command() -> Command {
     Command { at: 0, entries: vec![Entry::Upgrade { format: FORMAT }, Entry::Rebuilt] }
 }
@@ -67,7 +69,7 @@ impl Rebuild {
         Ok(Self { directory, loaded, identity, voters, state })
     }
 
-    /// Writes it, and returns the new cluster's id. After a crash it can be run again.
+    /// Writes the rebuild to the data directory, and returns the new cluster's id. After a crash it can be run again.
     pub fn write(mut self) -> Result<ClusterId, Box<dyn Error>> {
         let (path, me) = (
             self.directory.path(),
@@ -75,7 +77,9 @@ impl Rebuild {
         );
         let mut list = File::options().create(true).append(true).open(path.join(PREDECESSORS))?;
         writeln!(list, "\n{}", self.identity.cluster).and_then(|()| list.sync_all())?;
-        // These describe the old cluster's log.
+
+        // These files describe the old cluster's log: the indexes that its nodes have acknowledged, and its periods of
+        // leadership.
         for name in ["reached", "runs"] {
             fs::remove_file(path.join(name))
                 .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
@@ -89,7 +93,8 @@ impl Rebuild {
             BTreeMap::from([(me.node, BasicNode::new(&self.voters[&me.node]))]),
         )?;
         let mut records = encode_record(&Record::Vote(Vote::new(term, me.node)), Vec::new())?;
-        // A snapshot may be ahead of the log.
+
+        // A snapshot may be ahead of the log. The log is then purged up to it, so that the new entries leave no gap.
         let covered = self.loaded.image.as_ref().and_then(|image| image.meta.last_log_id);
         if let Some(covered) = covered.filter(|covered| covered.index == last) {
             records = encode_record(&Record::Purged(covered), records)?;

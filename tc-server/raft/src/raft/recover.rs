@@ -1,10 +1,11 @@
 //! Log recovery at startup: reads the segments, and tells a torn tail from corruption.
 //!
-//! The last frame is rewritten at startup. After a failed fsync, Linux still returns pages that never reached the disk.
-//!
 //! The log is a series of files, its *segments*. A segment is a header followed by *frames*. A frame is one checksummed write,
 //! which holds *records* such as entries and votes. A crash can leave the last frame incomplete, or *torn*. That write was never
 //! acknowledged, so it is discarded.
+//!
+//! The caller rewrites the last intact frame, and gets its byte range from here. The reason is that after a failed fsync, Linux
+//! still returns pages that never reached the disk.
 
 use super::frame::{self, Damage};
 use super::{LogEntry, LogId, Record, Vote};
@@ -91,6 +92,7 @@ pub(super) fn head(first: u64) -> [u8; HEAD] {
     head_of(VERSION, first)
 }
 
+/// A segment's header: `version 1 | magic 7 | first sequence number 8 | crc32 4`, with sizes in bytes.
 fn head_of(version: u8, first: u64) -> [u8; HEAD] {
     let mut head = [0; HEAD];
     head[0] = version;
@@ -150,7 +152,8 @@ pub(super) fn recover(
         if !read {
             let body = bytes.get(HEAD..).unwrap_or_default();
             match bytes.first() {
-                // The crash happened while it was created, so none of its frames was acknowledged.
+                // The newest segment has neither a header nor a frame. The crash happened while it was created, so nothing in it
+                // was acknowledged.
                 _ if newest && frame::read(body, *first).is_ok_and(|f| f.end == 0) && !is_head(&bytes) => {
                     fs::remove_file(path).map_err(io_at(path))?;
                     continue;

@@ -32,6 +32,7 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 const NOTICE_DELAY: Duration = Duration::from_millis(10);
 
 type Request = AppendEntriesRequest<TypeConfig>;
+/// The follower's answer as openraft wants it: the last entry that it now has, or a conflict or a later vote.
 type Outcome = AppendResult<TypeConfig>;
 
 impl From<AppendRequest> for Request {
@@ -54,6 +55,7 @@ pub(super) fn append_reply(result: Result<Outcome, impl Display>) -> PeerReply {
 struct Sent {
     /// The entry before the request's entries.
     previous: Option<LogId>,
+    /// The last entry that the follower has once it has stored the request.
     last: Option<LogId>,
     timeout: Duration,
 }
@@ -61,15 +63,17 @@ struct Sent {
 /// The leader's side of one stream of requests.
 struct Pipeline<'p> {
     peer: &'p Peer,
+    /// The requests that openraft wants sent.
     input: stream::Fuse<BoxStream<'static, Request>>,
-    /// Its capacity is the maximum of unanswered requests.
+    /// Takes encoded requests to the transport. Its capacity is the maximum of unanswered requests: 1 for the first call, and
+    /// `WINDOW` on the stream.
     requests: mpsc::Sender<Vec<u8>>,
     replies: BoxStream<'p, Result<Vec<u8>, String>>,
     requests_sent: u64,
     /// The timeout of a first request without entries. openraft sends no further heartbeat until the last has ended.
     heartbeat_timeout: Duration,
     in_flight: VecDeque<Sent>,
-    /// When the first of `in_flight` became the first.
+    /// When the oldest request of `in_flight` became the oldest. Its timeout counts from then.
     waiting_since: Instant,
     /// A request that only announces a commit, and when it is due. Any later request replaces it.
     notice: Option<(Request, Instant)>,
@@ -85,7 +89,8 @@ impl<'p> Pipeline<'p> {
             requests,
             replies: replies.boxed(),
             requests_sent: 0,
-            // A probe for the end of the log looks the same. With openraft's 150 ms, a slow follower would never get entries.
+            // A probe for the end of the log looks like a heartbeat. With openraft's 150 ms, a slow follower would never get
+            // entries.
             heartbeat_timeout: option.soft_ttl().max(LEASE),
             in_flight: VecDeque::new(),
             waiting_since: Instant::now(),
@@ -106,6 +111,7 @@ impl<'p> Pipeline<'p> {
                     return self.receive(answer).map(Some);
                 }
                 request = self.input.next(), if has_room && !self.input.is_done() => match request {
+                    // After the first request, one without entries only announces a commit. It waits for entries that carry it.
                     Some(notice) if notice.entries.is_empty() && self.requests_sent > 0 => {
                         self.notice = Some((notice, notice_due.unwrap_or(Instant::now() + NOTICE_DELAY)));
                     }
@@ -116,7 +122,7 @@ impl<'p> Pipeline<'p> {
                     None => {}
                 },
                 () = reach(notice_due) => {
-                    // It was taken when there was room, and nothing has been sent since.
+                    // The window has room: it had when the notice came, and nothing has been sent since.
                     if let Some((notice, _)) = self.notice.take() {
                         self.send(notice).await?;
                     }

@@ -42,11 +42,12 @@ pub struct Segments {
     allocated: u64,
     /// The sequence number of the next frame.
     next: u64,
-    /// The largest index in the open segment.
+    /// The largest log index of an entry in the open segment.
     max_index: u64,
-    /// Repeated at the start of each new segment.
+    /// The latest vote. It and the purge point below are repeated at the start of each new segment.
     vote: Option<Vote>,
     purged: Option<LogId>,
+    /// The encoded frame that is being written. It is kept to save allocations.
     buffer: Vec<u8>,
 }
 
@@ -63,7 +64,8 @@ impl Segments {
                 let old = old.into_iter().map(|(old, _)| old).collect();
                 let file =
                     OpenOptions::new().read(true).write(true).open(&last.path).map_err(io_at(&last.path))?;
-                // Cut off the tail, so that only zeros can follow new frames.
+
+                // Cut off the tail, so that only zeros can follow new frames. `frame` is the byte range of the last intact frame.
                 let tidy = file.set_len(end).and_then(|()| write_again(&file, frame));
                 tidy.and_then(|()| file.sync_all()).map_err(io_at(&last.path))?;
                 let (directory, path) = (directory.to_owned(), last.path);
@@ -152,7 +154,7 @@ impl Segments {
         Ok(())
     }
 
-    /// The vote to repeat at the head of the next segment.
+    /// Notes the latest vote, which the first frame of the next segment repeats.
     pub fn note_vote(&mut self, vote: Vote) {
         self.vote = Some(vote);
     }

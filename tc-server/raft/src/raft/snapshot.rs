@@ -117,6 +117,7 @@ pub(super) fn store(directory: &Path, bytes: &[u8]) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
+/// The path under which a snapshot is written, before it is renamed.
 fn unfinished(directory: &Path) -> PathBuf {
     directory.join("snapshot.tmp")
 }

@@ -11,6 +11,7 @@ use std::sync::{Mutex, PoisonError};
 /// The bytes in one chunk.
 const CHUNK: usize = 3 << 20;
 
+/// Cuts a snapshot's file into chunks. `vote` names the sending leader and its term.
 fn chunks(vote: Vote, snapshot: &Snapshot) -> impl Iterator<Item = SnapshotChunk> + Send {
     let Snapshot { meta, snapshot: bytes } = snapshot;
     let snapshot_id = format!("{}-{:08x}", meta.last_log_id.map_or(0, |id| id.index), crc32fast::hash(bytes));
@@ -48,6 +49,8 @@ impl NetSnapshot<TypeConfig> for Peer {
             let PeerReply::Snapshot(Ok(their_vote)) = reply else {
                 return Err(self.unexpected_reply().into());
             };
+
+            // The follower knows of a later term. Its vote makes openraft step down.
             if their_vote > vote {
                 return Ok(SnapshotResponse::new(their_vote));
             }
@@ -69,13 +72,16 @@ struct Prefix {
 
 /// What a follower has after a chunk.
 pub(super) enum Received {
+    /// More chunks must follow.
     Part,
+    /// The snapshot is complete.
     Whole(Snapshot),
     /// An earlier chunk is missing, as after a restart. The leader must begin again.
     Gap,
 }
 
 impl IncomingSnapshot {
+    /// Adds a chunk. One at offset 0 starts a new snapshot, and drops any unfinished one.
     pub(crate) fn add(&self, chunk: SnapshotChunk) -> Received {
         let mut incoming = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if chunk.offset == 0 {

@@ -42,6 +42,8 @@ impl LoadedNode {
         }
         let first = recovered.entries.keys().next().copied();
         let begins = recovered.purged.map_or(0, |purged| purged.index + 1);
+
+        // A node with a snapshot has stored a vote. If the log has none, its segments are missing.
         if first.is_some_and(|first| first != begins) || (image.is_some() && recovered.vote.is_none()) {
             return Err(NodeError::Incomplete(path.join("log")));
         }
@@ -68,8 +70,10 @@ impl LoadedNode {
         logged.max(kept).unwrap_or_default()
     }
 
-    /// Waits until enough peers for a majority confirm that this node has every entry it acknowledged. A
-    /// report from the leader is also enough, because all the old peers may have been replaced.
+    /// Waits until this node may join its cluster, and fails if its log lacks an entry that it has acknowledged.
+    ///
+    /// Each peer knows how far this node had come. The node waits until the peers that have answered form a majority with it. A
+    /// report from the leader, which arrives in `acknowledged`, is also enough, because all the old peers may have been replaced.
     #[dyn_future]
     pub async fn admitted(
         &self,

@@ -118,6 +118,7 @@ pub struct Batch {
 
 /// Writes the log. Its owner alternates between waiting for a batch and writing it.
 pub struct Writer {
+    /// The log's files. `None` once the writer has stopped.
     segments: Option<Segments>,
     queue: mpsc::Receiver<Job>,
     /// The error that stopped all writing.
@@ -170,7 +171,7 @@ impl Writer {
         self.notify(batch)
     }
 
-    /// Fails a batch with a simulated disk error.
+    /// Fails a batch with a simulated disk error. Returns false if the writer has stopped, as `write` does.
     pub fn fail(&mut self, batch: Batch, error: &io::Error) -> bool {
         self.record_failure(error);
         self.notify(batch)
@@ -203,6 +204,7 @@ impl Writer {
     }
 }
 
+/// Makes a batch durable as one frame, and then applies the votes and purges among its jobs to the segments.
 fn write(segments: &mut Segments, records: &[u8], batch: &[Job]) -> io::Result<()> {
     if records.is_empty() {
         return Ok(());

@@ -1,8 +1,11 @@
-//! Applying log entries, and the time-driven transitions: begin, timeout and retention. The match arms follow
-//! a transaction's life cycle.
+//! Applying log entries, and the time-driven transitions: begin, timeout and retention. The match arms follow a transaction's
+//! life cycle.
 //!
 //! An *entry* is one change of the state, and a *command* is one record of the Raft log with many entries. Each entry yields a
 //! reply for its proposer, and *effects*, which tell the leader what has changed.
+//!
+//! The stored form of an entry cannot change, so an entry that needs more fields gets a new variant. That is why there are
+//! several forms of Begin, Register, Commit and Rollback, which lead to the same functions. `entry.rs` documents each variant.
 
 use super::{
     AHEAD_MS, Command, Effects, Entry, EventKind, HORIZON_MS, KEEP_MS, MAX_TIMEOUT_MS, Millis, Reply, State,
@@ -13,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl State {
-    /// Applies a command that the leader of `term` appended to the log.
+    /// Applies a command that the leader of `term` appended to the log. Returns the reply and the effects of each entry.
     pub fn command(&mut self, term: u64, command: Command) -> Vec<(Reply, Effects)> {
         let Command { at, entries } = command;
 
@@ -164,12 +167,15 @@ impl State {
             }
         };
 
-        // The cached undo order of a changed transaction is dropped. It stays valid if branches have only finished.
+        // A large rollback keeps an index of the order of its undos. It is dropped when the transaction changes, which puts its
+        // xid into `moved`. It stays valid if branches have only finished.
         for xid in effects.moved.iter().filter(|_| !only_finishes_branches) {
             if let Some(tx) = self.transactions.get_mut(xid).filter(|tx| tx.undo_order().is_some()) {
                 Arc::make_mut(tx).undo_order = Default::default();
             }
         }
+
+        // A log of an older format must give the state that an older release would compute.
         self.discard_data_of_later_formats(&effects);
         (reply, effects)
     }
@@ -178,11 +184,14 @@ impl State {
     pub(super) fn begin(&mut self, xid: Xid, name: String, timeout_ms: u64, tenant: String) -> Reply {
         if let Some(tx) = self.transactions.get(&xid) {
             return match tx.decision {
+                // Another tenant must not learn that the xid exists.
                 _ if tx.tenant != tenant => Reply::Refused(Refusal::Unknown),
                 None => Reply::Done,
                 Some(_) => finished(tx),
             };
         }
+
+        // The transaction has finished, and is retained only in the archive or as an outcome.
         if self.past_outcome(xid).is_some() {
             return self.ended(xid);
         }
@@ -236,6 +245,7 @@ impl State {
     fn expire(&mut self, xid: Xid, effects: &mut Effects) {
         let Some(tx) = self.transactions.get(&xid) else { return };
         if tx.decision.is_none() && tx.deadline_at <= self.clock {
+            // A saga that has reached a step which cannot be compensated can only go forward, so it never times out.
             if self.is_forward_only(xid) {
                 return self.extend_deadline(xid, MAX_TIMEOUT_MS);
             }
@@ -245,7 +255,8 @@ impl State {
         }
     }
 
-    /// Marks a decided transaction as finished once it has no open branch, and schedules the end of its retention.
+    /// Marks a decided transaction as finished once phase two of all its branches is done, and schedules the end of its
+    /// retention.
     pub(super) fn finish_if_done(&mut self, xid: Xid) {
         let Some(tx) = self.transactions.get_mut(&xid) else { return };
         let open = tx.branches.values().any(|b| b.status.is_open());
@@ -262,7 +273,9 @@ impl State {
         tx.finished_at = Some(self.clock);
         tx.undo_order = Default::default();
         tx.record_event(self.clock, EventKind::Finished, None, "");
-        // Retain it for `KEEP_MS`, and until it is too old for a late Register to revive it.
+
+        // Retain it for `KEEP_MS`, and until it is too old for a late Register to revive it. `early_expiry` shortens that for
+        // commits of only Seata's branches, if very many transactions are retained.
         let forget_at =
             (self.clock.saturating_add(KEEP_MS)).max(xid.begun_ms().saturating_add(HORIZON_MS + 1));
         self.expiries.insert((tx.early_expiry(self.expiries.len(), self.clock).unwrap_or(forget_at), xid));

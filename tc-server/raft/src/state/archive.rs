@@ -43,6 +43,7 @@ struct Stored {
     rows: CommittedRows,
 }
 
+/// The fields that the serialized form of a branch leaves out. They are stored in the order of the transaction's branches.
 #[derive(Serialize, Deserialize)]
 struct StoredBranch {
     undo_key: Option<UndoKey>,
@@ -91,7 +92,7 @@ impl Record {
 /// The archived transactions.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Archive {
-    /// No group is empty.
+    /// The records, by the Unix second in which their transaction began. No group is empty.
     groups: BTreeMap<u64, Arc<BTreeMap<Xid, Record>>>,
     count: usize,
     bytes: u64,
@@ -140,6 +141,7 @@ impl Archive {
         self.groups.values().flat_map(|group| group.iter()).map(|(xid, record)| (*xid, record))
     }
 
+    /// The records whose xids lie in this range, in order.
     pub(crate) fn within(
         &self,
         range: RangeInclusive<Xid>,

@@ -3,6 +3,9 @@
 //! A *TCC* branch (try, confirm, cancel) is finished by a call to a service. A *saga* is a list of steps, each with an *action*
 //! and usually a *compensation* that reverses it. A *target* is such a service, named in the coordinator's configuration. An *AT*
 //! branch is the ordinary kind: a local transaction with an undo record.
+//!
+//! A *callback* is the pair of calls of a TCC branch or a saga step. The state makes no call itself. `Transaction::steps` derives
+//! from it what is due, and the leader makes those calls and logs their results. So a new leader goes on where the last stopped.
 
 use super::apply::invalid;
 use super::saga_ids::EndedSagas;
@@ -89,6 +92,7 @@ pub struct NewSaga {
 pub(super) struct CallbackData {
     /// The headers of unfinished transactions: by TCC branch, and under `None` for all steps of a saga.
     pub(super) headers: BTreeMap<Xid, BTreeMap<Option<BranchId>, Arc<Headers>>>,
+    /// The ids and outcomes of sagas that are no longer retained in full, so that a repeated request still finds them.
     pub(super) ended_sagas: EndedSagas,
 }
 
@@ -137,6 +141,7 @@ impl Kind {
         }
     }
 
+    /// Frees the payload of a branch that needs no further call.
     pub(super) fn drop_payload(&mut self) {
         match self {
             Self::Tcc(callback) | Self::Saga { callback, .. } => callback.payload = Arc::default(),
@@ -165,24 +170,28 @@ impl Transaction {
             .map(|(id, b)| (*id, b.as_ref()))
     }
 
-    /// What is due now. TCC branches are independent of each other, and saga steps run one at a time.
+    /// What the leader must do now. TCC branches are independent of each other, and saga steps run one at a time.
     pub fn steps(&self) -> Vec<Step> {
         let tcc = |operation| {
             let branches = self.registered().filter(|(_, b)| matches!(b.kind, Kind::Tcc(_)));
             branches.map(move |(id, _)| Step::Call(id, operation))
         };
         match self.decision {
+            // Its decision may have been lost when the cluster was rebuilt, so nothing happens until an operator decides.
             None if self.is_in_doubt() => Vec::new(),
-            // Only a rollback of nothing but AT branches has this index.
+            // Only a rollback of nothing but AT branches has this index, so there is nothing to call.
             Some(_) if self.undo_order().is_some() => Vec::new(),
+            // Before the decision, only a saga has work: the action of its first step that has not succeeded.
             None => match self.saga_steps().find(|(_, b)| b.kind.needs_action()) {
                 Some((_, step)) if step.status == BranchStatus::Blocked => Vec::new(),
                 Some((id, _)) if self.rollback_only.is_none() => vec![Step::Call(id, Operation::Action)],
-                // The commit of a rollback-only transaction rolls it back.
+                // All actions have succeeded, or the saga is rollback-only. The commit then rolls it back. A transaction without
+                // saga steps gets no `Commit`.
                 _ => self.saga_steps().take(1).map(|_| Step::Commit).collect(),
             },
             Some(Decision::Commit) => tcc(Operation::Confirm).chain(self.seata_steps()).collect(),
             Some(Decision::Rollback(_)) => {
+                // Compensations run newest first. A blocked one holds up those of the earlier steps.
                 let newest = self.saga_steps().rfind(|(_, b)| b.status.is_open());
                 let newest = newest.filter(|(_, b)| b.status == BranchStatus::Registered);
                 tcc(Operation::Cancel)
@@ -196,10 +205,14 @@ impl Transaction {
     /// Finishes the saga steps that need no call after the decision. On rollback, the first step without a
     /// successful action is still compensated, because its action may have run.
     pub(super) fn close_steps(&mut self) {
+        // `started` says whether the step's action may have been called, which is so once the step before it has succeeded.
         let (committed, mut started) = (self.decision == Some(Decision::Commit), true);
         for branch in self.branches.values_mut() {
             let Kind::Saga { acted, callback } = &branch.kind else { continue };
             let (acted, reversible) = (*acted, !callback.backward.is_empty());
+
+            // No call is due after a commit, for a step that never started, or for one without a compensation. `planted` is a
+            // deliberate bug for tests, and false in a release build.
             if committed || !started || !reversible || planted(Bug::FailedStepStays) && !acted {
                 branch.status = if acted { BranchStatus::Done } else { BranchStatus::Failed };
                 branch.kind.drop_payload();
@@ -237,6 +250,7 @@ impl State {
         Some(self.callback_data.headers.get(&xid)?.get(&is_tcc.then_some(branch))?)
     }
 
+    /// Registers a TCC branch, and keeps the headers for its calls.
     pub(super) fn add_tcc(&mut self, xid: Xid, id: BranchId, callback: Callback, headers: Headers) -> Reply {
         let reply = self.add_branch((xid, id), (callback.resource(), None), Kind::Tcc(Box::new(callback)));
         if let Reply::Registered(_) = reply {
@@ -254,6 +268,8 @@ impl State {
     ) -> Reply {
         let Some(tx) = self.transactions.get(&xid) else { return self.ended(xid) };
         match tx.branches.get(&id) {
+            // A repeated request must describe the same branch. After the decision its payload may be dropped, so it is not
+            // compared.
             Some(known) if known.kind != kind && tx.decision.is_none() => {
                 return invalid("another branch has this id");
             }
@@ -289,8 +305,12 @@ impl State {
             let kind = Kind::Saga { callback: Box::new(callback), acted: false };
             self.add_branch((xid, BranchId::new(number)), (resource, None), kind);
         }
+
+        // `begin` has capped the timeout at that of an ordinary transaction, but a saga may take longer.
         self.extend_deadline(xid, timeout_ms.clamp(1, MAX_SAGA_TIMEOUT_MS));
         self.callback_data.headers.extend(headers.map(|headers| (xid, [(None, Arc::new(headers))].into())));
+
+        // Tell the leader, so that it calls the first action.
         effects.moved.push(xid);
         reply
     }
@@ -312,7 +332,7 @@ impl State {
         Reply::Done
     }
 
-    /// The kinds and saga ids, for a snapshot.
+    /// The branch kinds and saga ids for a snapshot, because the serialized form of a transaction leaves them out.
     pub(super) fn kinds(&self) -> StoredKinds {
         let mut stored = StoredKinds::default();
         for (xid, tx) in &self.transactions {

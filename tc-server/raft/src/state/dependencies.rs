@@ -1,10 +1,10 @@
 //! The commit dependencies of global transactions. See [`atone_protocol::dependencies`].
 //!
-//! Nothing is updated when a writer is decided. A reader's Register and commit look up the status of its writers instead.
-//!
 //! A *dependency* says that a transaction, the *reader*, has read rows of an undecided one, the *writer*. If the writer rolls
-//! back, the reader cannot commit a write. The reader's commit also waits for the writers of its *firm* dependencies. Only
-//! proxies of release 0.7.0 make dependencies.
+//! back, the reader cannot commit a write. With a *firm* dependency, the reader cannot commit a write while the writer is
+//! undecided either. Only proxies of release 0.7.0 make dependencies.
+//!
+//! Nothing is updated when a writer is decided. A reader's Register and commit look up the status of its writers instead.
 
 use super::{Decision, Effects, Reply, State};
 use atone_protocol::dependencies::{Dependencies, Dependency, MAX_DEPENDENCIES};
@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Which dependencies of an undecided transaction are firm. Snapshots store it, so the order of the fields must not change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FirmDependencies {
+    /// The writers on which it depends firmly.
     writers: BTreeSet<Xid>,
     /// How long the commit waits for them: the longest lock wait among the sessions that have read.
     pub wait_ms: u64,
@@ -47,6 +48,8 @@ impl State {
     /// What has become of a writer. `None` stands for the unknown writer of a read that could not be checked.
     pub fn writer_state(&self, writer: Option<Xid>) -> WriterState {
         let Some(writer) = writer else { return WriterState::Undone };
+
+        // The pair is the writer's decision, and the time at which it finished. `None`: it is no longer retained in full.
         match self.transaction(writer).map(|tx| (&tx.decision, tx.finished_at)) {
             Some((None, _)) => WriterState::Undecided,
             Some((Some(Decision::Commit), _)) => WriterState::Committed,
@@ -131,6 +134,8 @@ impl State {
                 read.writer = None;
             }
             let is_new = all.iter().all(|known| known.writer != read.writer);
+
+            // Keep one read for each writer. A transaction does not depend on itself, and a committed writer cannot fail it.
             if is_new && read.writer != Some(xid) && self.writer_state(read.writer) != WriterState::Committed
             {
                 all.push(read);
@@ -142,7 +147,8 @@ impl State {
         Reply::Done
     }
 
-    /// Keeps the first dependency that has failed a transaction which is rolling back, because a new attempt may then succeed.
+    /// Drops the dependencies of a transaction that is rolling back, except the first whose writer was rolled back. That one
+    /// marks the transaction as retryable, because a new attempt may succeed.
     pub(super) fn keep_failed_dependency(&mut self, xid: Xid) {
         self.firm_dependencies.remove(&xid);
         let Some(all) = self.dependencies.remove(&xid) else { return };

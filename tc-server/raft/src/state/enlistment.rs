@@ -1,10 +1,10 @@
 //! The enlisted tables of each resource, and the proxies that hold a lease on that set.
 //!
-//! While there are holders, a new table is pending until the leader logs that all have acknowledged it. A pending table
-//! cannot be locked.
-//!
 //! A table is *enlisted* while global transactions use it. A proxy with a *lease* on the set may skip the lock check for a table
 //! that is not in it. So each *holder* of a lease must learn of a new table before its first lock is granted.
+//!
+//! While there are holders, a new table is therefore *pending* until the leader logs that all have acknowledged it. A pending
+//! table cannot be locked.
 
 use super::{Key, Keys, Locks, Millis, Reply, State};
 use atone_protocol::enlistment::{RETIRE_AFTER, enlisted_name};
@@ -28,7 +28,7 @@ pub struct Enlistment {
 /// A table in the set.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EnlistedTable {
-    /// The version that the holders must acknowledge before it can be locked.
+    /// The version of the set that the holders must acknowledge before the table can be locked. `None`: it can be locked.
     pub pending: Option<u64>,
     used_at: Millis,
 }
@@ -75,8 +75,10 @@ impl Enlistment {
         table.used_at = now;
     }
 
-    /// Adds the tables of a branch's keys, and returns those that cannot be locked yet.
+    /// Adds the tables of a branch's exclusive and shared keys, and returns those that cannot be locked yet. A fence locks no
+    /// row, so it enlists no table.
     pub(super) fn require(&mut self, keys: [&Keys; 2], now: Millis) -> Vec<String> {
+        // The keys are sorted, and those of one table and index share a *space*. One key of each space gives its table.
         let tables = keys.into_iter().flat_map(|keys| keys.chunk_by(|a, b| a.space() == b.space()));
         let mut pending = names_of(tables.filter_map(|keys| keys.iter().find(|key| !key.is_fence())));
         pending.retain(|name| {
@@ -92,6 +94,7 @@ fn names_of<'k>(keys: impl Iterator<Item = &'k Key>) -> BTreeSet<String> {
     keys.map(Key::table).collect::<BTreeSet<_>>().into_iter().map(enlisted_name).collect()
 }
 
+/// The enlisted names of the tables in which this resource has locks, apart from fences.
 fn locked_tables(locks: &Locks, resource: &str) -> BTreeSet<String> {
     names_of(locks.iter().filter(|(at, key, _)| *at == resource && !key.is_fence()).map(|(_, key, _)| key))
 }
@@ -102,6 +105,7 @@ impl State {
         &self.enlistments
     }
 
+    /// Applies a change to a resource's set, and creates the set if this is its first.
     pub(super) fn change_enlistment(&mut self, resource: String, change: EnlistmentChange) -> Reply {
         let (now, locks) = (self.clock, &self.locks);
 
@@ -123,6 +127,7 @@ impl State {
             EnlistmentChange::Lease(holder) => drop(set.holders.insert(holder)),
             EnlistmentChange::LeaseEnded(holder) => drop(set.holders.remove(&holder)),
             EnlistmentChange::Retire => {
+                // A table that still has a lock counts as used now, so it stays.
                 locked_tables(locks, &resource).into_iter().for_each(|name| set.add(name, now));
                 let before = set.tables.len();
                 set.tables.retain(|_, table| !table.is_idle(now));

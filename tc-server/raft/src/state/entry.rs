@@ -1,6 +1,17 @@
 //! Log entries, their replies, and their effects on the leader.
 //!
-//! `Command` and `Entry` are stored with postcard, so the order of their fields and variants must not change.
+//! `Command` and `Entry` are stored with postcard, so the order of their fields and variants must not change. An entry that needs
+//! more fields gets a new variant at the end. So Begin, Register, Commit and Rollback each have several forms.
+//!
+//! Terms in these entries:
+//!
+//! * A *resource* is a database's configured name. Its *lineage* is a random id that tells databases with one name apart.
+//! * An *undo key* is the secret with which a branch's undo record is signed.
+//! * A table is *enlisted* if it can have global locks. It is *pending* until all proxies that skip checks on it know that.
+//! * An *open branch* has written and has not ended. A *reporter* is a proxy that may have some.
+//! * A saga's *pivot* is the step from which it can only go forward.
+//! * A transaction is *in doubt* if its decision may have been lost with most of the cluster.
+//! * A *loss* lists the commits that a database lacks after a failover or restore.
 
 use super::{
     Callback, EnlistmentChange, Key, Keys, Kind, Millis, NewSaga, SeataRegister, SeataReport, TopologyChange,
@@ -230,7 +241,7 @@ pub enum Entry {
         /// The change.
         change: EnlistmentChange,
     },
-    /// The action of a saga's pivot or of a later step has answered 409.
+    /// A service has refused, with HTTP status 409, the action of a saga's pivot or of a later step.
     Declined {
         /// The transaction.
         xid: Xid,
@@ -258,7 +269,7 @@ pub enum Entry {
     Decide {
         /// The transaction.
         xid: Xid,
-        /// Otherwise it rolls back.
+        /// True to commit, and false to roll back.
         commit: bool,
         /// The operator's name.
         by: String,
@@ -267,7 +278,7 @@ pub enum Entry {
     },
     /// Registers a branch of a Seata client and locks all its keys, or does nothing.
     SeataRegister(Xid, BranchId, SeataRegister),
-    /// Changes such a branch.
+    /// Changes a branch of a Seata client.
     SeataReport(Xid, BranchId, SeataReport),
     /// Records failed writes. Unlike `Failed`, it lets the transaction commit once they are repeated.
     WritesFailed(WritesFailed),
@@ -275,13 +286,13 @@ pub enum Entry {
     WritesRepeated(WritesCommitted),
     /// Compares the next primary of the database with this lineage to what has been decided. It precedes the change of the topology.
     Succession(Option<Lineage>, atone_protocol::primaries::Contents),
-    /// An operator acknowledges the loss with this number.
+    /// The operator with this name acknowledges the loss with this number.
     AcknowledgeLoss(u64, String),
     /// A stream gets a lease on its view of the global locks, or that lease has ended.
     ViewLease {
         /// The stream.
         holder: atone_protocol::feed::Subscription,
-        /// Otherwise it has ended.
+        /// True if the stream gets a lease, and false if its lease has ended.
         is_held: bool,
     },
     /// A transaction has read undecided rows of others, so its writes commit only if those do.
@@ -299,7 +310,7 @@ pub enum Entry {
         /// The account that begins it.
         creator: String,
     },
-    /// Sets the archive's budget.
+    /// Sets the memory budget of the archive, which keeps older finished transactions.
     RetentionBudget {
         /// The budget in MiB.
         mib: u32,
@@ -389,7 +400,7 @@ pub enum Reply {
     Status(TxStatus, String),
     /// The commit named other branches than those registered. The leader must check again.
     BranchesChanged,
-    /// Refused; nothing was changed.
+    /// Refused, so the entry has not had its intended effect. A refused commit may have rolled its transaction back.
     Refused(Refusal),
     /// Nothing was changed, because the proposer is no longer the leader.
     Deposed,
@@ -419,6 +430,7 @@ impl Effects {
         self.forgotten.append(&mut later.forgotten);
     }
 
+    /// Notes that these keys of a resource were released or downgraded.
     pub(super) fn free(&mut self, resource: &str, keys: Vec<Key>) {
         if !keys.is_empty() {
             self.freed.push((resource.to_owned(), Keys::new(keys)));

@@ -10,7 +10,10 @@ use atone_protocol::{TxStatus, Xid};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The failed writes by transaction, each with the sequence number of the first branch that can repeat it. No list is empty.
+/// The failed writes by transaction. No list is empty.
+///
+/// Each write comes with the sequence number of the first branch that can repeat it. Branches are numbered as they register, and
+/// only one that registers after the failure counts.
 pub type FailedWrites = BTreeMap<Xid, Vec<(FailedWrite, u64)>>;
 
 fn describe(FailedWrite { resource, statement, cause, .. }: &FailedWrite) -> String {
@@ -23,7 +26,8 @@ impl State {
         self.failed_writes.get(&xid).into_iter().flatten().map(|(write, _)| write)
     }
 
-    /// Whether the transaction is wholly undone, and a new attempt may get further.
+    /// Whether the transaction is wholly undone, and a new attempt may get further. That is so if it has failed through another
+    /// transaction: by a lock conflict, or by reading a change that was undone. A refused statement would only be refused again.
     pub fn is_retryable(&self, xid: Xid) -> bool {
         let mut causes = self.failed_writes(xid).map(|write| write.cause);
         self.transaction(xid).is_some_and(|tx| tx.status() == TxStatus::RolledBack)
@@ -40,7 +44,8 @@ impl State {
     pub(super) fn writes_failed(&mut self, failed: WritesFailed, effects: &mut Effects) -> Reply {
         let WritesFailed { xid, branch, writes } = failed;
         let Some(tx) = self.transaction(xid) else { return self.ended(xid) };
-        // A saga's step is called again, or fails, as a whole.
+
+        // Nothing is recorded after the decision, or for a saga. A saga's step is called again, or fails, as a whole.
         let is_tracked = tx.decision.is_none() && tx.saga_steps().next().is_none();
         let next = tx.next_sequence;
         if let Some(branch) = branch {
@@ -78,12 +83,15 @@ impl State {
         let (Some(tx), Some(failed)) = (self.transactions.get(xid), self.failed_writes.get_mut(xid)) else {
             return Reply::Done;
         };
-        // An XA branch has no keys.
+
+        // An XA branch has no keys, so it counts as having locked any row of its database.
         let has_locked = |key: Key| {
             let locks = |branch: &Branch| branch.kind == Kind::Xa || branch.needs(&key);
             tx.registered().any(|(_, branch)| branch.resource == *resource && locks(branch))
         };
-        // The report of an earlier branch may come late, through another proxy.
+
+        // The report of an earlier branch may come late, through another proxy, so the branch's number is compared. Writes that
+        // needed no branch pass that test, and those of an unknown branch never do.
         let sequence = branch.map_or(u64::MAX, |id| tx.branch(id).map_or(0, |branch| branch.sequence));
         let is_repeated = |(write, first): &(FailedWrite, u64)| {
             write.resource == *resource
@@ -91,6 +99,8 @@ impl State {
                 && writes.contains(&write.id)
                 && write.key.clone().map(Key::from).is_none_or(has_locked)
         };
+
+        // After the decision the list stays as it is, because `is_retryable` reads it.
         failed.retain(|write| tx.decision.is_some() || !is_repeated(write));
         if failed.is_empty() {
             self.failed_writes.remove(xid);
@@ -98,7 +108,8 @@ impl State {
         Reply::Done
     }
 
-    /// Drops what [`Self::is_retryable`] does not need, because a finished transaction is retained for long.
+    /// Keeps one failed write of each cause. [`Self::is_retryable`] needs no more, and a finished transaction is retained for
+    /// long.
     pub(super) fn shrink_failed_writes(&mut self, xid: Xid) {
         let Some(failed) = self.failed_writes.get_mut(&xid) else { return };
         failed.sort_by_key(|(write, _)| write.cause as u8);

@@ -1,10 +1,15 @@
 //! Fences: a transaction cannot start locking keys in a table that another transaction has fenced.
 //!
-//! A transaction that already holds a key inside the fence may continue, so that it can finish. The fence's
-//! holder waits for that with a Check. Once a Check finds no holder inside, none can enter.
+//! A *fence* is a special lock key that covers a whole table or database, as DDL needs. Its index name is `FENCE`, which is `*`.
+//! A transaction that already holds a key inside the fence may continue, so that it can finish. The fence's holder waits for that
+//! with a *Check*, a request that waits until locks are free and takes none. Once a Check finds no holder inside, none can enter.
 //!
-//! A *fence* is a special lock key that covers a whole table or database, as DDL needs. A *Check* is a request that waits until
-//! locks are free, and takes none.
+//! There are three forms, as `(table, index, value)`:
+//!
+//! * `(*, *, "")` covers the database.
+//! * `(table, *, "")` covers one table.
+//! * `(table, *, EXISTENCE)` covers only the table's exclusive *existence locks*. Those are locks on values that foreign keys
+//!   reference.
 
 use super::{Key, Keys, Locks, Transaction};
 use atone_protocol::{EXISTENCE, FENCE, Xid};
@@ -23,6 +28,8 @@ impl Locks {
         if fences.is_empty() {
             return None;
         }
+
+        // `within` has the holders of the fences inside which `tx` has keys already. Their fences do not stop it.
         let own = tx.branches.values().filter(|branch| branch.resource == resource);
         let within = own.flat_map(|branch| self.fences_around(resource, &branch.keys, &branch.shared));
         let within: BTreeSet<Xid> = within.map(|(_, holder)| holder).collect();
@@ -34,6 +41,7 @@ impl Locks {
     fn fences_around(&self, resource: &str, exclusive: &Keys, shared: &Keys) -> Vec<(&Key, Xid)> {
         let mut found = Vec::new();
         for (keys, exclusive) in [(exclusive, true), (shared, false)] {
+            // The keys are sorted, and those of one table and index share a space. The same fences cover all of them.
             let indexes = keys.chunk_by(|a, b| a.space() == b.space());
             for key in indexes.filter_map(|keys| keys.iter().find(|key| !key.is_fence())) {
                 let exists =

@@ -12,7 +12,7 @@ use atone_protocol::Xid;
 pub const IN_DOUBT: &str = "in doubt since the cluster was rebuilt: an operator must run atone tx decide";
 
 impl Transaction {
-    /// Whether only an operator can decide it.
+    /// Whether only an operator can decide it. A deadline of `Millis::MAX` marks that.
     pub fn is_in_doubt(&self) -> bool {
         self.decision.is_none() && self.deadline_at == Millis::MAX
     }
@@ -24,8 +24,8 @@ impl State {
         self.transaction(xid).is_some_and(Transaction::is_in_doubt)
     }
 
-    /// Puts the undecided transactions in doubt. A fence or a rollback-only transaction cannot have committed, so it still times
-    /// out.
+    /// Puts the undecided transactions in doubt, with two exceptions that cannot have committed and so still time out. One is a
+    /// rollback-only transaction. The other holds a *fence*, the lock that keeps others out of a table during DDL.
     pub(super) fn doubt_undecided(&mut self) -> Reply {
         let is_fence =
             |tx: &Transaction| tx.branches.values().any(|branch| branch.shared.iter().any(Key::is_fence));

@@ -7,7 +7,7 @@ use atone_protocol::LockKey;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser::SerializeSeq};
 use std::{borrow::Borrow, cmp::Ordering, fmt, ops::Deref, sync::Arc};
 
-/// A table and one of its indexes.
+/// A table and one of its indexes. The keys of that index share one `Space`.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Space {
     table: String,
@@ -25,7 +25,8 @@ impl Space {
     }
 }
 
-/// The parts of a key that comparisons use.
+/// The parts of a key that comparisons use. A `Key` can be borrowed as `dyn Identity`. So a map of keys can be searched with a
+/// `LockKey` or a plain tuple, without building a `Key`.
 pub(super) trait Identity {
     /// Table, index, value.
     fn identity(&self) -> (&[u8], &[u8], &[u8]);
@@ -70,7 +71,7 @@ impl Key {
         &self.space.index
     }
 
-    /// Whether this is a fence rather than a row lock.
+    /// Whether this is a fence, which covers a whole table or database, rather than a row lock.
     pub fn is_fence(&self) -> bool {
         atone_protocol::is_fence(self.index(), self.halves().0)
     }
@@ -220,6 +221,7 @@ impl Keys {
         self.of(table).first()
     }
 
+    /// The keys, so that each can be replaced by an equal one that shares memory. Their order must not change.
     pub(super) fn each_mut(&mut self) -> impl Iterator<Item = &mut Key> {
         self.0.iter_mut()
     }

@@ -2,6 +2,9 @@
 //!
 //! An *existence lock* protects a value that foreign keys reference. A *fence* is a key that covers a whole table or database
 //! (see `fences`).
+//!
+//! Locks belong to transactions, and not to branches. The keys of a resource are sorted by table, index and value, so those of
+//! one table are a range. `dyn Identity` lets that map be searched with any form of a key.
 
 use super::key::{Identity, Key, Keys, Space};
 use atone_protocol::feed::Outcome;
@@ -37,9 +40,9 @@ impl Hold {
         Self(Arc::new(Holders::Shared(BTreeSet::from([xid]))))
     }
 
-    /// The holders of a shared lock, to change them.
+    /// The holders of a shared lock, to change them. `None` for an exclusive lock.
     fn sharers(&mut self) -> Option<&mut BTreeSet<Xid>> {
-        // An exclusive hold must not be copied.
+        // `make_mut` copies a hold that several keys share. An exclusive hold must not be copied.
         match self.is_shared().then(|| Arc::make_mut(&mut self.0))? {
             Holders::Shared(all) => Some(all),
             Holders::Exclusive(_) => None,
@@ -60,7 +63,8 @@ impl Hold {
         matches!(*self.0, Holders::Shared(_))
     }
 
-    /// The holders that conflict with a shared or exclusive request by `xid`.
+    /// The holders that conflict with a request by `xid`, which is for a shared lock or else an exclusive one. `xid` is `None`
+    /// for a caller outside any global transaction.
     pub fn conflicting(&self, xid: Option<Xid>, shared: bool) -> impl Iterator<Item = Xid> {
         let none = shared && self.is_shared();
         self.holders().filter(move |who| !none && Some(*who) != xid)
@@ -85,7 +89,8 @@ pub struct Locks {
     pub(super) counts: BTreeMap<Xid, usize>,
     /// Interned table and index names.
     spaces: BTreeSet<Arc<Space>>,
-    /// How many branches have released their locks. These counts alone are stored.
+    /// How many branches of each resource have released their locks. A proxy compares these counts to learn whether it has missed
+    /// a release. They alone are stored.
     pub(super) releases: super::ReleaseCounts,
 }
 
@@ -111,10 +116,12 @@ impl Locks {
         self.resources.get(resource)?.get(key as &dyn Identity)
     }
 
+    /// Like `hold`, for a key in the state's own form.
     pub(super) fn hold_of(&self, resource: &str, key: &Key) -> Option<&Hold> {
         self.resources.get(resource)?.get(key)
     }
 
+    /// The stored key that equals this one, and its holders.
     pub(super) fn find(&self, resource: &str, key: &dyn Identity) -> Option<(&Key, &Hold)> {
         self.resources.get(resource)?.get_key_value(key)
     }
@@ -208,7 +215,8 @@ impl Locks {
         keys.iter().find_map(|key| Some((key, held.get(key)?.conflicting(Some(xid), shared).next()?)))
     }
 
-    /// Locks keys that have no conflict. Afterwards `keys` shares its allocations with the table.
+    /// Locks keys for `xid`, in shared mode or exclusively. The caller has checked that none has a conflict. Afterwards `keys`
+    /// shares its allocations with the table.
     pub(super) fn take(&mut self, resource: &str, keys: &mut Keys, shared: bool, xid: Xid) {
         if keys.is_empty() {
             return;
@@ -285,6 +293,7 @@ impl Locks {
         true
     }
 
+    /// Removes a key from the index of exclusive existence locks, if it is there.
     fn unindex_existence(&mut self, resource: &str, key: &Key) {
         if let Some(exclusive) = self.existence.get_mut(resource)
             && exclusive.remove(key)

@@ -1,15 +1,20 @@
-//! Databases that go back in time, by an asynchronous failover or a restore.
+//! Databases that go back in time, by an asynchronous failover or a restore. This module finds out what they have lost.
 //!
 //! Before a proxy deletes undo records, it writes the cluster's time into `atone.progress`. A server keeps a prefix of its
 //! commits, so it has every branch whose transaction had committed by the time that it finds there. Each later branch still has
-//! its undo record, or it is lost.
+//! its undo record, or it is lost. A server's *contents* are that time and the branches that still have an undo record there.
 //!
-//! That comparison is made for each new primary. A restore from a dump needs no restart, so the state also has the newest time that
-//! each database is known to hold. A proxy that finds an older one there asks for the comparison.
+//! For example, a new primary shows the time 100. Transaction A has committed at 90, so the server has it. B and C have committed
+//! at 110. The server has B's undo record, so it has B's changes. It has no record of C, so C's branch is lost.
+//!
+//! That comparison is made for each new primary. A restore from a dump needs no restart, so the state also has the newest time
+//! that each database is known to hold. A proxy that finds an older one there asks for the comparison.
 //!
 //! A *loss* records what such a database lacks: the branches of committed transactions that are gone, and the rolled-back
-//! transactions whose changes have *returned*. A server's *contents* are the time in its `atone.progress` and the branches that
-//! still have an undo record there.
+//! transactions whose changes have *returned* because their undo was lost. Those are undone again, which is a *repair*.
+//!
+//! A server's identity starts with its *machine*, the part that a restart does not change. A database is named by its resource
+//! name and its *lineage*, a random id that its replicas share.
 
 use super::archive::CommittedRows;
 use super::{BranchStatus, Decision, Effects, EventKind, Key, Kind, Millis, Reply, State, Transaction};
@@ -47,9 +52,9 @@ pub struct Losses {
 /// The past of one database.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct History {
-    /// Each former primary on another machine than its successor, and when it was replaced.
+    /// The identities of former primaries, each with the time at which another machine replaced it.
     former: Vec<(String, Millis)>,
-    /// The last commit with a branch here that is no longer retained.
+    /// The time of the last commit that had a branch here and is no longer retained.
     forgotten: Millis,
 }
 
@@ -60,11 +65,11 @@ pub struct Loss {
     pub resource: String,
     /// The new primary.
     pub server: String,
-    /// It has all that had committed by then.
+    /// The time in its `atone.progress`. It has all that had committed by then.
     pub since: Millis,
     /// When it became the primary.
     pub noticed_at: Millis,
-    /// Commits after `since` were no longer retained, so the list lacks them.
+    /// Some commits after `since` were no longer retained, so `transactions` may lack lost ones.
     pub is_incomplete: bool,
     /// The committed transactions that have lost a branch.
     pub transactions: Vec<LostTransaction>,
@@ -108,6 +113,7 @@ impl State {
         self.restores.progress.get(database).copied().unwrap_or_default()
     }
 
+    /// Notes that a proxy has written this time into a database's `atone.progress`.
     pub(super) fn advance_progress(
         &mut self,
         resource: String,
@@ -136,7 +142,8 @@ impl State {
         all.filter(|(_, loss)| loss.acknowledged_by.is_none())
     }
 
-    /// Whether changes that came back are being undone there. Their keys are not known, so all writers must wait.
+    /// Whether changes that came back are being undone in this database. Their keys are not known, so all writers must wait. A
+    /// blocked repair does not count.
     pub fn is_repairing(&self, resource: &str) -> bool {
         let repairs = self.losses.repairs.iter().filter_map(|xid| self.transaction(*xid));
         repairs
@@ -145,7 +152,8 @@ impl State {
             .any(|(_, one)| one.resource == resource)
     }
 
-    /// Whether this is a former primary that has come back without any commit of its successor.
+    /// Whether this is a former primary that has come back without any commit of its successor. That is so if its progress is
+    /// older than its replacement, and it lacks commits or may lack some.
     pub fn is_stale_primary(&self, lineage: Option<Lineage>, contents: &Contents) -> bool {
         let former = self.losses.databases.get(&contents.resource).into_iter().flat_map(|one| &one.former);
         let replaced = former.rev().find(|(server, _)| server.starts_with(&contents.machine));
@@ -159,9 +167,13 @@ impl State {
     fn compare(&self, lineage: Option<Lineage>, contents: &Contents) -> Loss {
         let (resource, server) = (contents.resource.clone(), contents.server.clone());
         let mut loss = Loss { resource, server, noticed_at: self.clock, ..Loss::default() };
+
+        // Without a time in `atone.progress`, nothing can be proved.
         let Some(since) = contents.progress else { return loss };
         let earlier = || self.losses.all.values().filter(|one| one.resource == contents.resource);
-        // A loss covers everything up to its own time.
+
+        // Only commits after `covered` are examined. The server has those up to `since`. An earlier loss that reaches back as far
+        // has already named those up to the time at which it was noticed.
         let covered =
             earlier().filter(|one| one.since <= since).map(|one| one.noticed_at).fold(since, Millis::max);
 
@@ -178,7 +190,9 @@ impl State {
                 let is_here = branch.resource == contents.resource
                     && branch.lineage.is_none_or(|own| Some(own) == lineage);
                 let has_record = matches!(branch.kind, Kind::At | Kind::Xa);
-                // Messages leave no trace, so they count as lost if anything else is.
+
+                // An AT or XA branch is lost if the server lacks its record. Messages leave no trace, so they count as lost if
+                // anything else is.
                 let is_lost =
                     is_here && (has_record && !kept.contains(&(xid, *id)) || branch.kind == Kind::Messages);
                 is_proven |= is_lost && has_record;
@@ -196,6 +210,8 @@ impl State {
         }
         loss.is_incomplete =
             self.losses.databases.get(&loss.resource).is_some_and(|one| one.forgotten > covered);
+
+        // Nothing shows a loss, so the list has only branches of messages, and those are presumed to be there.
         if !is_proven && !loss.is_incomplete {
             loss.transactions.clear();
         }
@@ -213,6 +229,8 @@ impl State {
         let Some(old) = primary.map(|one| one.server.clone()).filter(|old| *old != contents.server) else {
             return Reply::Done;
         };
+
+        // The new primary's machine is no former one any more. The old primary becomes one, unless this is only its restart.
         let former = &mut self.losses.databases.entry(contents.resource.clone()).or_default().former;
         former.retain(|(server, _)| !server.starts_with(&contents.machine));
         former.extend((!old.starts_with(&contents.machine)).then_some((old, self.clock)));
@@ -231,6 +249,7 @@ impl State {
 
         // A record whose branch is already done has come back, so its phase two must run again.
         for (xid, branch) in &contents.branches {
+            // An archived transaction is encoded, and must be decoded before it can change.
             self.unarchive(*xid);
             let was_undone = match self.transaction(*xid) {
                 Some(tx) if tx.branch(*branch).is_none_or(|one| one.status != BranchStatus::Done) => continue,
@@ -239,6 +258,7 @@ impl State {
             };
             let is_reopened = self.reopen(*xid, *branch, effects);
             if was_undone {
+                // The transaction counts as repairable only if all its returned branches are.
                 *loss.returned.entry(*xid).or_insert(true) &= is_reopened;
                 self.losses.repairs.extend(is_reopened.then_some(*xid));
             }
@@ -274,6 +294,8 @@ impl State {
         let Some(tx) = self.transactions.get_mut(&xid).map(Arc::make_mut) else { return false };
         let is_committed = tx.decision == Some(Decision::Commit);
         let Some(branch) = tx.branches.get_mut(&id) else { return false };
+
+        // An undo needs the key with which the undo record is signed.
         if !is_committed && branch.kind == Kind::At && branch.undo_key.is_none() {
             return false;
         }

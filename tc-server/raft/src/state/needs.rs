@@ -1,7 +1,8 @@
-//! The keys of all branches of a transaction, in order.
+//! The keys of all branches of a transaction, in order. A branch *needs* a key if it has that key among its locks.
 //!
-//! Each branch's keys are sorted, so this merges them on demand. A list of the first locks then costs little, however many the
-//! transaction holds. That matters because no log entry is applied while a list reads the state.
+//! Each branch's keys are sorted, so this merges them on demand, with a heap that holds the next key of each list. Listing the
+//! first locks then costs little, however many the transaction holds. That matters because no log entry is applied while a list
+//! reads the state.
 
 use super::{Key, Transaction};
 use atone_protocol::BranchId;

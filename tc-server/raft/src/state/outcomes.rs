@@ -7,7 +7,7 @@ use atone_protocol::Xid;
 use serde::{Serialize, Serializer, ser::SerializeMap};
 use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 
-/// Whether each transaction committed. Stored as one map. No group is empty.
+/// Whether each transaction committed, by the Unix second of its begin. No group is empty. Snapshots store it as one flat map.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Outcomes(BTreeMap<u64, Arc<BTreeMap<Xid, bool>>>);
 
@@ -16,6 +16,7 @@ fn second(xid: Xid) -> u64 {
 }
 
 impl Outcomes {
+    /// Whether the transaction has committed. `None` if its outcome is not here.
     pub(super) fn committed(&self, xid: Xid) -> Option<bool> {
         self.0.get(&second(xid))?.get(&xid).copied()
     }
@@ -36,6 +37,7 @@ impl Outcomes {
         }
     }
 
+    /// The xids in this range that have an outcome, in order.
     pub(super) fn within(&self, range: RangeInclusive<Xid>) -> impl Iterator<Item = Xid> {
         let groups = self.0.range(second(*range.start())..=second(*range.end()));
         groups.flat_map(move |(_, group)| group.range(range.clone())).map(|(xid, _)| *xid)

@@ -1,4 +1,7 @@
 //! Phase one: registering a branch with its locks, and recording a failed branch.
+//!
+//! A branch *fails* if it will never commit locally. Its transaction then usually becomes *rollback-only*: it stays undecided,
+//! but takes no more branches, and a commit rolls it back. A branch is *open* until it has failed or its phase two is done.
 
 use super::apply::{finished, invalid};
 use super::{
@@ -11,6 +14,8 @@ use std::sync::Arc;
 impl State {
     /// Registers a branch and takes all its locks, `keys` exclusively and `shared` in shared mode, or does neither. A repeated
     /// request gets the same reply.
+    ///
+    /// `lineage` tells databases with one resource name apart, and `undo_key` is the secret that signs the branch's undo record.
     pub(super) fn register(
         &mut self,
         xid: Xid,
@@ -40,13 +45,19 @@ impl State {
         if let Some(reason) = &tx.rollback_only {
             return Reply::Refused(Refusal::RollbackOnly { reason: reason.clone() });
         }
-        // Its branch would be read by others, which would then fail too.
+
+        // The transaction has read a change that was rolled back, so it can commit no write. Others could read its new branch,
+        // and would then fail too.
         if let Some(refusal) = read_undone {
             return Reply::Refused(refusal);
         }
+
+        // Its decision may have been lost when the cluster was rebuilt.
         if tx.is_in_doubt() {
             return invalid(super::IN_DOUBT);
         }
+
+        // Only a saga can have so late a deadline. The branch could keep its locks until then.
         if tx.deadline_at > self.clock.saturating_add(super::MAX_TIMEOUT_MS) {
             return invalid("a saga with a timeout over 10 minutes takes no further branches");
         }
@@ -125,8 +136,10 @@ impl State {
         Reply::Done
     }
 
-    /// Records that a branch will never commit locally, and releases its locks. Unless its writes are `tracked` as failed ones,
-    /// the transaction becomes rollback-only.
+    /// Records that a branch will never commit locally, and releases its locks.
+    ///
+    /// The transaction becomes rollback-only, with two exceptions. With `tracked`, the caller records the branch's statements as
+    /// failed writes, which the application may still repeat. And a saga that can only go forward never rolls back.
     pub(super) fn failed(
         &mut self,
         xid: Xid,
@@ -139,7 +152,7 @@ impl State {
         match tx.decision {
             None => {}
             Some(Decision::Commit) => return finished(tx),
-            // The guard insert of the rollback will find that the branch never committed.
+            // The rollback's guard insert will find no undo record, and so learn that the branch never committed.
             Some(Decision::Rollback(_)) => return Reply::Done,
         }
         let tx = Arc::make_mut(tx);
@@ -173,7 +186,8 @@ impl State {
             resource => format!("branch {branch} on {resource} failed"),
         };
         tx.record_event(self.clock, EventKind::Failed, Some(branch), "");
-        // The service has seen the failure, and its action is called again.
+
+        // In a saga that can only go forward, the service has seen the failure, and its action is called again.
         if !forward_only && !tracked {
             tx.rollback_only.get_or_insert(reason);
         }
@@ -203,12 +217,15 @@ pub(super) fn release(
     }
     let (keys, shared) = (std::mem::take(&mut gone.keys), std::mem::take(&mut gone.shared));
 
-    // Whether another branch needs a key exclusively, and whether one needs it shared.
+    // `is_needed` returns whether another branch needs a key exclusively, and whether one needs it shared. A large rollback has
+    // an index for that.
     let others = || tx.branches.values().filter(|other| other.resource == resource);
     let is_needed = |key: &Key| match tx.undo_order().map(|order| order.holders(&resource, key)) {
         Some(holders) => (holders.exclusive > 0, holders.shared > 0),
         None => (others().any(|other| other.keys.has(key)), others().any(|other| other.shared.has(key))),
     };
+
+    // An exclusive lock stays, becomes shared or is freed, as the other branches need it. The leader learns of both changes.
     let mut freed = Vec::new();
     for key in keys {
         let moved = match is_needed(&key) {

@@ -1,4 +1,7 @@
 //! Phase two: the decision, which never changes, and the completion of branches.
+//!
+//! Each function applies one kind of log entry. It adds a transaction to `effects.decided` or `effects.moved`, so that the leader
+//! starts or continues its phase two. A branch is *open* until it has failed or its phase two is done.
 
 use super::apply::{finished, invalid};
 use super::phase_one::release;
@@ -18,9 +21,13 @@ impl State {
         by: &str,
         effects: &mut Effects,
     ) -> Reply {
+        // The commit is repeated for a transaction that is no longer retained in full.
         if self.past_outcome(xid) == Some(true) {
             return self.status_reply(xid);
         }
+
+        // Three things can forbid the commit: a write that Atone has failed and that was not repeated, a read of a change that
+        // was then rolled back, and a read of a change that is still undecided and on which the transaction depends firmly.
         let unrepeated = self.unrepeated(xid);
         let read_undone = self.read_undone(xid);
         let read_undecided = self.undecided_firm_dependencies(xid).next().cloned();
@@ -30,7 +37,9 @@ impl State {
             Some(Decision::Commit) => return Reply::Status(TxStatus::Committed, String::new()),
             Some(Decision::Rollback(_)) => return finished(tx),
         }
-        // A transaction that has only read commits, unless its write has failed for this very reason.
+
+        // A read that was undone only forbids writes. So a transaction without branches still commits, unless it has a failed
+        // write: that read may be why its write was refused.
         if let Some(refusal) = read_undone.filter(|_| !tx.branches.is_empty() || unrepeated.is_some()) {
             self.decide_rollback(xid, refusal.to_string(), "", effects);
             return Reply::Refused(refusal);
@@ -47,6 +56,8 @@ impl State {
         if !tx.registered().map(|(id, _)| id).eq(branches.iter().copied()) {
             return Reply::BranchesChanged;
         }
+
+        // The leader has already waited for that writer as long as it may.
         if let Some(read) = read_undecided.filter(|_| !tx.branches.is_empty()) {
             return self.refuse_undecided_read(xid, read, effects);
         }
@@ -59,6 +70,8 @@ impl State {
         self.dependencies.remove(&xid);
         self.firm_dependencies.remove(&xid);
         self.creators.remove(&xid);
+
+        // Keep the first keys of each branch, which tell an operator what a lost commit had written.
         self.retention.keep_rows(xid, tx);
         // Locks are released in the same entry as the decision.
         for branch in tx.branches.values_mut() {
@@ -107,7 +120,9 @@ impl State {
                     branch.reason.clear();
                 }
                 tx.record_event(self.clock, EventKind::BranchDone, Some(*id), "");
-                // The record may come back with a failover, and must then be undone again.
+
+                // `release` drops the key that signs the undo record. After a rollback it is put back, because the record may
+                // return with a failover, and must then be undone again.
                 let keeps_key = tx.decision != Some(Decision::Commit);
                 let key = tx.branch(*id).and_then(|branch| branch.undo_key).filter(|_| keeps_key);
                 release(&mut self.locks, xid, tx, *id, effects);
@@ -124,8 +139,11 @@ impl State {
         Reply::Done
     }
 
-    /// Marks a branch as waiting for an operator. That applies to a branch that is being undone, a confirm or a commit by Seata's
-    /// client that is due, and an action of a saga that can only go forward.
+    /// Marks a branch as waiting for an operator. Only work that cannot be abandoned can block:
+    ///
+    /// * any branch of a transaction that is rolling back;
+    /// * after a commit, the confirm of a TCC branch, or the commit of a branch by Seata's client;
+    /// * before the decision, the due action of a saga that can only go forward.
     pub(super) fn blocked(
         &mut self,
         xid: Xid,
@@ -176,6 +194,8 @@ impl State {
         tx.record_event(self.clock, EventKind::Rollback, None, &decided_by(&reason, by));
         tx.decision = Some(Decision::Rollback(reason));
         tx.close_steps();
+
+        // A deliberate bug for tests. `planted` is false in a release build.
         if planted(Bug::ReleaseAtRollbackDecision) {
             let branches: Vec<BranchId> = tx.branches.keys().copied().collect();
             branches.into_iter().for_each(|id| release(&mut self.locks, xid, tx, id, effects));
@@ -189,6 +209,7 @@ impl State {
         self.finish_if_done(xid);
     }
 
+    /// The reply with the transaction's status and its reason, or a refusal if the xid is unknown.
     pub(super) fn status_reply(&self, xid: Xid) -> Reply {
         match self.status(xid) {
             Some((status, reason)) => Reply::Status(status, reason),

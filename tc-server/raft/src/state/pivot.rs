@@ -1,13 +1,17 @@
 //! The pivot of a saga: the first of its last steps that have no compensation.
 //!
-//! Once that step is due, its action may have run and cannot be reversed. Only its own refusal then rolls the saga back.
-//! Otherwise the saga goes forward, or a step blocks until an operator resolves it.
+//! A saga is a list of steps, each with an *action* and usually a *compensation* that reverses it. Take the steps "reserve",
+//! "charge" and "ship", of which only "reserve" has a compensation. The pivot is "charge".
+//!
+//! Once the pivot is due, its action may have run and cannot be reversed. Only its own refusal then rolls the saga back.
+//! Otherwise the saga is *forward-only*: it goes on, or a step blocks until an operator resolves it.
 
 use super::{Effects, Reply, State, Transaction};
 use atone_protocol::{BranchId, Xid};
 use std::sync::Arc;
 
 impl Transaction {
+    /// The pivot. `None` if the last step has a compensation, or if this is no saga. Step ids ascend in the order of the steps.
     fn pivot(&self) -> Option<BranchId> {
         let last = self
             .saga_steps()
@@ -23,7 +27,7 @@ impl Transaction {
 }
 
 impl State {
-    /// Whether it is an undecided saga that has reached its pivot.
+    /// Whether the transaction is an undecided saga that has reached its pivot. In a log of an old format, no saga is.
     pub fn is_forward_only(&self, xid: Xid) -> bool {
         let may_commit = |tx: &&Transaction| tx.decision.is_none() && tx.rollback_only.is_none();
         let Some(tx) = self.transaction(xid).filter(may_commit) else { return false };
@@ -31,7 +35,7 @@ impl State {
             && tx.pivot().is_some_and(|pivot| tx.next_action().is_none_or(|next| next >= pivot))
     }
 
-    /// Whether such a saga waits for the action of this step.
+    /// Whether a forward-only saga waits for the action of this step.
     pub(super) fn must_act(&self, xid: Xid, step: BranchId) -> bool {
         self.is_forward_only(xid) && self.transaction(xid).and_then(Transaction::next_action) == Some(step)
     }

@@ -1,4 +1,8 @@
 //! An operator's resolution of a blocked branch. It stays in force until the branch is done or blocked again.
+//!
+//! A branch is *blocked* if phase two cannot finish it, usually because a write has bypassed the proxy and changed its rows. The
+//! operator can retry the undo, restore the before images over that write, keep the current rows, or give the branch up as gone.
+//! Only the last choice is open for a branch that is not blocked.
 
 use super::apply::invalid;
 use super::phase_one::release;
@@ -7,7 +11,8 @@ use atone_protocol::{BranchId, Refusal, Xid};
 use std::sync::Arc;
 
 impl State {
-    /// Applies an operator's choice for a branch. The new status tells phase two what to do. A repeated request succeeds.
+    /// Applies an operator's choice for a branch. The new status tells phase two what to do. A repeated request succeeds. `by`
+    /// names the operator.
     pub(super) fn resolve(
         &mut self,
         xid: Xid,
@@ -24,6 +29,8 @@ impl State {
         if how == Resolution::Gone {
             return self.gone(xid, branch, by, reason, effects);
         }
+
+        // Only an AT branch, a local transaction with an undo record, has row images.
         if how != Resolution::Retry && now.kind != super::Kind::At {
             return invalid(&format!(
                 "branch {branch} has no rows to restore or keep: use --retry or --give-up"

@@ -3,6 +3,12 @@
 //! 1. The newest few thousand stay as they are, because the leader still works with them.
 //! 2. Older ones move to the [archive](super::archive). They stay there for an hour, or until the archive exceeds its budget.
 //! 3. After that only the outcome remains, until no late message about the transaction can arrive.
+//!
+//! The *outcome* is whether the transaction has committed. An xid is past the *horizon* once it is `HORIZON_MS` old, and too old
+//! to have a live branch. The state's `forgotten` is the begin time of the newest xid that was dropped, so that no such xid can
+//! begin again. Its `expiries` lists the finished transactions of stage 1, by the time at which their retention ends.
+//!
+//! All of this happens when the entry `Tick` is applied. The leader proposes one when something is due.
 
 use super::archive::{Archive, Archived, CommittedRows, Header, Record};
 use super::seata::BRIEF_RETENTION_MS;
@@ -11,7 +17,7 @@ use atone_protocol::{DEFAULT_RETENTION_MIB, EXISTENCE, Xid};
 use serde::{Deserialize, Serialize};
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
-/// The finished transactions that are not archived.
+/// How many finished transactions stay outside the archive.
 const RECENT: usize = 5_000;
 /// A tick is due only once this many more have finished, so that one log write archives many.
 const ARCHIVE_BATCH: usize = 500;
@@ -29,7 +35,8 @@ pub(crate) struct Retention {
 }
 
 impl Retention {
-    /// Keeps the first keys of each branch of a transaction that is about to release them.
+    /// Keeps the first keys of each branch of a transaction that commits, before it releases them. If a database later loses that
+    /// commit, they tell an operator which rows it had written. Fences and existence locks stand for no written row.
     pub(super) fn keep_rows(&mut self, xid: Xid, tx: &Transaction) {
         let is_written = |key: &&Key| !key.is_fence() && !key.index().starts_with(EXISTENCE);
         let mut rows = CommittedRows::new();
@@ -51,7 +58,7 @@ fn is_past_horizon(xid: Xid, now: Millis) -> bool {
 }
 
 impl State {
-    /// The archive's budget.
+    /// The archive's memory budget in MiB.
     pub fn retention_mib(&self) -> u32 {
         self.retention.budget_mib.unwrap_or(DEFAULT_RETENTION_MIB)
     }
@@ -71,6 +78,7 @@ impl State {
 
     /// The retained transactions with a lower xid, newest first.
     pub fn retained_before(&self, xid: Xid) -> impl Iterator<Item = (Xid, Cow<'_, Transaction>)> {
+        // Merge the unencoded transactions and the archive. Both are sorted by xid.
         let mut recent = self.transactions.range(..xid).rev().peekable();
         let archived = self.retention.archive.within(Xid::from_u128(0)..=xid).rev();
         let mut archived = archived.filter(move |(other, _)| *other != xid).peekable();
@@ -107,6 +115,8 @@ impl State {
             && let Some((forget_at, xid)) = self.expiries.first().copied()
         {
             let Some(finished) = self.take_finished(xid, forget_at, effects) else { continue };
+
+            // A transaction whose retention is about to end is not worth encoding.
             if forget_at <= self.clock.saturating_add(BRIEF_RETENTION_MS) {
                 self.reduce_to_outcome(xid, &finished.transaction);
             } else {
@@ -138,7 +148,8 @@ impl State {
         let Some(Archived { header, mut transaction, rows }) = self.retention.archive.remove(xid) else {
             return;
         };
-        // The id of a saga has been among the ended ones since it was archived.
+
+        // The id of a saga was moved to the list of ended sagas when it was archived, and stays there.
         transaction.saga = None;
         self.transactions.insert(xid, Arc::new(transaction));
         self.expiries.insert((header.forget_at, xid));
@@ -177,12 +188,14 @@ impl State {
         (at <= now || self.expiries.len() > MAX_FINISHED).then_some((at, xid))
     }
 
+    /// The oldest archived transaction, if its time has run out or the archive exceeds its budget.
     fn next_archived_to_forget(&self, now: Millis) -> Option<Xid> {
         let (xid, record) = self.retention.archive.iter().next()?;
         let is_over_budget = self.archived_bytes() > u64::from(self.retention_mib()) << 20;
         (is_over_budget || record.header().forget_at <= now).then_some(xid)
     }
 
+    /// The oldest outcome, if it is past the horizon.
     fn next_outcome_to_forget(&self, now: Millis) -> Option<Xid> {
         self.outcomes.oldest().filter(|xid| is_past_horizon(*xid, now))
     }

@@ -1,7 +1,9 @@
-//! The ids of sagas that are no longer retained in full. Each stays idempotent for a day after its saga's end.
+//! The ids of sagas that are no longer retained in full.
 //!
-//! There can be millions, so only a hash of the id is kept. They are grouped by the time when they expire, and the copies
-//! for snapshots share a group until it changes.
+//! A client may give its saga an id, so that a repeated request starts no second saga. That holds for a day after the saga's end.
+//!
+//! There can be millions, so only a hash of the id is kept. They are grouped by the time when they expire, and the copies for
+//! snapshots share a group until it changes.
 
 use super::{Decision, Millis, Transaction};
 use atone_protocol::Xid;
@@ -26,6 +28,7 @@ pub(super) struct EndedSaga {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct EndedSagas(BTreeMap<Millis, Arc<BTreeMap<[u8; 16], EndedSaga>>>);
 
+/// The hash under which a saga is kept. The tenant's length keeps `("ab", "c")` apart from `("a", "bc")`.
 fn key(tenant: &str, id: &str) -> [u8; 16] {
     let hash = Sha256::digest(format!("{}:{tenant}{id}", tenant.len()));
     std::array::from_fn(|at| hash[at])
@@ -35,6 +38,8 @@ impl EndedSagas {
     /// Adds a finished transaction, if it is a saga with an id.
     pub(crate) fn insert(&mut self, xid: Xid, tx: &Transaction) {
         let (Some(saga), Some(finished_at)) = (&tx.saga, tx.finished_at) else { return };
+
+        // Round up to the end of the period, so that each id stays for at least `RETENTION_MS`.
         let expiry = (finished_at - finished_at % GROUP_MS).saturating_add(GROUP_MS + RETENTION_MS);
         let ended = EndedSaga { xid, digest: saga.digest, committed: tx.decision == Some(Decision::Commit) };
         Arc::make_mut(self.0.entry(expiry).or_default()).insert(key(&tx.tenant, &saga.id), ended);
@@ -45,6 +50,7 @@ impl EndedSagas {
         self.0.values().find_map(|group| group.get(&key)).copied()
     }
 
+    /// Whether `expire` has anything to drop at `now`.
     pub(crate) fn has_expired(&self, now: Millis) -> bool {
         self.0.keys().next().is_some_and(|expiry| *expiry <= now)
     }

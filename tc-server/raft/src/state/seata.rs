@@ -1,5 +1,8 @@
 //! Branches that Seata's clients run and finish. These types are stored with postcard, so the order of their fields and
 //! variants must not change.
+//!
+//! An application with Seata's client library uses Atone as its coordinator, without a proxy. The state keeps its branches and
+//! locks, and the leader sends each branch's phase two back to such a client.
 
 use super::apply::invalid;
 use super::callbacks::PAYLOADS_EXCEEDED;
@@ -78,13 +81,18 @@ impl Branch {
 }
 
 impl Transaction {
-    /// The branches to finish now. As in Seata, confirms run oldest first, and a rollback runs newest first. An XA branch
-    /// waits for no other, because it may hold row locks that they need.
+    /// The branches of Seata's clients to finish now.
+    ///
+    /// As in Seata, some branches are *ordered*, and only one of those runs at a time. After a commit these are the TCC branches,
+    /// oldest first. In a rollback they are the TCC and AT branches, newest first. An XA branch waits for no other, because it
+    /// may hold row locks that they need.
     pub(super) fn seata_steps(&self) -> impl Iterator<Item = Step> {
         let commits = self.decision == Some(Decision::Commit);
         let is_ordered = move |mode| mode == SeataMode::Tcc || mode == SeataMode::At && !commits;
         let open = self.branches.iter().filter(|(_, branch)| branch.status.is_open());
         let open = open.filter_map(move |(id, branch)| Some((*id, branch, is_ordered(branch.seata()?.mode))));
+
+        // `next` is the ordered branch whose turn it is. If that one is blocked, it holds up the other ordered ones.
         let sequences = open.clone().filter(|(.., ordered)| *ordered).map(|(_, branch, _)| branch.sequence);
         let next = if commits { sequences.min() } else { sequences.max() };
         open.filter(move |(_, branch, ordered)| !ordered || Some(branch.sequence) == next)
@@ -93,10 +101,13 @@ impl Transaction {
             .map(|(id, ..)| Step::Seata(id))
     }
 
-    /// Whether no newer AT branch of the other origin, Seata's client or a proxy, is still to be undone. The two name
-    /// their resources differently, so they may share a database, and the newer branch may refer to rows of the older.
+    /// Whether the undo of this branch need not wait for a branch of the other origin.
+    ///
+    /// An AT branch comes from Seata's client or from a proxy. The two name their resources differently, so their branches may
+    /// share a database unnoticed, and the newer branch may refer to rows of the older. So an AT branch waits until all newer AT
+    /// branches of the other origin are undone.
     pub fn is_next_to_undo(&self, branch: &Branch) -> bool {
-        // `None` for a branch that is not AT.
+        // `Some(true)` for an AT branch of Seata's client, `Some(false)` for one of a proxy, and `None` for any other kind.
         let is_of_seata = |branch: &Branch| match branch.seata() {
             Some(seata) => (seata.mode == SeataMode::At).then_some(true),
             None => (branch.kind == Kind::At).then_some(false),
@@ -106,8 +117,11 @@ impl Transaction {
         !newer.any(|other| other.status.is_open() && is_of_seata(other) == Some(!own))
     }
 
-    /// When to reduce it to its outcome, if that is early. A commit of Seata's branches has no statements or sessions to
-    /// show. A tenant's transaction stays, because an outcome has no tenant.
+    /// The time at which this finished transaction is reduced to its outcome, if that is earlier than usual. `finished` is the
+    /// number of finished transactions that are retained outside the archive.
+    ///
+    /// A commit of only Seata's branches has no statements or sessions to show. A tenant's transaction stays, because an outcome
+    /// has no tenant.
     pub(super) fn early_expiry(&self, finished: usize, now: Millis) -> Option<Millis> {
         let only_seata =
             !self.branches.is_empty() && self.branches.values().all(|branch| branch.seata().is_some());
@@ -119,6 +133,7 @@ impl Transaction {
 }
 
 impl State {
+    /// Registers a branch of Seata's client with its locks. A repeated request leaves the branch's data as it is.
     pub(super) fn register_seata(&mut self, xid: Xid, id: BranchId, new: SeataRegister) -> Reply {
         let Some(tx) = self.transaction(xid) else { return self.ended(xid) };
         let is_new = tx.branch(id).is_none();
@@ -132,6 +147,7 @@ impl State {
         reply
     }
 
+    /// Applies what a client reports of its branch.
     pub(super) fn report_seata(&mut self, xid: Xid, id: BranchId, report: SeataReport) -> Reply {
         let Some(tx) = self.transaction(xid) else { return self.ended(xid) };
         if let (SeataReport::Data(data), Some(branch)) = (&report, tx.branch(id))

@@ -1,6 +1,9 @@
 //! The state as a snapshot stores it: its [`Core`], and then its [`Sections`]. The lock table is rebuilt from the branches.
 //!
 //! Both are stored with postcard, so the order of their fields must not change. [`super::migrate`] decodes them.
+//!
+//! The core is the state as format 4 has stored it. Each later feature has appended a section, which is why some fields of a
+//! branch are stored apart from it. `State` documents the fields.
 
 use super::callbacks::{CallbackData, StoredKinds};
 use super::losses::Restores;
@@ -129,11 +132,13 @@ impl State {
         state
     }
 
+    /// A branch, to change it. Its transaction is copied first if a snapshot shares it.
     pub(super) fn branch_mut(&mut self, xid: Xid, id: BranchId) -> Option<&mut Branch> {
         self.transactions.get_mut(&xid).map(Arc::make_mut)?.branches.get_mut(&id).map(Box::as_mut)
     }
 }
 
+/// Builds the lock table from the keys of all branches.
 fn rebuild_locks(transactions: &mut BTreeMap<Xid, Arc<Transaction>>) -> Locks {
     let mut locks = Locks::default();
     for (xid, tx) in transactions {

@@ -1,4 +1,7 @@
 //! A global transaction and its branches. Only `State::apply` changes them.
+//!
+//! A transaction is *undecided* until it has a `Decision`, and *finished* once phase two of all its branches is done. A branch is
+//! *open* while that phase two is outstanding. The *timeline* is the transaction's history, for operators.
 
 use super::undo_order::{CachedUndoOrder, UndoOrder};
 use super::{Key, Keys, Kind, MAX_EVENTS, Millis, SagaId};
@@ -34,6 +37,7 @@ pub struct Transaction {
     /// The id of its saga. Snapshots store it in `StoredKinds`.
     #[serde(skip)]
     pub saga: Option<Arc<SagaId>>,
+    /// The index of a large rollback. It is derived from the branches, and not stored.
     #[serde(skip)]
     pub(super) undo_order: CachedUndoOrder,
 }
@@ -54,7 +58,8 @@ pub struct Branch {
     pub resource: String,
     /// The identity of the database; `None` for a branch from an older log version.
     pub lineage: Option<Lineage>,
-    /// The key of its undo record, until it is finished. Snapshots store it in `Sections`.
+    /// The secret that signs its undo record. It is dropped when the branch ends, except after an undo, which a failover may make
+    /// necessary again. Snapshots store it in `Sections`.
     #[serde(skip)]
     pub undo_key: Option<UndoKey>,
     /// The session that ran it, if its transaction was slow or blocked. Snapshots store it in `Sections`.
@@ -218,7 +223,8 @@ impl Transaction {
         Some(event.map(|event| event.at).or(self.finished_at).unwrap_or(self.deadline_at))
     }
 
-    /// Whether a branch waits for an operator. Without a rollback, only a confirm or a saga's action can.
+    /// Whether a branch waits for an operator. Without a rollback, only a confirm, a commit by Seata's client or a saga's action
+    /// can. A rollback with an index has no blocked branch, so its branches need not be searched.
     pub fn is_blocked(&self) -> bool {
         self.undo_order().is_none() && self.branches.values().any(|b| b.status == BranchStatus::Blocked)
     }
@@ -252,6 +258,7 @@ impl Transaction {
             .map(|(id, b)| (*id, b.as_ref()))
     }
 
+    /// Adds an event to the timeline, unless that is full.
     pub(super) fn record_event(
         &mut self,
         at: Millis,

@@ -3,6 +3,9 @@
 //! Branches are undone one at a time. Without the index, each step looks at all branches to find the next one, and the keys that it
 //! may release. The index follows from the branches alone, and is never stored. It exists only while all open branches wait for an
 //! ordinary undo, and any other change of the transaction drops it.
+//!
+//! A branch is *open* until it has failed or is undone. An *ordinary undo* is that of a proxy's local transaction, which is
+//! neither blocked nor being resolved by an operator.
 
 use super::{Branch, BranchStatus, Decision, Key, Kind, Transaction};
 use atone_protocol::BranchId;
@@ -22,6 +25,7 @@ pub(super) struct Holders {
 /// The open branches of one resource.
 #[derive(Debug, Clone, Default)]
 struct OpenBranches {
+    /// The branches in the order of their registration. The last is undone next.
     by_sequence: BTreeMap<u64, BranchId>,
     holders: BTreeMap<Key, Holders>,
 }
@@ -36,7 +40,8 @@ pub struct UndoOrder {
     identity: Arc<()>,
 }
 
-/// How far a rollback had come. See [`UndoOrder::released_since`].
+/// How far a rollback had come: the `identity` of its index, and the length of `released` then. See
+/// [`UndoOrder::released_since`].
 #[derive(Debug)]
 pub struct UndoPosition(Arc<()>, usize);
 
@@ -83,6 +88,7 @@ impl UndoOrder {
         self.released.push(id);
     }
 
+    /// How many open branches still need this key, in each mode.
     pub(super) fn holders(&self, resource: &str, key: &Key) -> Holders {
         self.by_resource.get(resource).and_then(|open| open.holders.get(key)).copied().unwrap_or_default()
     }
@@ -97,7 +103,8 @@ impl UndoOrder {
         UndoPosition(self.identity.clone(), self.released.len())
     }
 
-    /// The branches that were undone since then. `None` if anything else may have happened to the transaction.
+    /// The branches that were undone since this position was taken. `None` if the index has been rebuilt since, so that anything
+    /// else may have happened to the transaction.
     pub fn released_since(&self, UndoPosition(identity, count): &UndoPosition) -> Option<&[BranchId]> {
         self.released.get(*count..).filter(|_| Arc::ptr_eq(identity, &self.identity))
     }

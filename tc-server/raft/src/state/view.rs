@@ -1,4 +1,4 @@
-//! Read-only queries of the state.
+//! Read-only queries of the state, and the check of its invariants. This module has nothing to do with a proxy's lock view.
 
 use super::needs::{Need, Needs};
 use super::{Decision, Key, Lock, Millis, State};
@@ -65,7 +65,7 @@ impl State {
         Some((if committed { TxStatus::Committed } else { TxStatus::RolledBack }, String::new()))
     }
 
-    /// Whether a tick at `now` would change anything.
+    /// Whether a `Tick` entry at `now` would have work: a timeout, or old transactions or saga ids to drop.
     pub fn due(&self, now: Millis) -> bool {
         self.deadlines.first().is_some_and(|(at, _)| *at <= now)
             || self.is_retention_due(now)
@@ -98,6 +98,9 @@ impl State {
         let locks = self.locks.iter().filter(move |(resource, key, _)| wanted(resource, key));
         let holders =
             locks.flat_map(|(resource, key, hold)| hold.holders().map(move |xid| (resource, key, hold, xid)));
+
+        // A lock names only its transaction. To find the branch, each holder gets a cursor over its keys, which ascend as the
+        // locks do.
         let mut needs = BTreeMap::new();
         holders.filter_map(move |(resource, key, hold, xid)| {
             let tx = self.transaction(xid)?;

@@ -1,15 +1,18 @@
 //! The rules for log entries that precede an [`Entry::Upgrade`](crate::state::Entry::Upgrade) to today's format.
 //!
 //! One node finds such an entry in a snapshot, as the old release has applied it, and another replays it from its log. Both must
-//! reach the same state. So the entry is applied as any other, and then the data that its format did not keep is discarded. The
-//! three rules that change a result cannot be taken back in that way, and `apply` asks for them here.
+//! reach the same state. So the entry is applied as any other, and then the data that its format did not keep is discarded.
+//!
+//! Three newer rules change an entry's result, and cannot be taken back in that way. The first three functions here tell `apply`
+//! whether each of them is in force.
 
 use crate::state::losses::{Losses, Restores};
 use crate::state::{BranchStatus, Effects, State};
 use std::sync::Arc;
 
 impl State {
-    /// Whether a saga that has reached its pivot can only go forward. Before format 6 it could still roll back.
+    /// Whether a saga can only go forward once it has reached its *pivot*, a step that cannot be compensated. Before format 6 it
+    /// could still roll back.
     pub(in crate::state) fn sagas_have_pivots(&self) -> bool {
         self.format >= 6
     }
@@ -40,6 +43,8 @@ impl State {
         }
     }
 
+    /// Drops the undo keys of finished branches. From format 7 on they are kept, so that an undo can be repeated after a
+    /// failover.
     fn discard_keys_of_undone_branches(&mut self, effects: &Effects) {
         for xid in &effects.moved {
             let Some(tx) = self.transactions.get_mut(xid).map(Arc::make_mut) else { continue };

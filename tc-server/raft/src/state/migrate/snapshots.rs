@@ -5,6 +5,9 @@
 //! | 1 to 3 | [`StateV1`] to [`StateV3`] |
 //! | 4 | [`Core`] alone |
 //! | 5 to 9 | [`Core`], and the first of the [`Sections`]. A writer may leave out the empty ones at the end. |
+//!
+//! The *core* has the transactions, deadlines and totals. Each *section* holds data that a later version has added. Sections are
+//! only ever appended, so an older snapshot simply ends earlier.
 
 use crate::state::stored::{Core, Sections};
 use crate::state::{
@@ -53,6 +56,7 @@ impl State {
     }
 }
 
+/// Decodes one value from the start of `rest`, and advances `rest` past it.
 fn take<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, postcard::Error> {
     let (value, after) = postcard::take_from_bytes(rest)?;
     *rest = after;
