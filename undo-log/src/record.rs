@@ -43,7 +43,7 @@ pub struct UndoRecord {
     /// restores them although their foreign keys do not hold. A new row in this list was such a missing parent, and
     /// the undo deletes it without its children.
     pub orphans: Vec<u32>,
-    /// Its tables that have counters.
+    /// Its tables that have counters, which are declared columns that several global transactions may add to at once.
     pub counters: Vec<CounterTable>,
     /// PostgreSQL: the OIDs of the large objects that the branch has created.
     pub large_objects: Vec<u32>,
@@ -71,7 +71,8 @@ pub struct RowEntry {
     pub table: u32,
     /// Its key's values.
     pub key: Vec<Datum>,
-    /// Its canonical key, used to match it with the rows read.
+    /// Its key in a form that is equal exactly when the database considers two keys equal. It matches the entry with the rows
+    /// that an undo reads.
     pub canonical: Datum,
     /// Its key, formatted for display.
     pub shown: CompactString,
@@ -119,7 +120,7 @@ impl UndoRecord {
         self.encode_with(&Environment::default())
     }
 
-    /// The stored form of the record together with its environment.
+    /// The stored form of the record together with its environment, which is what the undo needs of the writer's session.
     pub fn encode_with(&self, environment: &Environment) -> Vec<u8> {
         codec::encode(self, environment)
     }

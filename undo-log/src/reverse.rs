@@ -1,12 +1,16 @@
 //! Plans an undo: the dirty-write check, and the reverse statements in order.
 //!
-//! Reverse SQL writes only changed columns and timestamps. A step that a key blocks waits for the others. Before a row
-//! is deleted or moved, its cascading children are looked for under lock.
+//! A *dirty write* is a change that someone else has made to a branch's row before its undo. The caller locks and reads the
+//! record's rows, and passes them as `current`, in the order of the record, with `None` for a row that does not exist. A row that
+//! equals its after image is undone. One that equals its first before image is *restored* already, and needs no step. Any other
+//! is dirty. An operator can *force* the undo over dirty writes, with `as_found` and `force`.
 //!
-//! A moved row is moved back by `UPDATE`, so that references by another key survive.
+//! A row is *moved* if the branch has changed its key. The record then has two entries, one for the old key and one for the new
+//! key. A moved row is moved back by `UPDATE`, so that references by another key survive.
 //!
-//! A *dirty write* is a change that someone else has made to a branch's row before its undo. A row is *moved* if the branch has
-//! changed its key.
+//! Reverse SQL writes only changed columns and timestamps. The caller runs the steps. It postpones a step that a key constraint
+//! blocks until the others have run, and can split one with `apart` or `recreated`. Before it deletes or moves a row, it looks
+//! for the row's cascading children under lock.
 
 mod merged;
 mod mysql;
@@ -37,7 +41,8 @@ pub enum Verdict<'r> {
 /// The undo of one change of one row. A large undo merges its steps, so a step's own statement is built only on demand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step<'r> {
-    /// Indexes into [`UndoRecord::rows`]. The last has the key at which the step finds its row. Steps that share a row keep their order.
+    /// Indexes into [`UndoRecord::rows`]: one entry, or for a moved row those of its old and its new key. The last has the key at
+    /// which the step finds its row. Steps that share a row keep their order.
     pub rows: Vec<usize>,
     /// The row as it is before the step; None when the step inserts it.
     pub from: Option<Cow<'r, Row>>,
@@ -139,7 +144,7 @@ pub fn as_found(record: &UndoRecord, current: &[Option<Row>]) -> UndoRecord {
         }
     }
 
-    // Each row that is not restored yet counts as the branch has left it, so that none is dirty.
+    // For each row that is not restored yet, the current image becomes the after image, so that no row is dirty.
     let is_restored = Vec::from_iter(
         current.iter().zip(found.first_images()).map(|(current, first)| current.as_ref() == first),
     );
@@ -162,7 +167,7 @@ fn updates_by_row(record: &UndoRecord) -> BTreeMap<usize, Vec<usize>> {
     by_row
 }
 
-/// The same as [`reverse`] for a record of [`as_found`].
+/// Plans a forced undo, as [`reverse`] plans an ordinary one. `found` comes from [`as_found`].
 pub fn force<'r>(found: &'r UndoRecord, tables: &[Table], current: &[Option<Row>]) -> Verdict<'r> {
     plan(found, tables, current, true)
 }
@@ -172,7 +177,8 @@ pub fn dirty_rows(record: &UndoRecord, tables: &[Table], current: &[Option<Row>]
     unexpected_rows(record, tables, current, false)
 }
 
-/// Like `dirty_rows`. With `forced`, a vanished row does not count, nor does a row without a key that is as before the branch.
+/// Like `dirty_rows`. With `forced`, two cases are not dirty: a moved row that is at neither of its keys, and a row without a key
+/// that is as before the branch.
 fn unexpected_rows(
     record: &UndoRecord,
     tables: &[Table],
@@ -226,6 +232,7 @@ fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], f
         // Move the same row back, so that references to its other keys stay intact.
         let at_new_key = std::mem::take(&mut state[to]);
         if !is_restored[at] && !is_restored[to] {
+            // That needs the row at its new key, and the old key free.
             if at_new_key.is_some() && at_old_key.is_none() {
                 add_step(vec![at, to], at_new_key, before);
                 continue;
@@ -267,6 +274,9 @@ fn vanished(
     }
     let gone = |(to, from): (usize, usize)| {
         let row_entry = &record.rows[to];
+
+        // The row existed before the branch, which has left it at the new key and left the old key free. If the old key is still
+        // free, the ordinary check takes the missing row at the new key for restored.
         let left = row_entry.after.is_some() && record.rows[from].after.is_none() && first[from].is_some();
         (left && current[to].is_none() && current[from].is_none())
             .then(|| describe(&tables[row_entry.table as usize], row_entry, None))
@@ -290,6 +300,9 @@ pub fn rewrite_columns(
 
 /// Splits an in-place update in two, with NULL in the changing unique columns in between. This resolves rows
 /// that swapped unique values. None if no such column is nullable, or the step is of another kind.
+///
+/// `nullable` has a flag for each column. If two rows have swapped 'a' and 'b', neither can be restored first. With the split,
+/// one becomes NULL, the other takes its value back, and the first then takes its own.
 pub fn apart<'r>(
     record: &UndoRecord,
     tables: &[Table],
@@ -300,6 +313,7 @@ pub fn apart<'r>(
     let table = &tables[record.rows[at].table as usize];
     let mut between = from.clone().into_owned();
     for column in unique_columns(table) {
+        // Only a column that gets another non-NULL value can conflict.
         let gets = from.0[column] != to.0[column] && to.0[column].is_some();
         if gets && nullable.get(column) == Some(&true) {
             between.0[column] = None;
@@ -314,7 +328,8 @@ pub fn apart<'r>(
 pub fn recreated<'r>(record: &UndoRecord, tables: &[Table], whole: &Step<'r>) -> Option<[Step<'r>; 2]> {
     let (&[at], Some(from), Some(to)) = (whole.rows.as_slice(), &whole.from, &whole.to) else { return None };
     let table = &tables[record.rows[at].table as usize];
-    // An index on an expression may use any column.
+
+    // A unique index on an expression may use any column. An index that `links` belongs to a foreign key, and does not count.
     let has_expression = table.derived.iter().any(|index| !index.links());
     (has_expression || unique_columns(table).any(|column| from.0[column] != to.0[column])).then_some(())?;
     let part = |from, to| Step::new(vec![at], from, to);

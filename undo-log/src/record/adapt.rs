@@ -1,4 +1,8 @@
 //! Adapts a record to a table that was altered after it was written.
+//!
+//! An `ALTER TABLE` may run between a branch and its undo. The undo then works on the columns that the record has, and ignores
+//! added ones. A `Conversion` turns a recorded value into the same value of the column's current type, such as `int4` into
+//! `int8`. A change of type that has no conversion, or a change of the row key, is an error.
 
 use super::{RowEntry, Shape, UndoRecord};
 use atone_sql::table::{Conversion, Row, Table};
@@ -28,6 +32,7 @@ impl UndoRecord {
                     Conversion::between(&then.kind, &now.columns[place].kind, now.storage(place))
                         .ok_or_else(changed)?,
                 ),
+                // In a table without a key, the whole row is the key, so no column can be left out.
                 None if dropped == Dropped::Skip && !shape.key.is_empty() => None,
                 None => return Err(changed()),
             });
@@ -39,6 +44,8 @@ impl UndoRecord {
         if !key.eq(now.key.parts.iter().map(|part| Some(&now.columns[part.column].name))) {
             return Err("its key was changed".into());
         }
+
+        // If every column is still there and needs no conversion, only the description of the table is replaced.
         if conversions.iter().all(|how| matches!(how, Some(Conversion::None))) {
             self.tables[at] = Shape::of(&now.project(&used)).into();
             return Ok(used);
@@ -67,7 +74,8 @@ impl UndoRecord {
     }
 }
 
-/// Converts a row's key values and its canonical key. On PostgreSQL, that has a length and the bytes of each value.
+/// Converts a row's key values and its canonical key. `conversions` has one element for each key column. Only PostgreSQL's
+/// integers get here, and there the canonical key has a 32-bit length and the bytes of each value.
 fn widen_key(row: &mut RowEntry, conversions: &[Conversion]) {
     let mut widened = Vec::new();
     let mut rest = row.canonical.as_slice();

@@ -3,6 +3,13 @@
 //! A *counter* is a column that the configuration declares as one. A *counter update* only adds to such columns, and takes no
 //! exclusive global lock. If a branch has changed 10 to 13 and others have since made it 20, the undo must leave 17. To *rebase*
 //! the record is to rewrite its images to 17 and 20, so that the ordinary undo does that.
+//!
+//! A table can declare two more kinds of columns. An *ignored* column, such as `updated_at`, may be set by any counter update,
+//! and the undo never compares it. A *version* column is one that optimistic locks compare. The undo advances it and never sets
+//! it back, because an application that has read the undone row could otherwise pass its check when a later write reaches that
+//! version.
+//!
+//! In this file, `current` has the present image of each of the record's rows, or `None` if the row does not exist.
 
 use super::{Shape, UndoRecord, decimal::without_change, version::next_version};
 use atone_sql::table::{Datum, Row};
@@ -36,9 +43,13 @@ pub struct DeclaredColumns {
 
 /// The indexes of a table's columns, by their part in the undo of a counter update.
 struct Places {
+    /// The counters, as the record names them.
     counters: Vec<usize>,
+    /// The ignored columns, as the record names them.
     ignored: Vec<usize>,
+    /// The columns that other counter updates may have changed, as declared at the time of the undo.
     shared: Vec<usize>,
+    /// The version columns, as declared at the time of the undo.
     versions: Vec<usize>,
 }
 
@@ -52,6 +63,8 @@ impl UndoRecord {
 
     /// Rewrites the images as if the branch's counter updates had come last. `current` are its rows now. An ordinary undo
     /// then subtracts what the branch added, and still notices changes to other columns. `declared` takes the index of a table.
+    ///
+    /// It fails if a counter's new value would not fit its type.
     pub fn rebase(
         &mut self,
         current: &[Option<Row>],
@@ -109,6 +122,9 @@ impl UndoRecord {
                 else {
                     continue;
                 };
+
+                // `Places::rebase` handles the versions of counter updates, and a row without a net change gets no reverse
+                // statement.
                 if row.table as usize != table || is_counter_update || before == after {
                     continue;
                 }
@@ -140,7 +156,8 @@ impl Places {
     /// Rebases the images of one row. The error is the name of a counter whose value would not fit.
     fn rebase<'s>(&self, shape: &'s Shape, [before, after]: [&mut Row; 2], now: &Row) -> Result<(), &'s str> {
         let adds = self.counters.iter().any(|at| before.0[*at] != after.0[*at]);
-        // It has set only ignored columns, and nobody has built on that.
+
+        // The branch has set only ignored columns, and nobody has changed the row since. The ordinary undo restores it.
         if !adds && after == now {
             return Ok(());
         }
@@ -163,6 +180,8 @@ impl Places {
                 // It is as the branch left it, or is compared as usual.
                 Some(_) | None => continue,
             };
+
+            // The undo then finds the after image that it expects, and writes `restored`.
             (before.0[at], after.0[at]) = (restored.map(Datum::from), now.map(Datum::from));
         }
         Ok(())

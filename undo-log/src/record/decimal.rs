@@ -1,4 +1,7 @@
 //! Exact arithmetic on the numbers in row images.
+//!
+//! MySQL's images have numbers as decimal text. PostgreSQL's have the binary form: big-endian integers, and `numeric` in digits
+//! of base 10,000.
 
 use atone_sql::table::ColumnKind;
 use bigdecimal::{
@@ -25,6 +28,7 @@ pub(super) fn without_change(
     };
     match kind {
         ColumnKind::Postgres(name) if name.contains("numeric") => to_numeric(&sum(from_numeric)?),
+        // An integer. The result is sign-extended to the width of `after`, and does not fit if it needs more bytes.
         ColumnKind::Postgres(_) => {
             let (units, _) =
                 sum(|bytes| Some(BigInt::from_signed_bytes_be(bytes).into()))?.into_bigint_and_exponent();
@@ -43,12 +47,17 @@ pub(crate) fn from_text(text: &[u8]) -> Option<BigDecimal> {
 
 /// Reads PostgreSQL's binary `numeric`: the count of digits, the weight, the sign and the scale, and then the digits. `None` for
 /// NaN and the infinities.
+///
+/// The weight is the power of 10,000 of the first digit, and the scale is the number of decimal places. So 12345.67 has the
+/// digits 1, 2345 and 6700, the weight 1 and the scale 2.
 pub(crate) fn from_numeric(bytes: &[u8]) -> Option<BigDecimal> {
     let words = Vec::from_iter(bytes.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])));
     let (&[count, weight, sign @ (0 | NEGATIVE), scale], digits) = words.split_first_chunk()? else {
         return None;
     };
     let digits = digits.iter().fold(BigInt::ZERO, |sum, digit| sum * BASE + *digit);
+
+    // `count - weight - 1` digits follow the decimal point, and each stands for four decimal places.
     let stored_scale = 4 * (i64::from(count) - i64::from(weight.cast_signed()) - 1);
     Some(
         BigDecimal::new(if sign == NEGATIVE { -digits } else { digits }, stored_scale)
@@ -56,9 +65,11 @@ pub(crate) fn from_numeric(bytes: &[u8]) -> Option<BigDecimal> {
     )
 }
 
-/// Writes a number in that format.
+/// Writes a number as PostgreSQL's binary `numeric`, which `from_numeric` describes. `None` if it does not fit that format.
 pub(crate) fn to_numeric(number: &BigDecimal) -> Option<Vec<u8>> {
     let scale = u16::try_from(number.fractional_digit_count()).ok()?;
+
+    // Pad the fraction to whole digits of base 10,000, and collect the digits from the least significant one.
     let fractional = scale.div_ceil(4);
     let (sign, mut rest) =
         number.with_scale(4 * i64::from(fractional)).into_bigint_and_exponent().0.into_parts();
@@ -72,6 +83,8 @@ pub(crate) fn to_numeric(number: &BigDecimal) -> Option<Vec<u8>> {
     } else {
         i16::try_from(digits.len()).ok()? - 1 - i16::try_from(fractional).ok()?
     };
+
+    // The format omits trailing zero digits, which are the first ones here.
     let digits = Vec::from_iter(digits.into_iter().skip_while(|digit| *digit == 0));
     let header = [
         digits.len().try_into().ok()?,

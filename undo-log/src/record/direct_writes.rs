@@ -4,8 +4,8 @@ use super::{UndoRecord, decimal::without_change};
 use atone_sql::table::{Datum, Row};
 use std::collections::BTreeSet;
 
-/// The columns of one table that a direct write may have changed although the branch has changed them too. They are indexes into its
-/// shape.
+/// The columns of one table that a direct write may have changed although the branch has changed them too. They are indexes into
+/// the record's columns of that table.
 #[derive(Debug, Clone, Default)]
 pub struct SharedColumns {
     /// The server sets them in every update, so they keep their current values.
@@ -23,6 +23,7 @@ impl UndoRecord {
     /// has left alone, or is `shared`. Any other row keeps its images, and so blocks the undo. `current` are the rows now, and `shared`
     /// has one element for each table.
     pub fn keep_direct_writes(&mut self, current: &[Option<Row>], shared: &[SharedColumns]) {
+        // List the changes of each row, and the rows that a change of the key has left or arrived at.
         let mut changes_of = vec![Vec::new(); self.rows.len()];
         let mut moved = BTreeSet::new();
         for (at, change) in self.changes.iter().enumerate() {
@@ -41,7 +42,8 @@ impl UndoRecord {
         }
     }
 
-    /// The values that the undo should leave in the directly changed columns of a row. `None` if there is none, or if one conflicts.
+    /// The values that the undo should leave in the directly changed columns of a row, each with its column. `None` if there is
+    /// no such column, or if one conflicts. `changes` are the indexes of the row's changes, and `now` is its current image.
     fn values_to_keep(
         &self,
         row: usize,
@@ -50,6 +52,8 @@ impl UndoRecord {
         shared: &[SharedColumns],
     ) -> Option<Vec<(usize, Option<Datum>)>> {
         let entry = &self.rows[row];
+
+        // The row must differ from its after image and have a key, and the branch must have neither deleted nor inserted it.
         let after = entry.after.as_ref().filter(|after| *after != now && !entry.key.is_empty())?;
         let befores: Vec<&Row> =
             changes.iter().map(|change| self.changes[*change].before.as_ref()).collect::<Option<_>>()?;
@@ -64,6 +68,8 @@ impl UndoRecord {
             } else if !shared.quantities.contains(&column) {
                 return None;
             }
+
+            // A quantity becomes `now - (new - old)`. A NULL in any of the three is a conflict.
             let [old, new, now] = [*first, after, now].map(|image| image.0[column].as_deref());
             without_change(&shape.columns[column].kind, [Some(now?), Some(old?)], new?)
                 .map(|sum| Some(Datum::from(sum)))

@@ -49,8 +49,11 @@ impl Shape {
 }
 
 impl UndoRecord {
-    /// The expected state of each row after the undo: its first before image.
+    /// The expected state of each row after the undo, in the order of `rows`: its first before image. `None` if the row did not
+    /// exist.
     pub fn first_images(&self) -> Vec<Option<&Row>> {
+        // The changes are walked backwards, so the earliest wins. The outer `None` is a row without a change, and `Some(None)` is
+        // a key that was free, such as the target of a move.
         let mut first = vec![None; self.rows.len()];
         for change in self.changes.iter().rev() {
             first[change.row as usize] = Some(change.before.as_ref());
@@ -72,6 +75,7 @@ impl UndoRecord {
 
     /// The tables in which it hides rows, as `schema.table`. Each comes with the changed columns, or `None` if a row was deleted.
     pub fn overwritten(&self) -> impl Iterator<Item = (String, Option<Vec<String>>)> {
+        // For each table, a flag for each changed column. It becomes `None` once a deleted row is found.
         let mut changed: Vec<_> =
             self.tables.iter().map(|table| Some(vec![false; table.columns.len()])).collect();
         for effect in self.effects() {

@@ -122,6 +122,7 @@ impl<'a> Reader<'a> {
         Some(items)
     }
 
+    /// Reads an image that may be absent. The outer `None` means malformed bytes, and the inner one that there is no image.
     pub(super) fn row(&mut self) -> Option<Option<Row>> {
         if !self.flag()? {
             return Some(None);

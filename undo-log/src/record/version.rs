@@ -11,10 +11,12 @@ use jiff::{SignedDuration, civil::DateTime};
 pub(super) fn next_version(kind: &ColumnKind, value: &[u8]) -> Option<Vec<u8>> {
     let text = || std::str::from_utf8(value).ok();
     match kind {
+        // MySQL's decimal text, which for a TIMESTAMP is seconds since 1970. The last digit is incremented: 1.50 becomes 1.51.
         ColumnKind::Number | ColumnKind::Timestamp => {
             let (units, scale) = text()?.parse::<BigDecimal>().ok()?.into_bigint_and_exponent();
             Some(BigDecimal::new(units + 1, scale).to_plain_string().into_bytes())
         }
+        // MySQL's DATETIME. The step is one unit of the last fractional digit, and the result is cut to the same length.
         ColumnKind::Temporal => {
             let digits = text()?.split_once('.').map_or(0, |(_, fraction)| fraction.len());
             let step = SignedDuration::from_micros(10_i64.pow(6_u32.checked_sub(digits.try_into().ok()?)?));

@@ -7,7 +7,8 @@ use atone_sql::mysql::sql::identifier;
 use atone_sql::table::{Column, ColumnKind, Datum, Many, Row, Table};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The statement that takes a row from one state to another.
+/// The statement that takes a row from the image `from` to the image `to`. `None` means that the row does not exist. The error
+/// says that a value does not match its column's type.
 pub(crate) fn statement(
     table: &Table,
     row_entry: &RowEntry,
@@ -18,6 +19,8 @@ pub(crate) fn statement(
         format!("a value of {} row {} does not match its column's type", table.full_name(), row_entry.shown)
     };
     let target = format!("{}.{}", identifier(&table.schema), identifier(&table.name));
+
+    // A row without a key is found by all its values, and only one of its copies is written.
     let key = || match from.filter(|_| table.is_keyless()) {
         Some(row) => is_row(table, "", row).map(|row| row + " LIMIT 1").ok_or_else(damaged),
         None => where_key(table, &row_entry.key).ok_or_else(damaged),
@@ -50,7 +53,8 @@ pub(crate) fn statement(
     })
 }
 
-/// The UPDATE that gives a row these of its columns, unless it is as it should be. None if a value does not match its column's type.
+/// The UPDATE that sets these `columns` to their values in `row`. It matches nothing if the stored row already equals `row`.
+/// `None` if a value does not match its column's type.
 pub(crate) fn rewrite(
     table: &Table,
     row_entry: &RowEntry,
@@ -100,7 +104,7 @@ pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<Strin
     match many {
         Many::Insert(rows) => insert(rows),
         Many::Delete(rows) if table.is_keyless() => delete_copies(table, &target, rows),
-        // A scan would wait for the locks of other rows.
+        // The index is forced, because a scan would wait for the locks of other rows.
         Many::Delete(rows) => Some(format!(
             "DELETE {target} FROM {target} FORCE INDEX ({}) WHERE {}",
             identifier(&table.key.name),
@@ -120,6 +124,9 @@ pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<Strin
 /// Deletes one copy for each of `rows` from a table without a key, in one scan. None if a value does not match its column's type.
 ///
 /// Further copies must stay, and SQL cannot tell them apart. So a user variable for each distinct row counts its copies down.
+///
+/// To delete two copies of a row, its variable starts at 2. The first three copies that the scan meets make it 1, 0 and -1, and a
+/// copy is deleted if the result is not negative.
 fn delete_copies(table: &Table, target: &str, rows: &[&Row]) -> Option<String> {
     let mut copies: BTreeMap<&Row, usize> = BTreeMap::new();
     for row in rows {
@@ -137,7 +144,9 @@ fn delete_copies(table: &Table, target: &str, rows: &[&Row]) -> Option<String> {
         counts.push(format!("{left} = {count}"));
         cases.push(format!("WHEN {} THEN ({left} := {left} - {one})", is_row(table, "", row)?));
     }
-    // The scope lets the server use an index, and rejects most other rows cheaply.
+
+    // The scope is a coarse condition that lists the values which these rows have in some columns. It lets the server use an
+    // index, and rejects most other rows cheaply.
     let scope = Scope::around(table, rows.iter().copied(), |_| false)?.condition(table);
     Some(format!(
         "SET {}; DELETE FROM {target} WHERE {scope} AND CASE {} ELSE -1 END >= 0 LIMIT {}",

@@ -11,7 +11,7 @@ pub(crate) fn is_postgres(table: &Table) -> bool {
     table.columns.iter().any(|c| matches!(c.kind, ColumnKind::Postgres(_)))
 }
 
-/// The statement that takes a row from one state to another.
+/// The statement that takes a row from the image `from` to the image `to`. `None` means that the row does not exist.
 pub(crate) fn statement<'r>(
     table: &Table,
     row_entry: &'r RowEntry,
@@ -21,6 +21,8 @@ pub(crate) fn statement<'r>(
     let mut values = Values { table, params: Vec::new() };
     let target = target(table);
     let sql = match (from, to) {
+        // Without a key, a subquery finds one copy by its values, and the DELETE names that copy by its position. `tableoid` is
+        // needed because a `ctid` is unique only within one partition.
         (Some(from), None) if table.is_keyless() => {
             let copies = Matching::rows(table, &[from]);
             values.params.extend(copies.params.iter().map(|(_, value)| Parameter::Value(*value)));
@@ -72,6 +74,7 @@ pub(crate) fn statement_for_many<'r>(table: &Table, many: &Many<'r>) -> Option<S
             format!("DELETE FROM {target} t USING ({}) v WHERE {same}", values.list(rows, &key).ok()?)
         }
         Many::Update(rows, changed) => {
+            // In `v`, the changed columns follow the key's. Its column names count from 1.
             let pairs = changed.iter().zip(key.len() + 1..);
             let pairs =
                 pairs.map(|(at, place)| format!("{} = v.column{place}", quote(&table.columns[*at].name)));
@@ -85,6 +88,7 @@ pub(crate) fn statement_for_many<'r>(table: &Table, many: &Many<'r>) -> Option<S
     Some(Statement { sql, params: values.params })
 }
 
+/// The `=` operator of the column's type. That of an extension is schema-qualified.
 fn equals_for(column: &Column) -> String {
     match &column.kind {
         ColumnKind::Postgres(kind) => equals(kind),
@@ -92,7 +96,7 @@ fn equals_for(column: &Column) -> String {
     }
 }
 
-/// The parameters so far.
+/// The parameters of a statement that is being built.
 struct Values<'t, 'r> {
     table: &'t Table,
     params: Vec<Parameter<'r>>,
@@ -115,6 +119,8 @@ impl<'r> Values<'_, 'r> {
 
     /// A query for these columns of the rows. They are named `column1`, `column2` and so on, as those of VALUES are.
     fn list(&mut self, rows: &[&'r Row], columns: &[usize]) -> Result<String, String> {
+        // Several rows travel as one array for each column, if all these columns' types allow that. Otherwise each value is a
+        // parameter.
         if rows.len() > 1 && array_types(self.table, columns).is_some() {
             let query = rows_of_arrays(self.table, columns, self.params.len());
             let array = |at: &usize| Parameter::Array(rows.iter().map(|row| row.0[*at].as_deref()).collect());

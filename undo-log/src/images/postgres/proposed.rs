@@ -5,6 +5,14 @@
 //!
 //! The *proposed rows* are the values of an INSERT, or the matching rows of an UPDATE with its assignments applied. A `Fragment`
 //! is a piece of the statement's template, which each *run* of the statement fills with its own values.
+//!
+//! For `INSERT INTO users (email) VALUES ('A@x')`, the subquery is roughly `(SELECT s.c0::text AS email FROM (VALUES ('A@x')) s
+//! (c0)) v`. The *key query* selects the key columns and the index expressions from `v`, before the write runs. The values are
+//! thus evaluated twice, once by this query and once by the write, so a value is used only if that is harmless and gives the same
+//! result. A column is *known* if the subquery has the value that the write will store. Any other column is NULL there, and
+//! yields no key.
+//!
+//! The parameter `given` has the values of one run. A `Derived` is a key on expressions or generated columns, or a partial index.
 
 use super::{
     folds::Folds,
@@ -49,11 +57,11 @@ pub struct ProposedRows {
 /// Where the values come from.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Source {
-    /// The rows of VALUES, with those of their values that are constant.
+    /// The rows of `VALUES`. A value is `None` if a second query may not evaluate it.
     Values(Vec<Vec<Option<Fragment>>>),
-    /// The arguments of `SELECT * FROM unnest(…)` that are constant.
+    /// The arguments of `SELECT * FROM unnest(…)`, one array for each column. `None` has the same meaning as in `Values`.
     Arrays(Vec<Option<Fragment>>),
-    /// A query that may run twice.
+    /// A query that yields the rows, and that may run twice. For an UPDATE, it selects the new values of the matching rows.
     Query(Fragment),
 }
 
@@ -77,6 +85,7 @@ pub(super) struct Relation {
 impl TableKeys<'_> {
     /// The unique indexes that have an expression, a predicate or a generated column.
     pub(super) fn derived(&self) -> impl Iterator<Item = &Derived> {
+        // The other `Derived` keys belong to foreign keys.
         self.table.derived.iter().filter(|index| index.locked == Locked::WithRow)
     }
 
@@ -130,6 +139,8 @@ pub(super) fn listed_rows(outline: &Outline<'_>, insert: &Insert, evaluated: Eva
             if !(query.is(0, "SELECT") && query.is_punct(1, b'*') && query.is_phrase(2, "FROM UNNEST")) {
                 return None;
             }
+
+            // Skip the four tokens of `SELECT * FROM unnest`. Its arguments then look like one row of `VALUES`.
             let [arrays] = constant_rows(outline, query.skip(4), evaluated)?.try_into().ok()?;
             Some(Source::Arrays(arrays))
         }
@@ -144,9 +155,13 @@ fn constant_rows(
     evaluated: Evaluated,
 ) -> Option<Vec<Vec<Option<Fragment>>>> {
     let sql = std::str::from_utf8(rows.sql()).ok()?;
+
+    // The first use of a parameter decides its type, and so how the client encodes it. A query that has only a later use might
+    // read the value as another type, so such a value is left out.
     let first_uses = first_uses(outline);
     let is_first = |at: usize| first_uses.get(outline.cursor().spelling(at)).is_none_or(|first| *first == at);
-    // The lexer abridges longer lists.
+
+    // The lexer abridges a list with more than `LISTED` elements, so a longer value or list of rows may be incomplete.
     let constant = |value: Cursor<'_>| {
         if value.len() >= LISTED || !value.span().all(is_first) {
             return None;
@@ -182,11 +197,16 @@ pub struct KeyQuery {
 
 impl KeyQuery {
     /// The keys in one of its records. A key is left out unless all columns from which it follows are known.
+    ///
+    /// `folds` has the key values that the server has computed, such as lower-cased `citext`. `GivenKeys::own` are the keys in
+    /// the written table itself, as opposed to those that the row references.
     pub fn decode(&self, keys: &TableKeys<'_>, record: &[u8], folds: &Folds) -> Option<GivenKeys> {
         let TableKeys { table, layout, index_values, .. } = *keys;
         let mut given = layout.decode_proposed(table, index_values, record, folds)?;
         let is_known =
             |name: &str| keys.column_named(name).is_some_and(|column| self.known.contains(&column));
+
+        // The values of the index expressions count only if the query has evaluated them, and all their inputs are known.
         let has_expressions = index_values.for_all() && index_values.input_names().all(is_known);
         given.own.retain(|value| match keys.derived().find(|index| index.name == value.index) {
             Some(index) => {
@@ -207,19 +227,22 @@ impl ProposedRows {
         !matches!(self.source, Source::Values(_))
     }
 
-    /// The query for their keys.
+    /// The query for their keys. `None` if the statement gives no usable value for any column of a key.
     pub fn key_query(&self, keys: &TableKeys<'_>, given: Values<'_>) -> Option<KeyQuery> {
         let mut params = Vec::new();
         let mut columns = keys.columns();
         columns.extend(keys.layout.key_columns(keys.table));
         let Relation { sql: rows, known } = self.relation(keys, &columns, given, &mut params)?;
+
+        // The index expressions are included only if every role may evaluate them.
         let expressions = Some(keys.index_values).filter(|values| values.for_all());
         let parts = keys.layout.key_parts(keys.table, expressions);
         let sql = format!("SELECT {} FROM {rows}", sent("v", Some(&parts)));
         Some(KeyQuery { query: Filled { sql, params }, known })
     }
 
-    /// The rows with these columns. Their parameters are added to `params`.
+    /// The proposed rows as a subquery with these `columns`, which are indexes into the table's. The parameters that it uses are
+    /// added to `params`. `None` if the statement gives a usable value for none of the columns.
     pub(super) fn relation(
         &self,
         keys: &TableKeys<'_>,
@@ -227,7 +250,7 @@ impl ProposedRows {
         given: Values<'_>,
         params: &mut Vec<usize>,
     ) -> Option<Relation> {
-        // Find the columns to which every row gives a usable value.
+        // Find the columns to which every row gives a usable value. A *place* is a position in the statement's column list.
         let names = if self.columns.is_empty() { &keys.table.insert_order } else { &self.columns };
         let place_of = |column: usize| names.iter().position(|name| *name == keys.table.columns[column].name);
         let has_value = |row: &[Option<Fragment>], place: usize| {
@@ -249,9 +272,12 @@ impl ProposedRows {
         let mut list = Vec::new();
         for column in columns.iter().copied() {
             let value = match (place_of(column), keys.defaults.get(column)) {
+                // The statement gives a usable value.
                 (Some(place), _) if places.contains_key(&place) => Some(format!("s.c{place}")),
+                // The statement omits the column, so it gets its constant default, or NULL if it has no default.
                 (None, Some(Some(ColumnDefault::Literal(default)))) => Some(format!("({default})")),
                 (None, Some(None)) => Some("NULL".to_owned()),
+                // The value is unknown: it is not usable, or the default is an expression such as `nextval(…)` or was not read.
                 (Some(_), _) | (None, Some(Some(ColumnDefault::Expression(_))) | None) => None,
             };
             let value = match value {
@@ -294,6 +320,7 @@ impl ProposedRows {
                 format!("SELECT {}", values_of(arrays, "pg_catalog.unnest")?),
                 places.keys().copied().collect(),
             ),
+            // A query's select list is kept whole, so every position up to the last that is needed gets a name.
             Source::Query(query) => (query.fill(given, params)?, (0..=last).collect()),
         };
         let names = Vec::from_iter(named.iter().map(|place| format!("c{place}")));

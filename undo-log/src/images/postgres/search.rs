@@ -6,6 +6,11 @@
 //! The search has four queries: `own_rows` finds the created rows. `held` lists the rows that some transaction has deleted or
 //! locked, `not_seen` keeps those that this transaction no longer sees, and `rows_at` reads them. `net` then pairs the created
 //! rows with the deleted ones.
+//!
+//! The search relies on MVCC. A row version has its position in `ctid`, the transaction that created it in `xmin`, and the one
+//! that deleted or locked it in `xmax`. An UPDATE deletes one version and creates another. Until the local transaction commits,
+//! it sees only the new versions, and the service account sees only the old ones. The types `Captured` and `Canonical` are a row
+//! image with its lock keys, and one such key.
 
 use super::layout::target;
 use atone_sql::table::{Canonical, Captured, Datum, Row, Table};
@@ -31,7 +36,13 @@ const HELD: &str = "ROWS FROM (pg_catalog.unnest($1::pg_catalog.text::pg_catalog
 /// A condition on the table `t`: the current transaction has created the row. `newest` is the id of a transaction that began
 /// after its last write. After wraparound an old row's `xmin` can look like a future id, so the range is checked before
 /// `pg_xact_status` is called.
+///
+/// A transaction sees no uncommitted rows but its own. So a visible row is its own if the row's `xmin` is still in progress. That
+/// also covers subtransactions, whose ids are later than that of the top-level transaction.
 pub fn is_own_row(newest: u64) -> String {
+    // `xmin` has 32 bits, but `pg_xact_status` takes a 64-bit id. `top` is the 64-bit id of the top-level transaction, and
+    // `behind` is how many ids after it `xmin` comes, modulo 2^32. Their sum is `xmin` as a 64-bit id. A positive `age` means
+    // that the row is older than the transaction.
     let top = "(SELECT pg_catalog.pg_current_xact_id()::pg_catalog.text::pg_catalog.int8)";
     let behind = format!(
         "((t.xmin::pg_catalog.text::pg_catalog.int8 - {top} % 4294967296 + 4294967296) % 4294967296)"
@@ -89,8 +100,11 @@ pub fn rows_at(table: &Table) -> String {
     )
 }
 
-/// Computes the net changes from the created rows, the old rows at their keys, and the deleted rows. In
-/// reverse order they re-insert first and delete last.
+/// Computes the net changes. `made` are the row versions that the transaction has created, `before` the old rows at their keys,
+/// and `taken` the row versions that it has deleted.
+///
+/// An undo takes the result in reverse order, so it re-inserts first and deletes last. The exception is a row that has replaced
+/// another at the same key, which is deleted before that one is re-inserted.
 pub fn net(table: &Table, made: &[Captured], before: Vec<Captured>, taken: Vec<Captured>) -> Vec<Net> {
     if table.is_keyless() {
         return made.iter().cloned().map(Net::New).chain(taken.into_iter().map(Net::Gone)).collect();
@@ -130,10 +144,11 @@ pub fn net(table: &Table, made: &[Captured], before: Vec<Captured>, taken: Vec<C
 /// references, but cannot restore a GENERATED ALWAYS identity value.
 struct Lost<'t> {
     table: &'t Table,
+    /// The deleted rows. An entry becomes `None` when a created row is paired with it.
     rows: Vec<Option<Captured>>,
-    /// Row indexes by their referenced values.
+    /// Indexes into `rows`, by each value of the row that foreign keys may reference.
     referred: BTreeMap<Canonical, usize>,
-    /// Row indexes by their non-key columns.
+    /// Indexes into `rows`, by the values of the non-key columns.
     rest: BTreeMap<Row, Vec<usize>>,
 }
 
@@ -161,10 +176,12 @@ impl<'t> Lost<'t> {
         self.table.auto_increment.is_none_or(|always| one.row.0[always] == other.row.0[always])
     }
 
-    /// This row's version under its old key: one with the same referenced values, or the same non-key
-    /// columns.
+    /// Removes and returns the deleted row that the created `row` was before its key changed. That is one with a referenced value
+    /// in common, or else one with the same non-key columns. It must have the same identity value. `None` if `row` is new.
     fn take(&mut self, row: &Captured) -> Option<Captured> {
         let rest = self.rest_of(row);
+
+        // Rows with equal non-key columns are interchangeable. Candidates are popped, so that none is tried twice.
         let mut like = self.rest.remove(&rest).unwrap_or_default();
         let is = |at: &usize| self.rows[*at].as_ref().is_some_and(|was| self.same_number(was, row));
         let mut referred = row.references.referenced.iter().filter_map(|key| self.referred.get(key).copied());
