@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The numbers of concurrent clients.
+/// The numbers of concurrent clients, one for each round of the first check.
 const CROWDS: [u64; 4] = [1, 8, 64, CLIENTS];
 /// The duration of each round.
 const WORK: Duration = Duration::from_secs(3);
@@ -48,6 +48,7 @@ fn disk(path: &Path) -> u64 {
         .sum()
 }
 
+/// Runs one global transaction that locks the key `n`.
 async fn transact(client: &Client, n: u64) -> Result<(), Box<dyn Error + Send + Sync>> {
     let now = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
     let (xid, branch) = (Xid::new(now, rand::random()), BranchId::new(rand::random()));
@@ -107,6 +108,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     let driver = tokio::spawn(driver);
     let reporter = client.clone();
     tokio::spawn(async move {
+        // Play the proxy's part in phase two: report each task as done.
         while let Some(task) = tasks.next().await {
             reporter.report(task.id, TaskOutcome::Done, "p1");
         }

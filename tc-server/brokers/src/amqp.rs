@@ -1,4 +1,7 @@
 //! Publishes to a RabbitMQ exchange. A message counts as delivered once the broker has routed and confirmed it.
+//!
+//! A `Call` is one attempt to send a message of the outbox. Its `token` is the message's id, which stays the same in every
+//! attempt, and its `key` is the optional ordering key.
 
 use super::TOO_LARGE;
 use atone_protocol::targets::FailureKind;
@@ -32,7 +35,8 @@ impl Amqp {
         if let Some(password) = password {
             uri.authority.userinfo.password = password;
         }
-        // The parser replaces an IPv6 address with `localhost`.
+
+        // The parser replaces an IPv6 address with `localhost`, so the address is taken from the URL itself.
         let server = config.url.split(['/', '?']).nth(2).and_then(|authority| authority.rsplit('@').next());
         if let Some((address, _)) = server.and_then(|server| server.strip_prefix('[')?.split_once(']')) {
             address.clone_into(&mut uri.authority.host);
@@ -96,6 +100,7 @@ impl Transport for Amqp {
         Box::pin(async move {
             let why = match self.publish(call).await {
                 Ok(Confirmation::Ack(None)) => return Ok(Receipt::Confirmed),
+                // With `mandatory`, the broker returns a message that it cannot route, and still acknowledges it.
                 Ok(Confirmation::Ack(Some(_))) => {
                     "no queue is bound to the exchange for this routing key".to_owned()
                 }

@@ -4,6 +4,8 @@ use atone_tc_server_targets::{Call, TargetConfig};
 use percent_encoding::percent_decode_str;
 
 /// The partition or queue of a message, out of `count`, as Kafka's Java client chooses it.
+///
+/// A message without a key is placed by its id, the `token`, so every attempt chooses the same partition.
 pub(super) fn partition_of(call: &Call, count: usize) -> usize {
     let key = if call.key.is_empty() { &call.token } else { &call.key };
     (murmur2::murmur2(key.as_bytes(), murmur2::KAFKA_SEED) & 0x7fff_ffff) as usize % count
@@ -19,6 +21,8 @@ pub(super) struct Destination {
 }
 
 impl Destination {
+    /// Parses a URL such as `kafka://user@host:9092,host:9093`, and the topic. `secret` is the password from `secret_file` or
+    /// `secret_env`, and overrides one in the URL.
     pub(crate) fn new(config: &TargetConfig, secret: Option<String>) -> Result<Self, String> {
         let (scheme, rest) = config.url.split_once("://").unwrap_or_default();
         let (account, servers) = rest.rsplit_once('@').unwrap_or(("", rest));

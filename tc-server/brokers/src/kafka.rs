@@ -2,6 +2,11 @@
 //!
 //! Each record is sent once, because the outbox retries. So this uses libraries for the protocol and for SASL, but not a
 //! whole client: rskafka sends a record again whenever a broker applies a quota, and librdkafka needs a long C build.
+//!
+//! A `Call` is one attempt to send a message of the outbox. Its `token` is the message's id, which stays the same in every
+//! attempt, and its `key` is the optional ordering key. To send it, `Kafka` looks up the partitions' leaders, chooses the
+//! partition by the key, and passes the record to the leader's `Broker`. `Producers` supplies the producer id and sequence number
+//! with which a broker drops a repeated record.
 
 mod broker;
 mod connection;
@@ -35,6 +40,7 @@ const FAILURE_AGE: Duration = Duration::from_millis(100);
 const MAX_STAGGER: Duration = Duration::from_millis(250);
 
 pub(super) struct Kafka {
+    /// The bootstrap servers, from the URL.
     servers: Vec<String>,
     /// The cluster's other brokers, as of the last metadata. They are asked if no bootstrap server answers.
     learned: Mutex<Vec<String>>,
@@ -43,8 +49,10 @@ pub(super) struct Kafka {
     connector: Connector,
     /// How long a query for metadata waits for one server before it asks the next one too.
     stagger: Duration,
+    /// The current lookup of the partitions' leaders. It is replaced when it is too old, or when a send has failed.
     leaders: Mutex<Arc<Lookup>>,
-    /// By address. They outlive a lookup, because their pauses must.
+    /// The connections to each leader, by address. They outlive a lookup, because a pause that a broker's quota has demanded must
+    /// too.
     brokers: Mutex<BTreeMap<String, Arc<Broker>>>,
 }
 
@@ -64,7 +72,8 @@ impl Kafka {
         let login = sasl::Login::new(config.sasl.as_deref(), login)?;
         let tls = settings::uses_tls(config).then(|| settings::tls(config)).transpose()?;
         let connector = Connector { tls: tls.map(|tls| TlsConnector::from(Arc::new(tls))), login };
-        // The last server has at least half of the attempt.
+
+        // All bootstrap servers are asked within the first half of an attempt's timeout, so the last one has at least half of it.
         let stagger = MAX_STAGGER.min(settings::policy(config)?.timeout / 2 / servers.len() as u32);
         Ok(Self {
             servers,
@@ -85,6 +94,9 @@ impl Kafka {
                 async { self.connector.connect(server).await?.metadata(&self.topic, create).await };
             metadata.await.map_err(|error| format!("{server}: {error}"))
         };
+
+        // Start at a random bootstrap server. Each failure, and each `stagger` without an answer, adds a query to the next
+        // server.
         let (earlier, later) = self.servers.split_at(rand::random_range(0..self.servers.len()));
         let learned = lock(&self.learned).clone();
         let mut untried = later.iter().chain(earlier).chain(&learned);
@@ -101,6 +113,7 @@ impl Kafka {
         }
     }
 
+    /// Queries the metadata for the partitions' leaders, and remembers the cluster's other brokers.
     async fn find_leaders(&self, create: bool) -> Result<Leaders, String> {
         let Metadata { error, leaders, mut brokers } = self.query_metadata(create).await?;
         if !brokers.is_empty() {
@@ -135,6 +148,7 @@ impl Kafka {
         }
     }
 
+    /// Runs a lookup, and drops the connections to brokers that no longer lead a partition.
     async fn refresh(&self) -> (Result<Leaders, String>, Instant) {
         let found = self.find_leaders(true).await;
         if let Ok(leaders) = &found {
@@ -174,7 +188,7 @@ impl Kafka {
     }
 }
 
-/// A message without a key avoids the partitions that have no leader.
+/// The partition of a message. One without a key has no order to keep, so it avoids the partitions that have no leader.
 fn partition(leaders: &Leaders, call: &Call) -> usize {
     if call.key.is_empty() {
         let available = Vec::from_iter((0..leaders.len()).filter(|at| leaders[*at].is_some()));
@@ -189,6 +203,7 @@ fn partition(leaders: &Leaders, call: &Call) -> usize {
 fn outcome(Produced { error, reason, .. }: Produced) -> Result<Receipt, Failure> {
     let permanent = |why: String| Err(Failure::new(FailureKind::Permanent, why));
     match error {
+        // A duplicate means that an earlier attempt has stored the record.
         None | Some(ResponseError::DuplicateSequenceNumber) => Ok(Receipt::Confirmed),
         Some(ResponseError::MessageTooLarge | ResponseError::RecordListTooLarge) => {
             permanent(format!("{TOO_LARGE}: see the topic's max.message.bytes"))

@@ -1,6 +1,9 @@
 //! Sends to a RocketMQ topic. A message counts as delivered once the broker has stored it.
 //!
 //! The name servers give the topic's *route*: its brokers and their queues. Messages with the same key go to the same queue.
+//!
+//! A `Call` is one attempt to send a message of the outbox. Its `token` is the message's id, which stays the same in every
+//! attempt, and its `key` is the optional ordering key.
 
 mod remoting;
 mod route;
@@ -72,7 +75,8 @@ impl RocketMq {
         }
     }
 
-    /// Chooses the queue. The last route stays in use while no name server answers.
+    /// Chooses the queue, and returns its broker's address and its number. The last route stays in use while no name server
+    /// answers.
     async fn queue(&self, call: &Call) -> Result<(String, u16), String> {
         let mut why = format!("topic {} has no writable queue", self.destination.topic);
         if self.route().loaded.is_none_or(|loaded| loaded.elapsed() > ROUTE_TTL) {
@@ -135,6 +139,7 @@ fn describe(Response { code, remark, .. }: &Response) -> String {
 
 impl Transport for RocketMq {
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Receipt, Failure>> {
+        // After a failure, the next attempt loads the route again.
         Box::pin(async { self.send(call).await.inspect_err(|_| self.route().loaded = None) })
     }
 

@@ -150,6 +150,7 @@ struct Tree<'a> {
     answer: &'a api::Waits,
     /// The names of blocker and waiter, and the wait.
     edges: Vec<(String, String, &'a api::Wait)>,
+    /// The names whose waiters have been printed.
     expanded: BTreeSet<String>,
     text: String,
 }

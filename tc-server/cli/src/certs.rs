@@ -150,7 +150,8 @@ fn authority(location: &Location, days: u16) -> Result<String, FileError> {
     ))
 }
 
-/// Issues a certificate for one program.
+/// Issues a certificate for one program, and returns the lines that describe its files. `peer` is the program's role, node or
+/// proxy, which the certificate carries as a URI. `names` are its host names and addresses.
 fn leaf(
     location: &Location,
     name: &str,

@@ -81,6 +81,7 @@ pub(super) fn init(databases: &[String], schemas: &[String], file: &Path) -> Doc
     become_proxy(["--init".into(), file.into()].into_iter().chain(databases).chain(schemas))
 }
 
+/// Calls `exec`, and so returns only if `atone-proxy` cannot be run.
 fn become_proxy(arguments: impl Iterator<Item = OsString>) -> DoctorError {
     let program = program("atone-proxy");
     DoctorError::Missing { source: Command::new(&program).args(arguments).exec(), program }

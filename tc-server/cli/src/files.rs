@@ -50,7 +50,7 @@ pub(super) fn folder(path: &Path) -> Result<(), FileError> {
     std::fs::create_dir_all(path).map_err(|source| FileError::Write { path: path.to_owned(), source })
 }
 
-/// Writes a certificate and its key, both or none.
+/// Writes a certificate and its key, both or none. Each is given as its path and its PEM text.
 pub(super) fn pair(certificate: (&Path, &str), key: (&Path, &str)) -> Result<(), FileError> {
     write(key.0, key.1, 0o600)?;
     write(certificate.0, certificate.1, 0o644).inspect_err(|_| {

@@ -83,6 +83,7 @@ pub enum CallError {
 /// The coordinator, reached through the first node that responds.
 pub(super) struct Server {
     agent: ureq::Agent,
+    /// The nodes' URLs, in the order in which they are tried.
     bases: Vec<String>,
     /// The `Authorization` header.
     bearer: Option<String>,
@@ -169,6 +170,7 @@ impl Server {
         path: &str,
         body: Option<&impl Serialize>,
     ) -> Result<Reply<T>, CallError> {
+        // The error to return if no node succeeds. One that a node has sent is preferred to a missing response.
         let mut silent = None;
         for base in &self.bases {
             match self.follow(format!("{base}{path}"), body) {

@@ -57,6 +57,7 @@ fn losses(all: &[api::Loss]) -> String {
     )
 }
 
+/// Lists the transaction's lost branches if `lost` is set, and otherwise those that were kept.
 fn branches(tx: &api::LostTransaction, lost: bool) -> String {
     let branch = |one: &api::LostBranch| match one.statements.first().filter(|_| lost) {
         Some(statement) => format!("{} ({statement})", one.resource),

@@ -1,5 +1,8 @@
 //! The recovery commands: their arguments, their confirmation and audit, and `atone-tc --force-new-cluster`. Those that
 //! need the databases run in the proxy's program.
+//!
+//! An *orphan* is a branch in a database that the coordinator does not know. A *lineage* is the random identity of a database,
+//! which its backups inherit. A transaction is *in doubt* if the lost nodes may have decided it.
 
 use super::http::{CallError, Server};
 use super::table::cell;

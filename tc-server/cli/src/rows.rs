@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 /// The rows of branches by branch id, or why they cannot be read.
 pub(super) type Fetched = BTreeMap<String, Result<api::BranchRows, CallError>>;
 
-/// Fetches the rows of each blocked branch, or of each open branch if a row limit is given. Also adds them, or the
-/// error, to the branch's JSON as `rows`.
+/// Fetches the rows of each blocked branch, or of each unfinished branch if the limit `rows` is given. With `all`, rows that are
+/// not dirty are included. Also adds them, or the error, to the branch's JSON as `rows`.
 pub(super) fn fetch(
     server: &Server,
     details: &mut Reply<api::TransactionDetails>,
@@ -23,6 +23,8 @@ pub(super) fn fetch(
     let mut fetched = Fetched::new();
     for (at, api::Branch { branch, status, kind, .. }) in details.body.branches.iter().enumerate() {
         let wanted = if rows.is_some() { open.contains(&status.as_str()) } else { status == "blocked" };
+
+        // Only a branch of the default mode, AT, has an undo record with rows.
         if !wanted || kind != "at" {
             continue;
         }
@@ -103,10 +105,13 @@ fn one(row: &api::Row) -> String {
         _ => "cannot be compared",
     };
     let mut header = ["", "column", "before", "after", "now"].map(str::to_uppercase).to_vec();
+
+    // `remains` is set only in the preview or the record of a resolution, which also shows what each value becomes.
     header.extend(row.remains.map(|_| "BECOMES".to_owned()));
     let line = |column: &api::Column| {
         let mark = if column.differs { "*" } else { "" };
         let value = |image: &Option<Option<String>>| match image {
+            // The row does not exist in this image.
             None => "-".to_owned(),
             Some(None) => "NULL".to_owned(),
             Some(value) => cell(value),

@@ -4,6 +4,9 @@
 //! a catalog query would so compile both database drivers again. A plain function that returns a `dyn Future` is compiled in its own crate.
 //!
 //! `async-trait` makes the same change only in traits, and `async-recursion` accepts neither `self: &Arc<Self>` nor `Type<'_>`.
+//!
+//! For example, `async fn get(&self, key: &str) -> T` becomes `fn get<'future>(&'future self, key: &'future str) -> Pin<Box<dyn
+//! Future<Output = T> + Send + 'future>>`, whose body is `Box::pin(async move { … })`.
 
 use proc_macro::TokenStream;
 use quote::{ToTokens, quote};

@@ -78,6 +78,8 @@ impl Security {
         let tls = tls.map_err(|source| SecurityError::Tls { of, source })?;
         let tokens = config.tokens_file.as_deref().map(Tokens::open).transpose();
         let tokens = tokens.map_err(|source| SecurityError::Tokens { of, source })?.map(Arc::new);
+
+        // Whether a port beyond loopback has no authentication at all.
         let everybody =
             (tls.is_none() && !grpc.ip().is_loopback()) || (tokens.is_none() && !http.ip().is_loopback());
         if config.insecure && everybody {

@@ -2,6 +2,9 @@
 //!
 //! A `Leader` is created when this node is elected and dropped when it loses leadership. Its callers then
 //! look for the next leader. Membership changes are in `raft`, and the leader's work is in `leader`.
+//!
+//! A Raft node must never forget an entry that it has acknowledged, as it would after a restore of its disk. So the leader sends
+//! every node the log index that each has reached, and a starting node compares its log with what its peers know.
 
 mod bootstrap;
 mod formation;
@@ -46,8 +49,11 @@ pub struct Addresses {
 pub struct Cluster {
     directory: Directory,
     addresses: Addresses,
+    /// The bytes of log after which a snapshot is taken.
     snapshot_after: u64,
+    /// The configured memory for finished transactions. A new leader logs its value, which then applies to all nodes.
     retention_mib: u32,
+    /// The clock, the disk, the randomness and the connections to peers, which the simulation replaces.
     environment: Arc<Environment>,
     /// The log index that each node has acknowledged. A node that starts with a shorter log has lost data.
     reached: Acknowledged,
@@ -114,7 +120,7 @@ impl Cluster {
         self.inbox.export_to(queue);
     }
 
-    /// Sets or replaces the targets.
+    /// Sets or replaces the targets: the HTTP services and brokers that receive TCC calls, saga steps and messages.
     pub fn set_targets(&self, targets: Targets) {
         self.inbox.set_targets(targets);
     }
@@ -182,6 +188,8 @@ impl Cluster {
         let node = Arc::new(node);
         // From here on, peer requests are answered.
         self.node.send_replace(Some(Arc::clone(&node)));
+
+        // The node that has created the cluster makes itself the first member, unless its log has a membership already.
         if me.founder {
             node.found(&self.addresses.grpc).await?;
         }
@@ -205,6 +213,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// Spawns the heartbeats on the runtime of the peer connections.
     fn spawn_heartbeats(&self, node: Arc<Node>, spawner: &Spawner) {
         let network = self.environment.peers.runtime();
         let _entered = network.enter();
@@ -289,6 +298,8 @@ impl Cluster {
         }
     }
 
+    /// Completes a membership change that a former leader began, and updates this node's address. It then never returns, so that
+    /// it does not end the `select!` in `lead`.
     async fn maintain_members(&self, node: &Node) {
         if let Err(error) = node.repair_membership(&self.addresses.grpc, self.addresses.advertised).await {
             tracing::warn!("cannot update the cluster membership: {error}");

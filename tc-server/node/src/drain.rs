@@ -14,6 +14,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct Spawner {
     stop: watch::Receiver<bool>,
+    /// Each task holds a clone until it ends. Nothing is sent: the closing of the channel tells the drain that all have ended.
     running: mpsc::Sender<()>,
 }
 

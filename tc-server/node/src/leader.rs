@@ -1,16 +1,22 @@
 //! The leader's memory: the lock queue, deadlock detection, branch reports and phase-two scheduling.
 //!
-//! Nothing here is replicated or authoritative. Each new leader rebuilds it from the state. Lock order,
-//! without exception: the state's lock, then `memory`'s, then `activity`'s. None is held over an await.
+//! Nothing here is replicated or authoritative. Each new leader rebuilds it from the *state*, which is the replicated state
+//! machine. Lock order, without exception: the state's lock, then `memory`'s, then `activity`'s. None is held over an await.
+//!
+//! Each proxy keeps a *view*, which is a copy of its databases' global locks. The *feed* is the stream of events that updates it.
+//! A *lease* on a view is the leader's promise to answer no Register before that proxy has acknowledged it.
 //!
 //! # Floors
+//!
+//! The modules are in layers, listed here from the top.
 //!
 //! 1. `driver`, `requests`: the background tasks, and the handlers of requests that change or wait for transactions.
 //! 2. `feed_requests`, `liveness`, `operators`, `primaries`, `streams`, `upgrade`: the other handlers.
 //! 3. `mod`: [`Leader`], which owns the parts below.
 //! 4. `memory`, `observations`: the parts behind the two large locks.
 //! 5. `locks`: the wait queues and the wait-for graph.
-//! 6. `accepted`, `failing_calls`, `leases`, `origins`, `proxies`, `seata_tables`, `seata_tasks`, `shared_event`: parts that know no other.
+//! 6. `accepted`, `failing_calls`, `leases`, `origins`, `proxies`, `seata_tables`, `seata_tasks`, `shared_event`: parts that know
+//!    no other.
 
 mod accepted;
 mod driver;
@@ -58,13 +64,16 @@ use memory::Memory;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::{Notify, mpsc, watch};
 
-/// Effects of applied entries that wait for the driver. They are merged, and bounded by the applied
-/// proposals.
+/// What the node hands to its current `Leader`. It outlives each period of leadership.
+///
+/// Its main part are the `Effects` of applied entries, such as decided transactions and freed locks, which wait for the driver.
+/// They are merged, and bounded by the applied proposals. The other fields are set by the process around the node.
 #[derive(Default)]
 pub struct Inbox {
     effects: Mutex<Effects>,
     wake: Notify,
     exporter: OnceLock<mpsc::Sender<Finished>>,
+    /// The HTTP services and brokers that receive TCC calls, saga steps and messages.
     targets: Mutex<Targets>,
     seata: OnceLock<SeataTransport>,
 }
@@ -110,10 +119,12 @@ pub struct Leader {
     memory: Mutex<Memory>,
     /// What is recorded for operators: current waits, rates, and the sessions behind branches.
     activity: Mutex<observations::Observations>,
+    /// The begins that have been answered, and are not in the state yet.
     accepted: accepted::Accepted,
     /// Locked for writing while the leadership is transferred.
     handover: tokio::sync::RwLock<()>,
     failing_calls: failing_calls::FailingCalls,
+    /// The proxies' leases on the sets of enlisted tables. The leases on views are in `memory`.
     leases: leases::Leases,
     /// Signalled when a proxy has connected or reported a primary.
     primary_reported: Notify,
@@ -132,7 +143,7 @@ pub struct Leader {
     run: u64,
     /// The applied index at the start of this run.
     since: u64,
-    /// The earlier runs, as far as they are known.
+    /// The earlier runs, as far as they are known, each as its id and the applied index at its start.
     former: Vec<(String, u64)>,
 }
 
@@ -172,6 +183,7 @@ impl Leader {
             former,
         });
         leader.with(|state, memory| {
+            // Take over what the log says of earlier runs, and create the tasks of unfinished transactions.
             memory.open = memory::open_branches::OpenTable::new(state);
             memory.view_leases.inherit(state, tokio::time::Instant::now());
             for (xid, _) in state.unfinished() {
@@ -190,7 +202,8 @@ impl Leader {
     /// The last index applied during this run. Later entries belong to the next leader.
     pub fn applied(&self) -> u64 {
         let applied = self.node.applied_in(self.proposer.term());
-        // A node may lead twice in one term.
+
+        // A node may lead twice in one term, so the term is not enough. `has_changed` fails once this run has ended.
         let applied = applied.filter(|_| self.term.has_changed().is_ok()).unwrap_or(self.since);
         // Raft's metrics lag slightly behind its replies.
         applied.max(self.proposer.answered())

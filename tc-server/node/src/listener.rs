@@ -1,5 +1,7 @@
 //! The gRPC and HTTP listeners: accepting connections, TLS handshakes and peer identity. The services
 //! authorize requests.
+//!
+//! A port without authentication admits only the process's own user and root. A `Stranger` says why a client is neither.
 
 mod connection;
 mod peer_user;
@@ -55,6 +57,7 @@ pub struct Acceptor {
     handshakes: FuturesUnordered<BoxFuture<'static, Handshake>>,
     /// The last error logged for each host, and when.
     logged: BTreeMap<IpAddr, (String, Instant)>,
+    /// One permit for each open connection. Only the HTTP port has a limit.
     slots: Arc<Semaphore>,
 }
 

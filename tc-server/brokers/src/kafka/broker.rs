@@ -42,6 +42,9 @@ impl Broker {
     }
 
     /// Sends a Produce request once. During a pause it sends nothing, and fails with [`FailureKind::Busy`].
+    ///
+    /// `attempt` lends the producer id. `request` builds the request from the record's `Stamp`, which is its producer id, epoch
+    /// and sequence number, or `None` if the broker gives no producer id.
     pub(crate) async fn produce(
         &self,
         connector: &Connector,
@@ -78,6 +81,7 @@ impl Broker {
         lock(&self.idle).clear();
     }
 
+    /// An idle connection with the time at which it was opened, or `None` if one must be opened. Fails during a pause.
     fn take_idle(&self) -> Result<Option<(Connection, Instant)>, Failure> {
         // While this is locked, no throttled connection can become idle.
         let paused_until = lock(&self.paused_until);

@@ -6,6 +6,9 @@
 //! Each producer id has one record in flight, so messages do not wait for each other. A producer whose record has no answer is kept
 //! for the next attempt on the same key. That attempt uses the same sequence number if it repeats the message, and a higher epoch if
 //! it has another one.
+//!
+//! A message's `token` is its id, which is the same in all its attempts. A sender calls `Producers::attempt`, and then the
+//! attempt's `reuse`, `send_by` and `finish`.
 
 use super::lock;
 use kafka_protocol::ResponseError;
@@ -49,7 +52,9 @@ type Lane = (usize, String);
 /// The producers of one target that no attempt is using.
 #[derive(Default)]
 pub(crate) struct Producers {
+    /// Those whose last record was answered. Any message may take one.
     idle: Mutex<Vec<Producer>>,
+    /// Those whose last record may or may not be stored, each kept for the next attempt in its lane.
     unanswered: Mutex<BTreeMap<Lane, Producer>>,
 }
 

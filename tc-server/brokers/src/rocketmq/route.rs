@@ -65,6 +65,8 @@ fn quote_numeric_keys(mut rest: &[u8]) -> Vec<u8> {
     let (mut json, mut in_string) = (Vec::new(), false);
     while let [first, ..] = rest {
         let digits = rest.iter().take_while(|byte| byte.is_ascii_digit() || **byte == b'-').count();
+
+        // A token is an escape with the byte after it, a number, or any other single byte. A number before a colon is a key.
         let length = if *first == b'\\' { rest.len().min(2) } else { digits.max(1) };
         let (token, after) = rest.split_at(length);
         let is_key = !in_string && digits > 0 && after.trim_ascii_start().starts_with(b":");
@@ -114,6 +116,8 @@ impl Route {
     /// Gives the brokers turns while none is healthy, so that the first to recover is found.
     fn least_recently_failed(&self, call: &Call) -> Option<(String, u16)> {
         let writable = self.brokers.values().filter(|broker| broker.writable_queues > 0);
+
+        // Listed brokers come first, and among them the one whose failure is the oldest.
         let broker = writable.min_by_key(|broker| (!broker.is_listed, broker.failed_at))?;
         Some((broker.master.clone(), partition_of(call, broker.writable_queues.into()) as u16))
     }

@@ -1,4 +1,7 @@
 //! The databases that proxies serve.
+//!
+//! A *resource* is a database under its name in the proxy's configuration. A *loss* is a failover or a restore in which it has
+//! lost commits.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

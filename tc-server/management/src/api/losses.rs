@@ -1,4 +1,7 @@
-//! Databases that have gone back in time.
+//! The bodies of `/v1/losses`: databases that have gone back in time.
+//!
+//! A *loss* is a failover or a restore after which a database lacks commits. A committed global transaction may then have lost
+//! its branch there. A rolled-back one may have lost its undo, so that its changes *come back*.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

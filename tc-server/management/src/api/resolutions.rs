@@ -1,4 +1,8 @@
 //! The bodies of `/v1/resolutions`.
+//!
+//! A *direct write* changes a row without the proxy, and can block the rollback of a branch that has written that row. A
+//! *resolution* is an operator's way to finish such a branch. It takes two requests: a preview, which returns a code, and the
+//! same request with that code, which applies it.
 
 use super::BranchRows;
 use schemars::JsonSchema;

@@ -1,4 +1,4 @@
-//! Converts a proxy's inspection of a branch.
+//! Converts an `Inspection` into its JSON body. An inspection is a proxy's comparison of a branch's images with the current rows.
 
 use super::{BranchRows, Column, Row};
 use atone_protocol::{BranchId, InspectedColumn, InspectedRow, Inspection, Xid};

@@ -18,6 +18,8 @@ impl Cluster {
     pub async fn answer(&self, message: PeerMessage) -> PeerReply {
         let addressed = self.is_recipient_of(&message);
         match message.request {
+            // These two are answered whatever the message's recipient, because the sender does not know an identity yet, or
+            // assigns one.
             PeerRequest::Describe => PeerReply::Node(self.describe()),
             PeerRequest::Join => self.join(message.cluster, message.to),
             _ if !addressed => PeerReply::Refused(format!(
@@ -86,6 +88,7 @@ impl Cluster {
         }
     }
 
+    /// Stores this identity in the data directory and adopts it. It is refused if the node has another one.
     fn become_node(&self, me: Identity) -> PeerReply {
         let mut reply = PeerReply::Done;
         self.identity.send_if_modified(|identity| {

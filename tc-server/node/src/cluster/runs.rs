@@ -18,6 +18,7 @@ const KEPT: usize = 100;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Stored {
+    /// Each run's random id with the applied log index at its start, oldest first.
     runs: Vec<(String, u64)>,
 }
 
@@ -27,7 +28,7 @@ pub(super) fn load(directory: &Path) -> Vec<(String, u64)> {
     toml::from_str::<Stored>(&text).unwrap_or_default().runs
 }
 
-/// Durably stores this run and its predecessors.
+/// Durably stores the run of `now` after its predecessors, which are in `now.former`.
 pub(super) fn store(directory: &Path, now: LogPosition) -> io::Result<()> {
     let mut runs = now.former;
     runs.push((now.run, now.since));
@@ -40,8 +41,8 @@ pub(super) fn store(directory: &Path, now: LogPosition) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Called when the node leads a larger cluster. That always happens before it is a single node again, because
-/// it must remove the others.
+/// Deletes the file. It is called when the node leads a larger cluster. That always happens before it is a single node again,
+/// because it must remove the others.
 pub(super) fn forget(directory: &Path) -> io::Result<()> {
     let file = directory.join(FILE);
     if !file.exists() {

@@ -8,7 +8,8 @@ use atone_tc_server_raft::state::State;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The state may refuse an xid whose time is further from the leader's clock, so its begin waits for the log.
+/// An xid contains the time of its begin. The state may refuse one whose time is further than this from the leader's clock, so
+/// such a begin is not answered before it is logged.
 pub(super) const MAX_SKEW_MS: u64 = 60_000;
 
 /// Who begins a transaction.
@@ -17,7 +18,7 @@ pub(super) struct Initiator {
     pub tenant: String,
     /// The only account that may commit it, or empty.
     pub creator: String,
-    /// The id of its owner, or empty.
+    /// The id of its owner, or empty. The owner is the process that will decide it.
     pub owner: String,
 }
 

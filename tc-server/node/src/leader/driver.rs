@@ -4,6 +4,9 @@
 //! *Effects* are what applied log entries have changed, such as decided transactions and freed locks. A *task* tells a proxy to
 //! run phase two of one branch, and a *job* is the leader's record of it (`memory::jobs`). The proxy's *report* gives the
 //! outcome, which then becomes a log entry.
+//!
+//! A *guard row* takes the place of a missing undo record, so that its branch can never commit. A *copy* is a server of a
+//! database that is not its primary, such as a replica. `Leader::with` locks the replicated state and the leader's memory.
 
 use super::{
     Leader,
@@ -81,6 +84,7 @@ impl Leader {
         }
     }
 
+    /// Proposes the reports that have arrived so far as one batch. If that fails, their tasks are queued again.
     async fn propose_waiting_reports(&self) {
         let (deferred, reports) = {
             let mut memory = self.memory();
@@ -90,7 +94,8 @@ impl Leader {
             return;
         }
         let (entries, keys): (Vec<_>, Vec<_>) = reports.into_iter().unzip();
-        // No caller waits for the deletion of undo records.
+
+        // No caller waits for the deletion of undo records, so a batch of only such reports need not be logged at once.
         let logged = match deferred {
             true => self.proposer.propose_deferred(gather(entries)).await,
             false => self.proposer.propose_all(gather(entries)).await,
@@ -173,7 +178,8 @@ impl Leader {
     /// Handles a report of a row-lock wait, and breaks any deadlock it completes.
     pub fn report_row_wait(&self, id: SessionId, stuck: RowLockWait) {
         self.with(|state, memory| {
-            // The connection ids of a copy mean other sessions on the primary.
+            // The connection ids of a copy mean other sessions on the primary. A report without blockers only ends a wait, so it
+            // is taken from any proxy.
             if (stuck.by.is_empty() || memory.proxies.is_at_primary(id, &stuck.resource))
                 && let Some(who) = memory.waiters.graph.report_row_wait(id, stuck)
             {
@@ -182,7 +188,7 @@ impl Leader {
         });
     }
 
-    /// Handles a report of a blocking connection's binding, and breaks any deadlock it completes.
+    /// Handles a report of the global transaction that a blocking connection works for, and breaks any deadlock it completes.
     pub fn report_binding(&self, id: SessionId, bound: Bound) {
         self.with(|state, memory| {
             if let Some(who) = memory.waiters.graph.bound(id, bound) {
@@ -211,6 +217,8 @@ impl Leader {
             memory.release(session, task);
             let Memory { inspections, proxies, .. } = &mut *memory;
             let is_primary = |resource: &str| proxies.is_primary(resource, primary);
+
+            // The outcome of an operator's inspection goes to its waiting caller. Only other tasks have a job.
             let Some(outcome) = inspections.answer(task, outcome, is_primary) else { return };
             let Some(key) = memory.jobs.find(task) else { return };
             if matches!(outcome, TaskOutcome::DoneBesideWrites(_)) {
@@ -226,7 +234,7 @@ impl Leader {
     }
 }
 
-/// Turns a task's outcome into the log entry to propose, or schedules a retry.
+/// Turns a task's outcome into the log entry to propose, or schedules a retry. `primary` is the server on which it ran.
 fn handle_outcome(
     state: &State,
     memory: &mut Memory,
@@ -238,7 +246,7 @@ fn handle_outcome(
     let Some(job) = memory.jobs.table.get(&key) else { return };
     let resource = job.target.resource.clone();
 
-    // Only the current primary's result counts.
+    // Only the current primary's result counts. A request for a retry has no result, so its server does not matter.
     let tried = matches!(outcome, TaskOutcome::Retry(_));
     if !tried && !memory.proxies.is_primary(&resource, primary) {
         tracing::warn!(%xid, %branch, resource, primary, "task {:?} ran on a former primary; retrying", job.kind);
@@ -259,6 +267,8 @@ fn handle_outcome(
             | TaskKind::RollBackXa,
             TaskOutcome::Done,
         ) => Entry::Done { xid, branches: vec![branch] },
+        // The undo has kept direct writes to other columns. The branch is logged as blocked, resolved and done at once, so that
+        // its timeline shows them.
         (TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep, TaskOutcome::DoneBesideWrites(rows)) => {
             tracing::warn!(%xid, %branch, resource, "a rollback has kept direct writes: {rows}");
             let reason = "only other columns were changed, and they keep their values".to_owned();
@@ -274,12 +284,15 @@ fn handle_outcome(
             tracing::warn!(%xid, %branch, resource, "rollback is blocked and needs an operator: {reason}");
             Entry::Blocked { xid, branch, reason }
         }
+        // A Resolve task finds out whether a branch has committed locally, for a waiting commit. A yes needs no log entry.
         (TaskKind::Resolve | TaskKind::ResolveXa, TaskOutcome::Committed) => {
             memory.proxies.record_commit(xid, branch, &resource, primary);
             memory.refresh(state, xid);
             memory.notify(xid);
             return;
         }
+        // The task has inserted the guard row, so the branch never commits. That rolls its transaction back, unless this is a
+        // saga that has reached a step without a compensation and can only go forward.
         (TaskKind::Resolve | TaskKind::ResolveXa, TaskOutcome::Guarded) if state.is_forward_only(xid) => {
             Entry::Failed { xid, branch }
         }
@@ -352,6 +365,7 @@ fn absorb(state: &State, memory: &mut Memory, effects: Effects) {
         let own = Refusal::Finished { status: tx.status(), reason: tx.reason().to_owned() };
         memory.waiters.decided(*xid, &own);
         if let Some(Decision::Rollback(_)) = &tx.decision {
+            // Those who wait for its locks hold row locks that its undo may need, so they fail.
             let rows = state.locks_of(*xid);
             let holds: Vec<LockRequest> =
                 rows.map(|row| LockRequest { lock: row.lock(), shared: row.shared }).collect();
@@ -359,6 +373,8 @@ fn absorb(state: &State, memory: &mut Memory, effects: Effects) {
             memory.checks.rolls_back(*xid, &holds);
         }
     }
+
+    // `moved` are the transactions in which a branch has changed, and `forgotten` those that are no longer retained in full.
     for xid in effects.decided.iter().chain(&effects.moved).chain(&effects.forgotten) {
         memory.refresh(state, *xid);
         memory.notify(*xid);

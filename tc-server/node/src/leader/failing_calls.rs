@@ -1,4 +1,7 @@
 //! The calls for saga steps and TCC branches that keep failing.
+//!
+//! The leader calls HTTP services, the *targets*, for such branches, and repeats a call until it succeeds. This list lets the
+//! health pages show a target that is down. A `Step` names one call of a transaction.
 
 use atone_protocol::{Xid, targets::Failure};
 use atone_tc_server_management::api::DeliveryProblem;
@@ -52,13 +55,15 @@ impl FailingCalls {
         targets.into_values().collect()
     }
 
+    /// Begins to track a call, for as long as the result is kept.
     pub(crate) fn track(&self, key: (Xid, Step)) -> TrackedCall<'_> {
         TrackedCall { calls: self, key, since: Instant::now() }
     }
 }
 
 impl TrackedCall<'_> {
-    /// Notes a failed attempt. The call is listed once it has failed often enough.
+    /// Notes a failed attempt. The call is listed once it has failed often enough, but not while the failure only says "in
+    /// progress" or "busy".
     pub(crate) fn record(&self, target: &str, failure: &Failure, attempts: u32) {
         if attempts >= FAILING_ATTEMPTS && failure.is_attempt() {
             self.calls.lock().insert(

@@ -5,6 +5,10 @@
 //!
 //! * It asks a *question*, and the leader answers with the position of the newest event.
 //! * It holds a *lease*. The leader then answers no Register until that proxy has acknowledged the new branch.
+//!
+//! A lease belongs to a `Subscription`, which names one stream of one proxy process. With `Delivery::Queued`, events travel over
+//! the network and may be late. With `Delivery::Direct`, the proxy is in this process and applies each event at once, so its
+//! lease needs neither acknowledgements nor a log entry.
 
 use super::memory::feed::{Delivery, Sources};
 use super::{Leader, SessionId, SharedSink};
@@ -42,12 +46,14 @@ impl Leader {
                 reservations: &memory.waiters.reservations,
             };
             memory.feed.subscribe(stream, subscription, feed, sink, delivery, &sources);
+
+            // A proxy gives up the leases of its earlier streams before it opens a new one.
             memory.view_leases.supersede(subscription, Instant::now());
         });
         self.acknowledged.send_replace(());
     }
 
-    /// A proxy's view has this event.
+    /// Notes that a proxy's view has all events up to this one, and wakes the Registers that wait for that.
     pub fn acknowledge(&self, stream: SessionId, position: Position) {
         if let Some(subscriber) = self.memory().feed.subscriber_mut(stream) {
             subscriber.acknowledge(position);
@@ -56,6 +62,8 @@ impl Leader {
     }
 
     /// Announces a branch that has just been registered over this stream. Returns when every view that counts as current has it.
+    ///
+    /// `session` is the database's id of the connection that has written the branch, or 0.
     pub(super) async fn announce_branch(
         &self,
         stream: SessionId,
@@ -73,6 +81,8 @@ impl Leader {
             memory.table_writers.proxy_registered(state, &memory.proxies, xid, branch);
             memory.view_leases.request_acknowledgements(&mut memory.feed, stream, resource, Instant::now())
         });
+
+        // Wait until each of the leases has acknowledged the branch, or has run out.
         if awaited.is_empty() {
             return;
         }
@@ -106,6 +116,7 @@ impl Leader {
 
     /// Answers a question by a linearizable read. A deposed leader would not know of its successor's Registers.
     async fn confirm_position(&self, stream: SessionId, resource: &str) -> Answer {
+        // After a database has lost commits, some undos are repeated there. Their keys are not known, so no view can show them.
         if let Err(refusal) = self.await_repairs(resource).await {
             return refusal;
         }
@@ -121,6 +132,7 @@ impl Leader {
         })
     }
 
+    /// Grants or renews a lease. The answer names the event that the view must have before the lease counts.
     async fn grant_view_lease(&self, stream: SessionId) -> Answer {
         #[cfg(feature = "planted-bugs")]
         if super::memory::planted::denies_leases() {
@@ -163,6 +175,7 @@ impl Leader {
         }
 
         self.with(|state, memory| {
+            // The lease may have run out, or its end may have been logged, during the wait for the log.
             let is_held = delivery == Delivery::Direct || memory.view_leases.is_held(holder, Instant::now());
             match memory.feed.subscriber(stream) {
                 Some(subscriber) if is_held && is_logged(state) => Answer::Newest(subscriber.newest()),

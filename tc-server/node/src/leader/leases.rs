@@ -5,6 +5,10 @@
 //!
 //! A table is *enlisted* before global transactions lock rows in it. Each database has a *set* of those tables, whose *version*
 //! grows when one is added. A *holder* is a proxy with a lease on a set.
+//!
+//! A new table is *pending* with the version that has added it. A holder acknowledges it in a renewal: it has seen that version,
+//! and no longer runs an unchecked write on the table. The log has the sets and the ids of their holders, as `Enlistment`. The
+//! expiry times are only here.
 
 use atone_protocol::enlistment::LEASE;
 use atone_tc_server_raft::state::{Enlistment, EnlistmentChange, State};
@@ -42,6 +46,7 @@ impl Holder {
         Self { expires: Some(Instant::now() + LEASE + MARGIN), seen, busy }
     }
 
+    /// Whether this holder no longer keeps the table `name`, which is pending since `version`, from being locked.
     fn has_acknowledged(&self, name: &String, version: u64) -> bool {
         self.expires.is_none() || self.seen >= version && !self.busy.contains(name)
     }
@@ -52,13 +57,13 @@ impl Leases {
         self.holders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A table has been added to a set.
+    /// Call it when a table has been added to a set. It wakes the holders' waiting renewals, and the sweep.
     pub(crate) fn announce(&self) {
         self.changed.send_replace(());
         self.sweep.notify_one();
     }
 
-    /// Changes to the sets have been logged.
+    /// Call it when changes to the sets have been logged. It wakes those who wait for such a change.
     pub(crate) fn logged(&self) {
         self.changed.send_replace(());
     }
@@ -95,13 +100,15 @@ impl Leases {
         });
     }
 
-    /// The ends of leases and the acknowledgements that are due.
+    /// The changes to log for one resource: the ends of leases that have run out, and the pending tables that every holder has
+    /// acknowledged.
     pub(crate) fn due(&self, resource: &str, set: &Enlistment) -> Vec<EnlistmentChange> {
         let mut holders = self.holders();
         let mut changes = Vec::new();
         let now = Instant::now();
         for id in &set.holders {
-            // An earlier leader may just have renewed this lease.
+            // The log has holders that this leader has not heard from. An earlier leader may just have renewed their leases, so
+            // each counts as renewed now, with no version seen.
             let unheard = || Holder::renewed(0, Vec::new());
             let holder = holders.entry((resource.to_owned(), *id)).or_insert_with(unheard);
             holder.expires.take_if(|expires| *expires <= now);

@@ -19,6 +19,7 @@ impl Leader {
     /// Handles a proxy's reply to a ping.
     pub fn report_pong(&self, stream: SessionId, mut pong: Pong) {
         if let Some(session) = self.memory().proxies.sessions.get_mut(&stream) {
+            // `unreached` are the databases that the proxy cannot reach. Names that it does not serve are dropped.
             pong.unreached.retain(|name| session.resources.contains_key(name));
             session.health.pong(pong, Instant::now());
         }
@@ -37,7 +38,8 @@ impl Leader {
         tokio::join!(self.watch_proxies(), self.watch_owners());
     }
 
-    /// Pings the proxies, chooses each database's maintainer, and takes tasks away from unhealthy proxies.
+    /// Pings the proxies, chooses each database's maintainer, and takes tasks away from unhealthy proxies. A maintainer is the
+    /// proxy that does a database's background work for all.
     async fn watch_proxies(&self) {
         const CHECKS_PER_SECOND: u128 = 1_000 / PING_INTERVAL.as_millis();
         for round in 0.. {

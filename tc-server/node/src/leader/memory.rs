@@ -1,4 +1,8 @@
 //! The parts of the leader's memory, behind one lock. Each part has its own file.
+//!
+//! This file has the steps that involve several parts, and lets the lock queues read the global locks of the replicated `State`.
+//! A *task* tells a proxy to run phase two of one branch, and a *job* is the leader's record of it. A `SessionId` names a proxy's
+//! stream, and not a client's session. A *fence key* stands for a whole table, or for the whole resource if its table is `FENCE`.
 
 pub(super) mod changes;
 pub(super) mod feed;
@@ -60,15 +64,19 @@ pub(super) struct Memory {
     pub readers: Readers,
     /// The columns that each branch has changed.
     pub changes: Changes,
+    /// What each undecided XA branch has written.
     pub xa_writes: xa_writes::XaWrites,
     pub table_claims: table_claims::TableClaims,
     pub table_writers: table_writers::TableWriters,
     /// The streams of lock events to the proxies.
     pub feed: Feed,
+    /// The proxies' leases on their copies of the global locks. A Register waits for the holders' acknowledgements.
     pub view_leases: ViewLeases,
     /// The tasks of phase two.
     pub jobs: Jobs,
+    /// Operators' requests for the rows of a branch, which wait for a proxy's reply.
     pub inspections: Inspections,
+    /// This and the next two fields have operators' other requests that wait for the proxies' replies.
     pub session_requests: Replies<Vec<SessionInfo>>,
     pub coverage_requests: Replies<Vec<CoverageEntry>>,
     pub outbox_requests: Replies<OutboxList>,
@@ -86,6 +94,7 @@ pub(super) struct Memory {
 
 impl LockTable for State {
     fn holders_in(&self, Lock { resource, key }: &Lock) -> Vec<(Xid, TxStatus, Lock)> {
+        // For the whole resource, look through the transactions. For one table, look through its locks.
         if key.table() == FENCE {
             let first = |(xid, tx): (Xid, &Transaction)| {
                 let branches = tx.branches.values().filter(|branch| branch.resource == **resource);
@@ -180,6 +189,8 @@ impl Memory {
             }
             None => BTreeMap::new(),
         };
+
+        // The proxy that has registered a branch is the first choice for its task. That is of no use once no task can follow.
         if tasks.is_empty() && tx.is_none_or(|tx| tx.decision.is_some()) {
             self.proxies.forget_registrants(xid);
         }
@@ -209,7 +220,7 @@ impl Memory {
         }
     }
 
-    /// Tells the proxies which tables DDL has closed, where that may have changed.
+    /// Tells the proxies which tables DDL has closed to new global transactions, where that may have changed.
     pub(crate) fn announce_ddl(&mut self) {
         for (resource, tables) in self.waiters.reservations.take_ddl_changes() {
             for session in
@@ -245,10 +256,14 @@ impl Memory {
         undo_key: Option<UndoKey>,
         now: Instant,
     ) -> bool {
-        // A signed branch without its key has just finished, and its job is about to be removed.
+        // The task of a signed branch carries the key that verifies its undo record. If the state no longer has that key, the
+        // branch has just finished, and its job is about to be removed.
         let Some(job) = self.jobs.table.get(&key).filter(|_| target.signed == undo_key.is_some()) else {
             return false;
         };
+
+        // A first attempt prefers the proxy that has registered the branch. A retry moves on from the proxy that had the last
+        // one.
         let preference = job.last.map_or_else(|| self.proxies.first_choice(key), Preference::After);
         let Some(chosen) = self.proxies.choose(target, job.kind, preference) else { return false };
         let Some(session) = self.proxies.sessions.get_mut(&chosen) else { return false };

@@ -10,6 +10,7 @@ use super::{
 use atone_tc_server_raft::state::{Lock, Millis, Totals};
 use std::collections::{BTreeMap, VecDeque};
 
+/// One sample is taken each second, so this is five minutes.
 const MAX_SAMPLES: usize = 300;
 /// Waits are counted in two periods of this length: the current one and the one before.
 const HOT_PERIOD_MS: u64 = 30_000;
@@ -55,11 +56,13 @@ pub(super) struct CurrentWait {
 #[derive(Default)]
 pub(super) struct Observations {
     pub origins: Origins,
+    /// The id of the last wait.
     next: u64,
     waits: BTreeMap<u64, CurrentWait>,
     ended_waits: u64,
     /// The waits for each key in the current period, and in the one before.
     hot: [BTreeMap<Lock, Contention>; 2],
+    /// The start of the current period.
     hot_since: Millis,
     samples: VecDeque<Sample>,
 }
@@ -87,6 +90,7 @@ impl Observations {
         self.next
     }
 
+    /// Ends a wait, and adds it to its transaction's history and to its key's counts.
     pub(crate) fn end_wait(&mut self, id: u64, now: Millis) {
         let Some(CurrentWait { waiter, want: LockRequest { lock, .. }, since, .. }) = self.waits.remove(&id)
         else {

@@ -2,6 +2,8 @@
 //!
 //! This is kept in the leader's memory, so that it costs a commit no log write. The origins of a transaction that
 //! is blocked or slow are copied to the log afterwards, because an operator may need them after a failover.
+//!
+//! An `Origin` describes one session: its account, client, proxy and first statements.
 
 use atone_protocol::activity::Origin;
 use atone_protocol::targets::Operation;
@@ -104,7 +106,8 @@ impl Origins {
         self.records.get(&xid).unwrap_or(&NONE)
     }
 
-    /// The record to add `bytes` of text to.
+    /// The record of a transaction, which is created if necessary. It is charged for one more entry with `bytes` of text. The
+    /// oldest records are dropped first if the memory is used up.
     pub(super) fn grow(&mut self, xid: Xid, bytes: usize) -> &mut Record {
         while self.bytes > MAX_BYTES
             && let Some((_, oldest)) = self.records.pop_first()

@@ -4,6 +4,10 @@
 //! in which all proxies probe again (`proxies::succession`). It then sends each proxy a *verdict*: whether its server is the
 //! primary. A new primary's *contents* are the undo records and progress that it has kept, which show what a failover has lost.
 //! The *progress* is a time that proxies write into `atone.progress`. If it goes back, the database has been restored.
+//!
+//! `Succession` is the leader's record of one database. Its `primary` is what the leader has decided, `logged` is what the log
+//! has, and `views` has the server that each proxy has found. A *copy* is another server with the same data, such as a replica or
+//! a restored backup.
 
 use super::proxies::progress::RestoreCheck;
 use super::proxies::succession::{ROUND, Succession};
@@ -26,8 +30,12 @@ const ROUND_WAIT: Duration = ROUND.saturating_add(Duration::from_secs(1));
 fn changes_to_log(state: &State, database: &mut Succession) -> Vec<Entry> {
     let mut entries = Vec::new();
     let old = &database.logged.server;
+
+    // The primary has changed. Nothing is logged until a proxy has read the successor's contents.
     if !old.is_empty() && *old != database.primary.server {
         let Some(kept) = database.contents() else { return entries };
+
+        // A former primary that has come back without its successor's commits is refused, unless an operator has chosen it.
         if kept.server != database.chosen && state.is_stale_primary(database.lineage, kept) {
             database.refuse_successor();
         } else {
@@ -36,6 +44,7 @@ fn changes_to_log(state: &State, database: &mut Succession) -> Vec<Entry> {
     } else if database.progress.check == RestoreCheck::AwaitsContents
         && let Some(kept) = database.contents()
     {
+        // The server is the same, but its progress has gone back.
         entries.push(Entry::Restore(database.lineage, kept.clone()));
     }
     if !entries.is_empty() {
@@ -128,6 +137,8 @@ impl Leader {
                 }
                 let has_lost =
                     |resource: &str| state.open_losses().any(|(_, loss)| loss.resource == resource);
+
+                // A verdict must not get ahead of the log, so none is sent while a change of a primary is still to be logged.
                 let only_progress = entries.iter().all(|entry| matches!(entry, Entry::Progress { .. }));
                 if only_progress && memory.proxies.send_verdicts(has_lost) {
                     memory.notify_all();
@@ -169,6 +180,9 @@ impl Leader {
         let decided = self.await_round(|| {
             let memory = self.memory();
             let database = memory.proxies.databases.get(resource);
+
+            // The usual case: no round is running, and the proxy is at the primary. Otherwise its standing decides, and `None`
+            // waits for the round.
             let Some(database) = database.filter(|db| !db.is_settled() || !db.admits(id)) else {
                 return Some(Ok(()));
             };

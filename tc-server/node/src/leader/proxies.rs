@@ -2,6 +2,10 @@
 //!
 //! A *session* here is one proxy's stream, not a client's connection. A *task* is one step of phase two. A *lineage* is the id
 //! that a database keeps across failovers. A *round* is one decision about a database's primary (`succession`).
+//!
+//! A proxy is *at the primary* if its address for a database leads to that server, and only then gets the database's tasks. A
+//! *verdict* tells it whether that is so. `Fitness` orders the proxies from healthy to unusable, so the lesser value is the
+//! healthier.
 
 pub(super) mod health;
 mod maintainers;
@@ -132,6 +136,7 @@ impl Session {
 
 #[derive(Default)]
 pub(super) struct Proxies {
+    /// The id of the next stream.
     next: u64,
     pub sessions: BTreeMap<SessionId, Session>,
     /// The health of proxies that have disconnected, which they get back when they return.
@@ -175,6 +180,8 @@ impl Proxies {
 
     /// Adds a proxy. Fails, with advice for the operator, if a connected proxy serves a different database
     /// under the same name.
+    ///
+    /// `topology` has the logged primaries, and `run` is the random id of this period of leadership.
     pub(crate) fn connect(
         &mut self,
         ProxyIdentity { name, tenant, version }: ProxyIdentity,
@@ -194,6 +201,9 @@ impl Proxies {
             let name = resource.name.clone();
             let lineage = resource.lineage;
             let (address, settings) = (resource.address.clone(), resource.settings.clone());
+
+            // What is known under this name is kept only if it is the same database. A new record starts its round numbers far
+            // from those of other leaders and earlier streams.
             let known = self.databases.remove(&name).filter(|known| known.lineage == lineage);
             let mut database = known.unwrap_or_else(|| {
                 let logged = topology.primaries.get(&(name.clone(), lineage)).cloned();
@@ -336,6 +346,7 @@ impl Proxies {
 
     /// This stream has registered a branch of an undecided transaction.
     pub(crate) fn record_registrant(&mut self, stream: SessionId, xid: Xid, branch: BranchId) {
+        // With a single proxy there is no choice to make.
         if self.sessions.len() > 1 {
             self.registrants.entry(xid).or_default().insert(branch, stream);
         }
@@ -362,7 +373,8 @@ impl Proxies {
         able.filter(move |(_, session)| Some(session.health.fitness(&target.resource)) == best)
     }
 
-    /// Whether a task that this proxy runs should go to a healthier one.
+    /// Whether a task that this proxy runs should go to another one: this one is slow or unusable, and a healthier one can run
+    /// it.
     pub(crate) fn should_give_up(&self, id: SessionId, target: &TaskTarget) -> bool {
         let fitness = |session: &Session| session.health.fitness(&target.resource);
         let Some(own) = self.sessions.get(&id).map(fitness) else { return false };
@@ -384,6 +396,8 @@ impl Proxies {
             .filter(|(_, session)| session.outstanding.has_room_for(kind) && !session.outbox.is_closed())
             .filter(|(_, session)| kind != TaskKind::Operate || session.version >= resolutions::SINCE_VERSION)
             .min_by_key(|(id, session)| {
+                // The least key wins, and `false` comes before `true`. Among equally busy proxies, a retry goes to the next id
+                // after `last`, and wraps around.
                 let load = session.outstanding.len();
                 match preference {
                     Preference::None => (false, load, false),
@@ -394,7 +408,7 @@ impl Proxies {
             .map(|(id, _)| *id)
     }
 
-    /// Whether a connected proxy serves the branch's database.
+    /// Whether a connected proxy serves the branch's database, for its tenant, and is at the primary.
     pub(crate) fn reach(&self, target: &TaskTarget) -> bool {
         self.sessions
             .iter()
@@ -407,6 +421,9 @@ impl Proxies {
             return None;
         }
         let TaskTarget { resource, lineage, tenant, .. } = target;
+
+        // Find the cause. The proxies may be at another server than the primary, be of another tenant, be missing, or serve
+        // another database under this name.
         if let Some((id, _)) = self.sessions.iter().find(|(_, session)| session.serves(target)) {
             let database = self.databases.get(resource)?;
             return Some(format!(

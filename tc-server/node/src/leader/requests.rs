@@ -3,6 +3,9 @@
 //! This file dispatches them, and handles the two that wait for global locks. A *Register* takes the locks of a branch before its
 //! local commit. A *check* takes none, and only waits until its keys are free. A *fence* is a shared lock on a whole table or
 //! resource, which keeps other transactions from locking rows there.
+//!
+//! `Leader::with` locks the replicated state and the leader's memory. `linearize` confirms that this node still leads, so that a
+//! read of the state after it is current. A transaction is *rollback-only* if it is undecided, but can no longer commit.
 
 pub(super) mod begin;
 pub(super) mod callbacks;
@@ -179,7 +182,8 @@ impl Leader {
                 failpoint::reach("tc.after_register").await;
                 answer
             }
-            // It could not be queued.
+            // `start_request` queues a stream's reservations. One that gets here could not be queued, and is granted, because a
+            // reservation only avoids errors.
             Request::Reserve(_) => Answer::Reserved { waited: false },
             Request::Check(check) => self.check(check).await,
             Request::CheckRead(check) => self.check_read(check).await,
@@ -212,6 +216,7 @@ impl Leader {
             Request::Commit { xid, by, .. } => self.commit(xid, &by).await,
             Request::Rollback { xid, reason, by, wait } => self.rollback(xid, reason, &by, wait).await,
             Request::Target(request) => self.answer_target("", request).await,
+            // For a join, "active" is only advice, since the Register decides. So it needs no linearizable read.
             Request::StatusForJoin { xid } => match self.known_status(xid) {
                 Some((TxStatus::Active, reason)) => Answer::Status(TxStatus::Active, reason),
                 Some(_) | None => self.status_of(xid).await,
@@ -225,7 +230,8 @@ impl Leader {
         self.proposer.propose(entry).await.map_or_else(unavailable, plain)
     }
 
-    /// The status of a transaction as this node knows it, which a later leader may have changed.
+    /// The status of a transaction and the reason for its rollback, as this node knows them. A later leader may have changed
+    /// them. A begin that is accepted but not logged yet counts as active.
     fn known_status(&self, xid: Xid) -> Option<(TxStatus, String)> {
         let accepted = || self.accepted.tenant_of(xid).map(|_| (TxStatus::Active, String::new()));
         self.node.read(|state| state.status(xid).or_else(accepted))
@@ -273,12 +279,16 @@ impl Leader {
             return Answer::Refused(Refusal::Invalid(why));
         }
         let deadline = Instant::now() + wait.min(MAX_WAIT_WITH_ROW_LOCKS);
+
+        // Keep Seata's clients out of the branch's tables until its locks are in the state.
         let _claim = match self.claim_tables_for_proxy(xid, &resource, &keys, &shared, deadline).await {
             Ok(claim) => claim,
             Err(refusal) => return Answer::Refused(refusal),
         };
         let connection = Connection::new(&*resource, session);
         let wants = || wants(resource.as_str().into(), &keys, &shared).collect();
+
+        // Build the log entry. Its kind depends on whether the branch has a signed undo record, and a known lineage.
         let at = (resource.clone(), keys.clone(), shared.clone());
         let entry = match (undo_key, lineage, at) {
             (Some(undo_key), _, (resource, keys, shared)) => {
@@ -294,7 +304,9 @@ impl Leader {
 
         // Propose it at once, unless that would overtake a waiter. A conflict with an active holder sends it to the queue.
         let queued = self.memory().waiters.len() > 0;
-        // The renewal of a fence must not queue behind the requests that the fence blocks.
+
+        // The renewal of a fence, which is a request for it without a wait, must not queue behind the requests that the fence
+        // blocks.
         let renews = wait.is_zero() && shared.first().is_some_and(LockKey::is_fence);
         let behind = (queued && !renews).then(wants).filter(|wants: &Vec<LockRequest>| {
             self.with(|state, memory| memory.waiters.must_queue(xid, wants, state))
@@ -308,6 +320,7 @@ impl Leader {
                     wants()
                 }
                 answer => {
+                    // New exclusive locks can add edges to the wait-for graph.
                     if queued && !keys.is_empty() {
                         self.with(|state, memory| memory.waiters.granted(xid, state));
                     }
@@ -316,6 +329,7 @@ impl Leader {
             },
         };
         loop {
+            // A fence may refuse the entry although none of its keys is held. The request then waits for that fence too.
             let answer = self.wait_for_locks(xid, &wants, connection.clone(), &entry, deadline).await;
             let Some(key) = new_fence(&answer, &wants) else { return answer };
             // Queue as if for an exclusive lock on the fence's key, so that later fences queue behind this
@@ -375,6 +389,7 @@ impl Leader {
                 Ok(Some(refusal)) => return Answer::Refused(refusal),
                 Ok(None) => {}
                 Err(_) => {
+                    // The time is up. If nothing is in the way at this moment, it gets one last attempt.
                     let obstacle = self
                         .with(|state, memory| memory.waiters.obstacle(xid, wants, ticket.place.id, state));
                     return match obstacle {
@@ -401,6 +416,8 @@ impl Leader {
         }
         let deadline = Instant::now() + check.wait.min(MAX_WAIT_WITH_ROW_LOCKS);
         let connection = Connection::new(&*check.resource, check.session);
+
+        // A check can name whole tables, or with `everything` the whole resource. `more` says that it covers more than one key.
         let tables = check.everything || !check.tables.is_empty() || !check.referred.is_empty();
         let more = tables || count > 1;
         loop {
@@ -428,6 +445,9 @@ impl Leader {
                     return Err(Box::new(Refusal::Finished { status, reason }));
                 }
                 let waiting = memory.checks.join(want, check.xid, more, state)?;
+
+                // In the wait-for graph, the check of a global transaction is a locking read. A local transaction has only row
+                // locks, so it can be in a cycle only if some statement waits in a database.
                 if let Some(xid) = check.xid {
                     let want = &waiting.want;
                     let reading = WaitingRead {
@@ -469,7 +489,8 @@ impl Leader {
                 standing.waiting.want.clone(),
                 None,
             );
-            // Otherwise the key is free or the time is up. Check once more.
+
+            // A refusal ends the wait. Otherwise the key is free or the time is up, and the loop checks once more.
             if let Ok(Some(refusal)) =
                 tokio::time::timeout_at(deadline, standing.waiting.wakeup.woken()).await
             {
@@ -503,6 +524,9 @@ pub(super) fn wants<'k>(
 pub(super) fn obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
     let first = first_obstacle(state, check)?;
     let is_undone = |xid: Xid| state.transaction(xid).is_some_and(|tx| tx.status() != TxStatus::Active);
+
+    // The first conflict will do if its holder is rolling back, or if no transaction is. Otherwise search the keys, and then the
+    // tables, for a holder that is.
     if is_undone(first.1) || !state.unfinished().any(|(xid, _)| is_undone(xid)) {
         return Some(first);
     }
@@ -533,7 +557,8 @@ pub(super) fn obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid
     by_key.or_else(by_table).or(Some(first))
 }
 
-/// The first conflicting key and its holder.
+/// The first conflicting key and its holder. It looks at the check's keys, then at its whole tables, and last at the `referred`
+/// tables. Those hold the parents of the caller's rows, and only an exclusive lock on a parent's existence conflicts there.
 fn first_obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
     let conflicting = |key: &LockKey, shared| {
         state.locks().hold(&check.resource, key)?.conflicting(check.xid, shared).next()

@@ -85,11 +85,13 @@ impl SeataTable {
             }
         }
 
+        // Compare the schema. It comes from the table's name if that has one, and otherwise from the URL. On MySQL the URL's
+        // database is the schema.
         if let Some((qualifier, _)) = self.table.rsplit_once('.') {
             return is_same(qualifier, schema);
         }
         if url.is_postgres {
-            // Seata replaces the commas of the list.
+            // Seata replaces the commas of the list with `!`.
             return url.schemas.is_none_or(|list| list.split([',', '!']).any(|own| is_same(own, schema)));
         }
         url.database.is_none_or(|own| is_same(own, schema))

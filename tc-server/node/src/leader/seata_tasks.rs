@@ -13,6 +13,7 @@ pub struct SeataTask {
     pub tenant: String,
     pub resource: String,
     pub branch: SeataBranch,
+    /// Whether the client commits the branch. Otherwise it rolls it back.
     pub commit: bool,
 }
 

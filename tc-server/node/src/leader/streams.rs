@@ -1,4 +1,8 @@
 //! The part of a request that depends on the stream it came on: its proxy's open branches and reservations, and its proxy's server.
+//!
+//! An *open branch* is a local transaction that has written under an xid and has not ended. A *reservation* is a session's place
+//! in the queue for global locks. A *view* is a proxy's copy of those locks, which the *feed* of events updates. A *fence* is a
+//! lock on a whole table, as for DDL. A database is being *repaired* while undos that it has lost in a failover are repeated.
 
 use super::{Leader, SessionId};
 use atone_protocol::messages::{Answer, Request};
@@ -74,7 +78,8 @@ impl Leader {
             return self.answer_feed(stream, request).await;
         }
 
-        // A branch may register only on the primary, and nothing is checked or registered while its database is being repaired.
+        // A branch may register only on the primary, and nothing is checked or registered while its database is being repaired. A
+        // fence need not wait for the check of a restore, because that check waits for the restore's DDL.
         let fed = fed_branch(&request);
         let branch = registration(&request);
         let is_fence =
@@ -94,7 +99,9 @@ impl Leader {
         {
             return refusal;
         }
-        // A commit may see the branch before this request has its answer.
+
+        // Note that a live session is committing the branch. This comes first, because a global commit may see the branch before
+        // this request has its answer.
         let committing = phase_one_of(&request).filter(|(xid, _)| !self.is_foreign(&tenant, Some(*xid)));
         committing.into_iter().for_each(|branch| self.memory().proxies.begin_phase_one(stream, branch));
         let answer = self.answer_for(&tenant, request).await;

@@ -35,6 +35,8 @@ pub(super) async fn refuse(socket: &mut TcpStream, audience: Audience, why: &str
 
 /// HTTP/2: an empty SETTINGS, and GOAWAY with INADEQUATE_SECURITY and a reason (RFC 9113, 6.5 and 6.8).
 fn go_away(why: &str) -> Vec<u8> {
+    // A frame begins with its length (3 bytes), type (1), flags (1) and stream (4). SETTINGS has the type 4, and GOAWAY the type
+    // 7. The payload of GOAWAY is the last stream (4), the error code 0xc (4), and the reason.
     let length = u32::try_from(8 + why.len()).unwrap_or_default().to_be_bytes();
     let mut frames = vec![0, 0, 0, 4, 0, 0, 0, 0, 0];
     frames.extend(&length[1..]);

@@ -21,7 +21,8 @@ const MAX_RESOURCE_ID: usize = 4_096;
 /// A request to a client, and where to send its branch status.
 pub(crate) type Outgoing = (Command, Option<oneshot::Sender<u8>>);
 
-/// Which clients may finish a branch, from the closest to the one that registered it.
+/// Which clients may finish a branch, by how close they are to the one that has registered it. The closest come first: the same
+/// connection, the same application on the same host, the same application, and any client of the resource.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Reach {
     Connection,
@@ -39,6 +40,7 @@ pub(crate) struct Client {
     address: SocketAddr,
     version: String,
     group: String,
+    /// `tm` for a transaction manager, which begins and decides, or `rm` for a resource manager, which runs branches.
     role: &'static str,
     /// Its resource ids by name. Phase two must repeat the id, which may hold a password, and so stays here.
     resources: Mutex<BTreeMap<String, String>>,
@@ -92,6 +94,7 @@ impl Client {
         Ok(name)
     }
 
+    /// Whether this client is within `reach` of `first`, which has registered the branch.
     fn is_within(&self, reach: Reach, first: &SeataClient) -> bool {
         let own = &self.identity;
         match reach {
@@ -105,6 +108,7 @@ impl Client {
     /// Sends phase two of a branch to this client, and waits for its branch status. `resource` is the client's own id of the
     /// resource.
     async fn finish(&self, task: &SeataTask, resource: String) -> SeataOutcome {
+        // The numbers are those of Seata's `BranchType`.
         let mode = match task.branch.mode {
             SeataMode::At => 0,
             SeataMode::Tcc => 1,

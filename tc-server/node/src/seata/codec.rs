@@ -114,6 +114,7 @@ pub(crate) enum Response {
     Status(u16, u8, Option<Failure>),
     Registered(Result<u64, Failure>),
     Reported(Result<(), Failure>),
+    /// The answer to a lock query: whether no other transaction holds the keys.
     Free(Result<bool, Failure>),
 }
 
@@ -212,6 +213,8 @@ impl FrameReader<'_> {
                 let (_length, count) = (self.u32()?, self.u16()?);
                 let requests = (0..count).map(|_| self.u16().and_then(|kind| self.request(kind)));
                 let requests = requests.collect::<Decoded<_>>()?;
+
+                // Some clients append an id for each request.
                 let ids = if self.0.is_empty() { 0 } else { count };
                 Message::Merged(requests, (0..ids).map(|_| self.u32()).collect::<Decoded<_>>()?)
             }
@@ -252,11 +255,14 @@ impl FrameReader<'_> {
         })
     }
 
+    /// Reads a client's response to phase two.
     fn branch_status(&mut self) -> Decoded<Message> {
         let kind = self.u16()?;
         if !matches!(kind.wrapping_sub(1), kind::COMMIT_BRANCH | kind::ROLL_BACK_BRANCH) {
             return Err(DecodeError::Type(kind));
         }
+
+        // The result 0 is a failure, and is followed by its message.
         if self.u8()? == 0 {
             self.text()?;
         }
@@ -293,6 +299,7 @@ impl Writer {
     }
 
     fn frame(&mut self, kind: u8, id: u32, body: impl FnOnce(&mut Self) -> &mut Self) {
+        // The frame's length includes the magic number and its own four bytes.
         self.put(&MAGIC).sized(MAGIC.len() + 4, |out| {
             body(out.u16(HEAD as u16).put(&[kind, DEFAULT_CODEC, 0]).put(&id.to_be_bytes()))
         });

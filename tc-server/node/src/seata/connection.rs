@@ -1,4 +1,7 @@
 //! One client's connection. Requests run concurrently in both directions, and are matched by id.
+//!
+//! The client begins with a *hello*, which registers it. It then sends requests, perhaps several *merged* into one frame. The
+//! coordinator sends it *tasks*, each of which is phase two of one branch, through the `outbox`.
 
 use super::clients::{Client, Outgoing};
 use super::codec::{self, DecodeError, Frame, Hello, MAX_FRAME, Message, Request, Response, Writer, kind};
@@ -33,7 +36,7 @@ const BUFFER: usize = 16 << 10;
 enum Envelope {
     Single(u32),
     Merged(u32),
-    /// With the request's own id.
+    /// One request of a merged frame, which is answered by itself. The second number is the request's own id.
     Part(u32, u32),
 }
 
@@ -116,6 +119,8 @@ impl Connection<'_> {
                     let Ok(1..) = read else { return Ok(()) };
                     let count = self.receive(&input)?;
                     consume(&mut input, count);
+
+                    // Only whole frames of a registered client count as a sign of life.
                     if count > 0 && self.client.is_some() {
                         silence.as_mut().reset(Instant::now() + MAX_SILENCE);
                     }
@@ -197,6 +202,8 @@ impl Connection<'_> {
         };
         let cost = bytes + requests.len() * REQUEST_COST;
         self.backlog += cost;
+
+        // Reading pauses at `MAX_BACKLOG`, but the frames that were already read can exceed it.
         if self.backlog > 4 * MAX_BACKLOG {
             return Err("it sent too many requests at once".to_owned());
         }

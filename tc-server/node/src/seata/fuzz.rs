@@ -4,6 +4,7 @@
 
 use super::codec::{MAX_FRAME, Message, decode};
 
+/// Puts a valid head before this body, with the default codec and the id 7. `kind` is 0 for a request, and 1 for a response.
 fn framed(kind: u8, body: &[u8]) -> Vec<u8> {
     [&[0xda, 0xda, 1][..], &(16 + body.len() as u32).to_be_bytes(), &[0, 16, kind, 1, 0, 0, 0, 0, 7], body]
         .concat()

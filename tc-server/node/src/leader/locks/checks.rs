@@ -4,6 +4,9 @@
 //! key is released or its holder starts to roll back. A check of several keys is also woken by any other
 //! rollback, because that undo may need the caller's row locks. Those row locks are also why checks appear in
 //! the wait-for graph.
+//!
+//! A *check* asks whether any other transaction holds a global lock on some keys. Its session already holds their row locks in
+//! the database. `Held` gives read access to the global locks, and a `Wakeup` wakes or fails one waiter.
 
 use super::{
     wait::{Held, LockRequest, Wakeup, conflict},
@@ -17,7 +20,9 @@ use std::sync::Arc;
 /// All waiting checks.
 #[derive(Debug, Default)]
 pub(in crate::leader) struct Checks {
+    /// The id of the next check.
     next: u64,
+    /// The checks by the key that they wait for, and then by id.
     by_lock: BTreeMap<Lock, BTreeMap<u64, Arc<Wakeup>>>,
     /// The checks that cover more than the key they wait for.
     of_more: BTreeMap<u64, Arc<Wakeup>>,
@@ -56,11 +61,15 @@ impl Checks {
     ) -> Result<Waiting, Box<Refusal>> {
         let wakeup = Arc::new(Wakeup::default());
         let others = held.others(&want, xid);
+
+        // The check also fails with its conflict if there is no room for another waiter.
         let doomed =
             others.iter().find(|(_, status)| *status != TxStatus::Active || self.count >= MAX_WAITERS);
         if let Some((who, status)) = doomed {
             return Err(Box::new(conflict(&want.lock, *who, *status)));
         }
+
+        // The key has been released meanwhile, so the caller tries again at once.
         if others.is_empty() {
             wakeup.wake();
         }
@@ -88,7 +97,8 @@ impl Checks {
         self.by_lock.get(lock).into_iter().flat_map(BTreeMap::values).for_each(|wakeup| wakeup.wake());
     }
 
-    /// Fails the checks that wait for these locks, whose holder is rolling back.
+    /// Fails the checks that wait for these locks, whose holder `xid` is rolling back. Every check of several keys is woken,
+    /// because one of its other keys may be among them.
     pub(crate) fn rolls_back(&self, xid: Xid, holds: &[LockRequest]) {
         for LockRequest { lock, .. } in holds {
             for wakeup in self.by_lock.get(lock).into_iter().flat_map(BTreeMap::values) {

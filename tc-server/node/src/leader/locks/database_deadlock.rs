@@ -3,6 +3,10 @@
 //!
 //! For example, transaction A waits for a row lock of B in MySQL, and B waits for one of A in PostgreSQL. Neither database sees
 //! the cycle. A connection is *bound* to the global transaction that its session works for.
+//!
+//! `Graph` is the wait-for graph of `deadlock.rs`. Its nodes are *parties*: a global transaction with all its connections, or a
+//! connection outside any. A cycle is a list of parties in which each waits for the next, and the last for the first. To wait
+//! *here* is to wait at the leader, for a global lock.
 
 use super::{
     deadlock::Graph,
@@ -31,6 +35,7 @@ pub(in crate::leader) struct ProxyQueries {
 }
 
 impl ProxyQueries {
+    /// The global transaction that a proxy has reported for this connection.
     pub(crate) fn bound(&self, connection: &Connection) -> Option<Xid> {
         self.bound.get(connection).map(|(xid, _)| *xid)
     }
@@ -77,8 +82,10 @@ impl Graph {
                 self.queries.bound.insert(connection, (xid, reporter));
                 Some(Party::Global(xid))
             }
+            // Nobody waits for the connection any more.
             Some(_) => None,
             None => {
+                // The connection has left its transaction. Only the proxy that has reported the binding can withdraw it.
                 let known = self.queries.bound.get(&connection);
                 if known.is_some_and(|(_, proxy)| *proxy == reporter) {
                     self.queries.bound.remove(&connection);
@@ -88,8 +95,8 @@ impl Graph {
         }
     }
 
-    /// Interrupts the statement with which `xid` waits for the next member of the cycle. Returns false if
-    /// there is none.
+    /// Interrupts the statement with which `xid`, the first member of the cycle, waits for the next. Returns false if there is
+    /// none.
     pub(in crate::leader) fn interrupt(&mut self, xid: Xid, cycle: &[Party]) -> bool {
         let found =
             self.row_waits_of(xid).find_map(|(first, reporter)| Some((self.chain(first, cycle)?, reporter)));
@@ -104,15 +111,20 @@ impl Graph {
         true
     }
 
-    /// Follows the cycle from `first` through database waits only. Returns the chain of connections in the
-    /// first database, as far as they wait there. The proxy verifies it, because reports of different ages can form a
-    /// cycle that never existed.
+    /// Follows the cycle from the waiting connection `first`, through database waits only. `None` if that does not lead back to
+    /// `first`.
     ///
-    /// The sessions of one transaction do not share their waits. A session that waits depends only on its own
-    /// blockers. A session that waits here, or is about to continue, is not part of such a cycle.
+    /// The result is the part of the cycle that lies in the database of `first`: that connection, its blocker, and so on while
+    /// the blockers wait there too. The proxy verifies it, because reports of different ages can form a cycle that never existed.
+    /// In the header's example, it has A's waiting MySQL connection and B's idle one.
+    ///
+    /// The sessions of one transaction do not share their waits. A session that waits depends only on its own blockers. A session
+    /// that waits at the leader, or is about to continue, is not part of such a cycle.
     fn chain(&self, first: &Connection, cycle: &[Party]) -> Option<Vec<Connection>> {
         let mut chain = vec![first.clone()];
         let mut here = BTreeSet::from([first]);
+
+        // Whether the walk is still in the first database, so that the chain still grows.
         let mut same_database = true;
         for who in cycle.iter().skip(1).chain(cycle.first()) {
             // `here` has the waiting connections of the previous member. Find those of `who` that block them.
@@ -122,6 +134,9 @@ impl Graph {
             if same_database {
                 chain.push((*reached.first()?).clone());
             }
+
+            // The chain goes on only if the next wait is known to be in the same database: the single blocker waits there itself,
+            // or it is a local session, which has no other connection.
             let waits_itself =
                 reached.len() == 1 && reached.iter().all(|one| self.database_blockers(one).is_some());
             same_database &= waits_itself || matches!(who, Party::Local(_));

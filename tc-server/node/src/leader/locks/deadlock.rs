@@ -6,6 +6,17 @@
 //! (`database_deadlock`).
 //!
 //! "Here" means at the leader. A node of the graph is a `Party`: a global transaction, or a session outside any.
+//!
+//! The edges come from five places:
+//!
+//! * The lock queue (`Waiters`), in which the Registers of branches wait.
+//! * The reservations, which are places in the queue that sessions take before their row locks.
+//! * The lock checks of local transactions, and the reads that wait for a decision. Both are in `Graph`.
+//! * The yielding waits, which give way in a cycle without an error.
+//! * The row-lock waits inside databases, which `Graph` calls `stuck`.
+//!
+//! A cycle is a list of parties in which each waits for the next, and the last for the first. `Held` gives read access to the
+//! global locks, and a `SessionId` names a proxy's stream.
 
 use super::yielding::YieldingWaits;
 use super::{
@@ -37,7 +48,7 @@ pub(in crate::leader) struct Graph {
     locals: BTreeMap<Connection, (LockRequest, Arc<Wakeup>)>,
     /// The connections of requests in the lock queue.
     queued: BTreeMap<Connection, Xid>,
-    /// Reads whose results are held back, and locking reads that wait.
+    /// Reads whose results are held back, and locking reads that wait, by party and then by the read's id.
     readers: BTreeMap<Party, BTreeMap<u64, WaitingRead>>,
     /// The waits that end without an error if they would close a cycle.
     pub yielding: YieldingWaits,
@@ -48,6 +59,7 @@ pub(in crate::leader) struct Graph {
 /// A waiting read and the transactions it waits for.
 #[derive(Debug)]
 pub(in crate::leader) struct WaitingRead {
+    /// The writers that it waits for.
     pub behind: BTreeSet<Xid>,
     /// The refusal it gets as a deadlock victim. The cycle is added then.
     pub refusal: Refusal,
@@ -62,6 +74,7 @@ struct RowWait {
     xid: Option<Xid>,
     /// The connections that block it.
     by: Vec<Connection>,
+    /// The proxy that has reported it.
     reporter: SessionId,
     /// When it was first reported.
     since: Instant,
@@ -74,7 +87,8 @@ impl Graph {
         !self.stuck.is_empty()
     }
 
-    /// Records that a connection's branch is queued for a global lock.
+    /// Records that a connection's branch is queued for a global lock. Any report of its wait in the database is stale, and is
+    /// dropped.
     pub(crate) fn waits(&mut self, connection: Connection, xid: Xid) {
         self.remove(&connection);
         self.queued.insert(connection, xid);
@@ -94,7 +108,8 @@ impl Graph {
         self.locals.remove(connection);
     }
 
-    /// A connection that waits here has its row locks, so earlier reports about it are stale.
+    /// Whether the connection waits at the leader. It then runs no statement in its database, so earlier reports about it are
+    /// stale.
     pub(in crate::leader) fn waits_for_global_lock(&self, connection: &Connection) -> bool {
         self.queued.contains_key(connection) || self.locals.contains_key(connection)
     }
@@ -113,13 +128,13 @@ impl Graph {
         }
     }
 
-    /// Fails the waiting locking reads of a transaction that has been decided.
+    /// Fails the waiting locking reads of a transaction that has been decided, with the refusal `own`.
     pub(crate) fn fail_lockers(&mut self, xid: Xid, own: &Refusal) {
         let readings = self.readers.get(&Party::Global(xid)).into_iter().flat_map(BTreeMap::values);
         readings.filter(|reading| reading.locks).for_each(|reading| reading.wakeup.fail(own.clone()));
     }
 
-    /// Whether `who` has a waiting read that takes no locks.
+    /// Whether `who` has a waiting read that takes no locks. It may have other waits too.
     fn only_reads(&self, who: &Party) -> bool {
         self.readers.get(who).is_some_and(|readings| readings.values().any(|reading| !reading.locks))
     }
@@ -147,6 +162,8 @@ impl Graph {
         let by = stuck.by.iter().take(MAX_BLOCKERS);
         let by: Vec<_> = by.filter_map(|number| Connection::new(&*stuck.resource, *number)).collect();
         self.remove(&connection);
+
+        // A report without blockers says that the wait has ended. A wait beyond the limit is not tracked.
         if by.is_empty() || self.stuck.len() >= MAX_ROW_LOCK_WAITS {
             self.forget_bound();
             return None;
@@ -196,6 +213,7 @@ impl Graph {
         self.awaited.contains_key(connection)
     }
 
+    /// Drops the reported transactions of the connections that no longer block anybody.
     fn forget_bound(&mut self) {
         let awaited = &self.awaited;
         self.queries.keep(|connection| awaited.contains_key(connection));
@@ -305,6 +323,8 @@ impl Waiters {
         found.extend(readings.flat_map(|reading| &reading.behind).map(|xid| Party::Global(*xid)));
         found.extend(graph.yielding.awaited_by(who).map(Party::Global));
         found.extend(self.reservations.waits_for(who, held));
+
+        // A party's wait for itself is no edge.
         found.remove(who);
         found
     }
@@ -353,8 +373,10 @@ impl Waiters {
             Party::Global(xid)
                 if self.graph.readers.contains_key(who) || self.is_blocked(*xid, held) || reserves(who) =>
             {
+                // It waits at the leader. An xid begins with its time, so the greatest one is the youngest.
                 Some((1, Some(*xid)))
             }
+            // It waits only in a database.
             Party::Global(xid) => self.graph.row_waits_of(*xid).next().map(|_| (0, Some(*xid))),
         };
         let (at, _) = cycle

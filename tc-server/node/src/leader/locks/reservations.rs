@@ -1,16 +1,20 @@
 //! The queue of reservations, in order of arrival. Pure.
 //!
-//! A reservation waits for other transactions' global locks, through their undo, and for conflicting reservations. Two
-//! local transactions never conflict here: their database orders them. Only a global lock makes a reservation fail.
-//! If other reservations keep it too long, or in a cycle, it overtakes them and meets their row locks in the database.
-//!
-//! DDL reserves the fence keys of its tables, or that of the whole resource. It waits for all that hold or have reserved
-//! keys there, and other transactions that request those fence keys wait for it. Additive DDL requests its keys as shared,
-//! and does not wait for global locks.
-//!
 //! A *reservation* is a session's place in this queue for the keys that its next statement will lock. The session waits here
-//! before it takes the row locks in its database, where it would block the holder's undo. A *fence key* stands for a whole table
-//! or resource. A *ticket* is the proxy's id of a reservation.
+//! before it takes the row locks in its database, where it would block the holder's undo. A granted reservation lasts until the
+//! proxy releases it. It only avoids errors: safety comes from the global locks. A *ticket* is the proxy's id of a reservation.
+//!
+//! A reservation waits for other transactions' global locks, through their undo, and for conflicting reservations. Two local
+//! transactions never conflict here: their database orders them. Only a global lock makes a reservation fail. If other
+//! reservations keep it too long, or in a cycle, it *overtakes* them and meets their row locks in the database.
+//!
+//! A *fence key* stands for a whole table, or for the whole resource if its table is `FENCE`. DDL reserves the fence keys of its
+//! tables, or that of the whole resource, which *closes* them. It waits for all that hold or have reserved keys there, and other
+//! transactions that request those fence keys wait for it. Additive DDL requests its keys as shared, and does not wait for global
+//! locks.
+//!
+//! `Held` gives read access to the global locks. A `Party` is a node of the wait-for graph: a global transaction, or a session
+//! outside any. In a `cycle`, each party waits for the next, and the last for the first.
 
 use super::wait::{Connection, Held, LockRequest, Party, Wakeup, conflict, with_cycle};
 use crate::leader::proxies::SessionId;
@@ -43,10 +47,11 @@ enum Stage {
 pub(in crate::leader) struct Reservation {
     /// The stream of the session's proxy.
     pub stream: SessionId,
+    /// Its global transaction. `None` for a local transaction and for DDL.
     pub xid: Option<Xid>,
     pub connection: Connection,
     pub wants: Vec<LockRequest>,
-    /// The keys that only the database will lock, to check foreign keys.
+    /// Those of `wants` that only the database will lock, to check foreign keys. They are the keys of parent rows.
     parents: BTreeSet<Lock>,
     /// DDL waits for the prepared branches of the transactions up to this one. Later ones have waited for it, or use other tables.
     pub newest_before: Option<Xid>,
@@ -61,7 +66,9 @@ pub(in crate::leader) enum Blocker<'a> {
     Lock(Xid, TxStatus),
     /// A global lock on a parent row, or a prepared branch that may be in the way of DDL. It can be overtaken.
     Passable(Xid, TxStatus),
+    /// A conflicting reservation that has been granted. For DDL, also one that still waits for a key in its tables.
     Granted(&'a Reservation),
+    /// A conflicting reservation that still waits, and has its turn earlier.
     Waiting(&'a Reservation),
 }
 
@@ -72,6 +79,8 @@ struct Queue {
     waiting: BTreeMap<Position, bool>,
 }
 
+/// All reservations. `all` owns them, and `by_ticket`, `by_lock`, `by_party`, `waiting` and `ddl` are indexes into it, which
+/// `insert`, `grant` and `remove` keep in step. `ddl_changes` and `changes` collect news for the proxies until they are taken.
 #[derive(Debug, Default)]
 pub(in crate::leader) struct Reservations {
     next: Position,
@@ -81,10 +90,11 @@ pub(in crate::leader) struct Reservations {
     by_party: BTreeSet<(Party, Position)>,
     /// The reservations that are not granted yet.
     waiting: BTreeSet<(Party, Position)>,
-    /// The granted reservations of DDL, and the resources for which those have changed.
+    /// The granted reservations of DDL.
     ddl: BTreeSet<Position>,
+    /// The resources in which `ddl` has changed since the proxies were last told.
     ddl_changes: BTreeSet<String>,
-    /// The reservations that have begun or ended since the feed last looked.
+    /// The reservations that have begun or ended since the feed, which tells the other proxies, last looked.
     changes: Vec<Changed>,
 }
 
@@ -115,8 +125,9 @@ impl Reservation {
         }
     }
 
-    /// Adds a parent row. Those who wait for its global lock go on one at a time: with the shared row lock all at once,
-    /// they would deadlock if they then update it.
+    /// Adds the key of a parent row. It is requested as shared, unless another transaction has a conflicting global lock on it.
+    /// Those who wait for that lock must go on one at a time: if all got the shared row lock at once, they would deadlock when
+    /// they then update the row.
     pub(crate) fn add_parent(&mut self, mut want: LockRequest, held: Held<'_>) {
         want.shared = held.others(&want, self.xid).is_empty();
         self.parents.insert(want.lock.clone());
@@ -140,6 +151,7 @@ impl Reservation {
         Changed { position, stream: self.stream, resource: Arc::clone(&self.connection.resource) }
     }
 
+    /// Whether both belong to one global transaction, or to one connection.
     fn has_same_owner(&self, other: &Self) -> bool {
         self.xid.is_some() && self.xid == other.xid || self.connection == other.connection
     }
@@ -173,6 +185,7 @@ impl Reservations {
         self.by_lock.get(lock).map_or(0, |queue| queue.waiting.len())
     }
 
+    /// Whether this party has more than one reservation, granted or not.
     pub(crate) fn has_several(&self, who: &Party) -> bool {
         self.by_party.range((who.clone(), 0)..=(who.clone(), Position::MAX)).nth(1).is_some()
     }
@@ -225,6 +238,8 @@ impl Reservations {
         for want in &reservation.wants {
             let queue = self.by_lock.entry(want.lock.clone()).or_default();
             let places = if is_granted { &mut queue.granted } else { &mut queue.waiting };
+
+            // A key that is requested twice is shared only if both requests are.
             *places.entry(position).or_insert(true) &= want.shared;
         }
         if !is_granted {
@@ -320,11 +335,13 @@ impl Reservations {
         })
     }
 
+    /// What is in the way of one key of the reservation at `position`. Its `Stage` decides how many of the steps below apply.
     fn blockers_of(&self, position: Position, want: &LockRequest, held: Held<'_>) -> Vec<Blocker<'_>> {
         let own = &self.all[&position];
         let queue = &self.by_lock[&want.lock];
 
-        // First the holders of the global lock.
+        // First the holders of the global lock. The holder of a parent row is not awaited by a reservation that overtakes, or if
+        // its rollback is blocked.
         let blocker = |(xid, status)| match own.parents.contains(&want.lock) {
             true => (own.stage != Stage::Overtaking && status != TxStatus::Blocked)
                 .then_some(Blocker::Passable(xid, status)),
@@ -338,18 +355,23 @@ impl Reservations {
             return found;
         }
 
-        // Then the reservations that have been granted, unless this one may pass them.
+        // Then the reservations that have been granted. Two conflict unless both are shared or have the same owner. The
+        // comparison of the xids also exempts two local transactions, for which both are `None`.
         let conflicting = |(other, shared): (&Position, &bool)| {
             let other = &self.all[other];
             (own.xid != other.xid && !own.has_same_owner(other) && !(want.shared && *shared))
                 .then_some((other, *shared))
         };
+
+        // A transaction passes all reservations of a key that it holds already. It also passes DDL that waits for it to finish.
         if own.xid.is_some_and(|xid| held.holds(&want.lock, xid))
             || want.lock.key.is_fence() && self.is_awaited_by_ddl(own, queue, held)
         {
             return found;
         }
         found.extend(queue.granted.iter().filter_map(conflicting).map(|(other, _)| Blocker::Granted(other)));
+
+        // A reservation passes those that wait if it has priority, or if its owner has been granted this key before.
         if own.stage == Stage::First || queue.granted.keys().any(|other| own.has_same_owner(&self.all[other]))
         {
             return found;
@@ -358,7 +380,9 @@ impl Reservations {
         // Then the reservations that are ahead in the queue.
         for (other, shared) in queue.waiting.range(..position).rev().filter_map(conflicting) {
             found.push(Blocker::Waiting(other));
-            // That one waits for the rest itself.
+
+            // An exclusive reservation of a global transaction waits for all earlier ones itself. A local one does not wait for
+            // other local ones.
             if !shared && other.xid.is_some() {
                 break;
             }
@@ -376,6 +400,8 @@ impl Reservations {
     }
 
     /// The global transactions that DDL waits for in the table or resource of one of its fence keys.
+    ///
+    /// Additive DDL, whose key is shared, ignores the global locks. DDL that overtakes waits for nothing else.
     fn users_of(&self, ddl: &Reservation, fence: &LockRequest, held: Held<'_>) -> Vec<Blocker<'_>> {
         let holders = if fence.shared { Vec::new() } else { held.holders_in(&fence.lock) };
         let mut users =
@@ -387,11 +413,15 @@ impl Reservations {
         // Add the transactions with reservations there, and those with prepared XA branches, whose tables are not known.
         let is_whole = fence.lock.key.table() == FENCE;
         let first_table = if is_whole { "" } else { fence.lock.key.table() };
+
+        // Locks sort by resource and then by table, so the range begins at the least key of the table or resource.
         let first =
             Lock { resource: fence.lock.resource.clone(), key: LockKey::new(first_table, "", &[], "") };
         let within = self.by_lock.range(&first..).take_while(|(lock, _)| {
             lock.resource == first.resource && (is_whole || lock.key.table() == first.key.table())
         });
+
+        // A reservation that waits at a fence key waits for the DDL, and is not in its way.
         let positions = within.flat_map(|(lock, queue)| {
             queue.granted.keys().chain(queue.waiting.keys().filter(|_| !lock.key.is_fence()))
         });
@@ -442,7 +472,8 @@ impl Reservations {
         self.blockers(position, held).find(is_unwatched).map(|(_, blocker)| blocker.party())
     }
 
-    /// The conflict with a global lock whose holder has such a status.
+    /// The refusal that names the first global lock in this reservation's way whose holder's status `is_meant`. For DDL it names
+    /// one of the holder's keys in place of the fence key. `None` if there is no such lock.
     pub(crate) fn lock_conflict(
         &self,
         position: Position,
@@ -460,6 +491,7 @@ impl Reservations {
         })
     }
 
+    /// The blockers of all waiting reservations of `who`, each with the position of the reservation that it blocks.
     fn waits_of<'a>(
         &'a self,
         who: &Party,
@@ -487,7 +519,8 @@ impl Reservations {
             .max_by_key(|(_, blocker)| blocker.strength())
     }
 
-    /// Breaks a cycle without an error, if one of its members waits only for a reservation of the next.
+    /// Breaks a cycle without an error, if one of its members waits for the next only because of a reservation or a passable
+    /// lock. The weakest such edge is removed, by giving its reservation the stage that passes it. Returns whether there was one.
     pub(crate) fn overtake(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
         let edges = cycle
             .iter()
@@ -505,9 +538,13 @@ impl Reservations {
         true
     }
 
-    /// Breaks a cycle in which a transaction waits at the fence of a migration, and the migration's next statement for it.
-    /// Overtaking would only move that wait into the database. The transaction is the victim, unless the migration merely
-    /// drains the whole resource, and can go on without that.
+    /// Breaks a cycle in which a transaction waits at the fence of a migration, and the migration's next statement waits for it.
+    /// Returns whether the cycle is of that kind.
+    ///
+    /// For example, a migration has altered the table `a` and still fences it. A transaction that has written `b` waits at that
+    /// fence, and the migration's `ALTER TABLE b` waits for the transaction. Overtaking would only move that wait into the
+    /// database. The transaction is the victim, unless the migration merely drains the whole resource, and can go on without
+    /// that.
     pub(crate) fn spare_migration(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
         let member = |at: usize| &cycle[at % cycle.len()];
 
@@ -518,6 +555,7 @@ impl Reservations {
                 .filter(|(next, _)| self.all[next].is_ddl())?;
             let (waiter, _) = self.edge(member(at), member(at + 1), held)?;
             let (lock, (holder, status)) = self.all[&waiter].wants.iter().find_map(|want| {
+                // A raised fence is a shared global lock, so only an exclusive request shows its holder.
                 let fence = LockRequest { shared: false, ..want.clone() };
                 Some((&want.lock, held.others(&fence, None).pop().filter(|_| want.lock.key.is_fence())?))
             })?;

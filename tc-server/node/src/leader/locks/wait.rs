@@ -22,7 +22,7 @@ pub(in crate::leader) trait LockTable {
     /// Whether `xid` already holds the lock in either mode.
     fn holds(&self, lock: &Lock, xid: Xid) -> bool;
 
-    /// The holders of keys in the table or resource of this fence key, each with its status and its first key.
+    /// The holders of keys in the table or resource that this fence key stands for, each with its status and its first key.
     fn holders_in(&self, fence: &Lock) -> Vec<(Xid, TxStatus, Lock)>;
 
     /// The transactions with an XA branch in this resource that is not finished. Its tables are not known.
@@ -73,7 +73,7 @@ pub(in crate::leader) struct Wakeup {
 }
 
 impl Wakeup {
-    /// Waits to be woken. `None` means try again.
+    /// Waits to be woken. Returns the refusal if the wait has failed, and `None` if the waiter should try again.
     pub(crate) async fn woken(&self) -> Option<Refusal> {
         self.woken.notified().await;
         self.verdict.lock().unwrap_or_else(PoisonError::into_inner).take()
@@ -84,12 +84,14 @@ impl Wakeup {
         self.woken.notify_one();
     }
 
+    /// Ends the wait with this refusal. Of several refusals, the first counts.
     pub(crate) fn fail(&self, refusal: Refusal) {
         self.verdict.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(refusal);
         self.woken.notify_one();
     }
 }
 
+/// The refusal for a lock that `holder` has.
 pub(in crate::leader) fn conflict(lock: &Lock, holder: Xid, holder_status: TxStatus) -> Refusal {
     Refusal::Conflict {
         key: lock.key.clone(),

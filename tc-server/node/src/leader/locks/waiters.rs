@@ -4,6 +4,10 @@
 //! waits behind it, unless its transaction already holds the key or both requests are shared.
 //!
 //! Its requests are the Registers of branches, which hold their row locks already. A waiter's id is its position.
+//!
+//! `Waiters` also owns the two other parts of the wait-for graph. `Reservations` is the queue in which sessions wait before they
+//! take their row locks, and `Graph` has all other waits. So cycles are broken here, while `deadlock.rs` finds them. `Held` gives
+//! read access to the global locks. A wakeup grants nothing: the waiter proposes its Register again, and then leaves.
 
 use super::{
     deadlock::Graph,
@@ -33,6 +37,7 @@ pub(in crate::leader) struct Waiters {
     pub by_id: BTreeMap<u64, Waiter>,
     /// Queue positions in order of arrival, each with whether the request is shared.
     by_lock: BTreeMap<Lock, BTreeMap<u64, bool>>,
+    /// The positions of each transaction's waiters.
     pub by_xid: BTreeMap<Xid, BTreeSet<u64>>,
     /// The sessions that have no row locks on their keys yet.
     pub reservations: Reservations,
@@ -61,7 +66,8 @@ impl Waiters {
         self.by_lock.get(&lock).map_or(0, BTreeMap::len) + self.reservations.waiting_for(&lock)
     }
 
-    /// What keeps `xid` from these locks now: another holder, or a waiter ahead of position `before`.
+    /// What keeps `xid` from these locks now: another holder, or a waiter ahead of position `before`. A request that is not
+    /// queued yet passes `u64::MAX`. `None` if nothing does.
     pub(crate) fn obstacle(
         &self,
         xid: Xid,
@@ -94,8 +100,8 @@ impl Waiters {
         conflicting.map(|(id, _)| self.by_id[id].xid).find(|other| *other != xid)
     }
 
-    /// Joins the queue. Fails at once if the queue is full or a holder is already decided. If the wait closes
-    /// a cycle and `xid` is the victim, its wakeup carries the refusal.
+    /// Joins the queue. `holds_locks` says whether the transaction has global locks already. Fails at once if the queue is full
+    /// or a holder is already decided. If the wait closes a cycle and `xid` is the victim, its wakeup carries the refusal.
     pub(crate) fn join(
         &mut self,
         xid: Xid,
@@ -122,6 +128,8 @@ impl Waiters {
         self.next += 1;
         for want in &wants {
             let shared = self.by_lock.entry(want.lock.clone()).or_default().entry(id).or_insert(want.shared);
+
+            // A key that is requested twice is shared only if both requests are.
             *shared &= want.shared;
         }
         if let Some(connection) = &connection {
@@ -130,12 +138,16 @@ impl Waiters {
         let wakeup = Arc::new(Wakeup::default());
         self.by_id.insert(id, Waiter { xid, wants, connection, wakeup: Arc::clone(&wakeup) });
         self.by_xid.entry(xid).or_default().insert(id);
-        // A transaction that holds nothing and is last in every queue cannot be in a cycle.
+
+        // A transaction that holds nothing and is last in every queue cannot be in a cycle, unless somebody waits for its row
+        // locks in a database.
         let only_wait = self.by_xid.get(&xid).is_some_and(|places| places.len() == 1);
         if holds_locks || !only_wait || self.graph.has_row_lock_waits() {
             self.break_cycles_of(&Party::Global(xid), held);
         }
-        // If it became a deadlock victim above, its wakeup already carries the refusal.
+
+        // Wake it at once if nothing is in its way any more. If it became a deadlock victim above, it has left the queue, and its
+        // wakeup already carries the refusal.
         if self.by_id.get(&id).is_some_and(|w| self.obstacle(xid, &w.wants, id, held).is_none()) {
             wakeup.wake();
         }
@@ -184,7 +196,8 @@ impl Waiters {
         self.break_cycles(id, &waiter, held);
     }
 
-    /// Leaving adds edges: the next waiter is now behind another one, or behind the leaver as a holder.
+    /// Looks for the cycles that the departure of `waiter` from position `left` has closed. Leaving adds edges: the next waiter
+    /// is then behind another one, or behind the leaver as a holder.
     fn break_cycles(&mut self, left: u64, waiter: &Waiter, held: Held<'_>) {
         let mut suspects = BTreeSet::from([waiter.xid]);
         for want in &waiter.wants {
@@ -210,7 +223,8 @@ impl Waiters {
     /// Fails victims until no cycle passes through `who`.
     pub(crate) fn break_cycles_of(&mut self, who: &Party, held: Held<'_>) {
         while let Some(cycle) = self.cycle(who, held) {
-            // Try the ways that fail nobody before a victim is failed: a wait that gives way, or a reservation that overtakes.
+            // Try the ways that fail nobody before a victim is failed: a wait that gives way, or a reservation that overtakes. A
+            // cycle through the DDL of a migration has its own rule, which comes before overtaking.
             if self.graph.yielding.give_way(&cycle) {
                 continue;
             }

@@ -1,8 +1,12 @@
 //! Waits for other transactions that give way in a cycle, so that nobody else becomes a deadlock victim because of them.
 //!
-//! A commit waits in this way for the transactions whose rows it has read. So does a read that the application has guarded, as
-//! with an advisory lock. If a cycle runs through such a wait, only its edge in that cycle is removed. It goes on waiting for its
-//! other transactions. A commit with a firm dependency fails instead.
+//! A commit waits in this way for the transactions whose undecided rows it has read, which are its *dependencies*. So does a read
+//! that the application has guarded, as with an advisory lock. If a cycle runs through such a wait, only its edge in that cycle
+//! is removed. It goes on waiting for its other transactions. A dependency may be *firm*, which forbids the commit while the
+//! writer is undecided. Such a commit fails when its wait gives way.
+//!
+//! A `Party` is a global transaction, or a session outside any. In a cycle, each party waits for the next, and the last for the
+//! first.
 
 use super::wait::{Party, Wakeup};
 use atone_protocol::Xid;
@@ -15,6 +19,7 @@ pub(in crate::leader) struct YieldingWaits(BTreeMap<Party, BTreeMap<u64, Yieldin
 
 #[derive(Debug)]
 struct YieldingWait {
+    /// The transactions that it still waits for.
     behind: BTreeSet<Xid>,
     wakeup: Arc<Wakeup>,
 }

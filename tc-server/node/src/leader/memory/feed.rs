@@ -5,6 +5,10 @@
 //!
 //! The *feed* is a numbered stream of events, from which a proxy keeps its *view*: a copy of those locks. It begins with a
 //! snapshot. A branch is *announced* once the subscribers have been told of its locks.
+//!
+//! A *reservation* is a session's place in the queue for a global lock. A *fence* is a lock that stands for a whole table. An XA
+//! branch has no locks, so it is announced apart, with a description of its writes. A *snapshot* here is the first events of a
+//! stream, and not Raft's.
 
 use super::changes::Changes;
 use super::xa_writes::XaWrites;
@@ -23,7 +27,8 @@ pub(in crate::leader) struct Feed {
     subscribers: BTreeMap<SessionId, Subscriber>,
     /// The branches that the subscribers know as undecided.
     announced: BTreeMap<(Xid, BranchId), Announced>,
-    /// How far the subscribers have followed each large rollback.
+    /// How far the subscribers have followed each large rollback. The state lists the undone branches of such a rollback in its
+    /// `undo_order`, and this is a position in that list.
     rollbacks: BTreeMap<Xid, UndoPosition>,
 }
 
@@ -43,6 +48,8 @@ pub enum Delivery {
     Direct,
 }
 
+/// One proxy's end of the feed. A Register must wait until each lease holder has its branch. For that, `last_registered` is
+/// compared with `acknowledged`, and `last_requested` avoids a second request for the same events.
 pub(in crate::leader) struct Subscriber {
     pub subscription: Subscription,
     pub delivery: Delivery,
@@ -50,8 +57,9 @@ pub(in crate::leader) struct Subscriber {
     tenant: Arc<str>,
     /// The resources in which it knows of XA branches, by transaction.
     xa_resources: BTreeMap<Xid, BTreeSet<Arc<str>>>,
-    /// `None` once it has refused an event. Its stream is then about to end.
+    /// Takes the events. `None` once it has refused one. Its stream is then about to end.
     sink: Option<SharedSink>,
+    /// The last event that was sent.
     newest: Position,
     /// Another proxy serves one of its resources.
     has_peers: bool,
@@ -86,7 +94,8 @@ impl Subscriber {
         self.newest
     }
 
-    /// Asks the proxy to acknowledge all branches so far, unless it has. Returns the number to wait for.
+    /// Asks the proxy to acknowledge all branches so far, unless it has been asked. Returns the number of the event to wait for,
+    /// or `None` if it has acknowledged them all.
     pub(crate) fn request_acknowledgement(&mut self) -> Option<u64> {
         if self.acknowledged >= self.last_registered {
             return None;
@@ -137,7 +146,7 @@ fn reserved(id: u64, reservation: &Reservation) -> Change {
     Change::Reserved(feed::Reservation { id, xid: reservation.xid, keys: keys(false), shared: keys(true) })
 }
 
-/// Fences are left out. They stop Registers, and no lock check looks at them.
+/// The keys that a view needs. Fences are left out. They stop Registers, and no lock check looks at them.
 fn row_keys(keys: &Keys) -> Vec<LockKey> {
     let mut row_keys = Vec::with_capacity(keys.len());
     row_keys.extend(keys.iter().filter(|key| !key.is_fence()).map(Key::to_lock_key));
@@ -152,6 +161,7 @@ fn has_row_keys(branch: &Branch) -> bool {
 fn outcome(tx: Option<&Transaction>) -> Outcome {
     match tx.map(|tx| &tx.decision) {
         Some(Some(Decision::Commit)) => Outcome::Committed,
+        // An undecided transaction releases a branch's locks only if that branch has failed to commit locally.
         Some(None) => Outcome::Failed,
         // If the transaction is forgotten, an undo is the safe assumption.
         Some(Some(Decision::Rollback(_))) | None => Outcome::Undone,
@@ -180,7 +190,9 @@ fn broadcast_branch(
     changes: &Changes,
 ) {
     let Some(branch) = tx.branch(id) else { return };
-    // The undo key could forge a record. It goes only to proxies that may also get the branch's tasks.
+
+    // The undo key signs the branch's undo record, and so could forge one. It goes only to proxies that may also get the branch's
+    // tasks. The others get the same event without it.
     let may_get_key = |subscriber: &Subscriber| tx.tenant.is_empty() || *tx.tenant == *subscriber.tenant;
     for has_key in [true, false] {
         let recipients = subscribers
@@ -285,7 +297,8 @@ impl Feed {
         self.update_peers(proxies);
     }
 
-    /// Call it after a proxy has connected or disconnected.
+    /// Drops the subscribers that have disconnected, and tells each of the others if it has begun or ceased to share a database
+    /// with another proxy. Call it after a proxy has connected or disconnected.
     pub(crate) fn update_peers(&mut self, proxies: &Proxies) {
         self.subscribers.retain(|stream, _| proxies.sessions.contains_key(stream));
         for (stream, subscriber) in &mut self.subscribers {
@@ -306,7 +319,8 @@ impl Feed {
             self.subscribers.values_mut().for_each(|subscriber| subscriber.send_xa_decision(xid));
         }
 
-        // A large rollback names the branches that it has undone, so that the others need no look.
+        // A large rollback lists the branches that it has undone. If nothing else has happened since the last call, only those
+        // are sent, and its other branches need no look.
         let order = tx.and_then(Transaction::undo_order);
         let followed = self.rollbacks.remove(&xid);
         self.rollbacks.extend(order.map(|order| (xid, order.position())));
@@ -323,9 +337,11 @@ impl Feed {
             return;
         }
 
-        // Releases, and the start of a rollback.
+        // Compare each announced branch with the state: it may have released its locks, or its transaction may have another
+        // status.
         let mut released = Vec::new();
-        // Finding the status takes a look at every branch.
+
+        // The status is computed once, because that takes a look at every branch.
         let status = tx.map(Transaction::status);
         let of_transaction = (xid, BranchId::new(0))..=(xid, BranchId::new(u64::MAX));
         for (key, announced) in self.announced.range_mut(of_transaction) {

@@ -1,4 +1,7 @@
 //! The inspections of a branch's rows that wait for a proxy's reply.
+//!
+//! An *inspection* is a task that an operator has asked for: a proxy reads a branch's rows and compares them with its images.
+//! Unlike the tasks of phase two, it has no job, and is sent only once.
 
 use crate::leader::proxies::SessionId;
 use atone_protocol::{TaskId, TaskOutcome};

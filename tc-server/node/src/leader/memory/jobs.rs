@@ -3,6 +3,10 @@
 //! The set of tasks follows from the state alone ([`wanted`]). This table only tracks their progress.
 //!
 //! A *task* tells a proxy to do one thing for one branch, such as to undo it. A *job* is the leader's record of a task.
+//!
+//! A job goes from `Queued` to `Sent` to `Reported`, and is removed when the state no longer wants it. After a failure it waits
+//! in `Backoff`, and is then queued again. Without a report in time, it is queued again at once. A `TaskTarget` is the database
+//! that a task needs, with what decides which proxies may get it.
 
 use crate::leader::proxies::{SessionId, TaskTarget};
 use atone_protocol::{BranchId, TaskId, TaskKind, Xid};
@@ -50,7 +54,8 @@ pub(in crate::leader) struct Job {
     place: Option<u64>,
 }
 
-/// All outstanding jobs.
+/// All outstanding jobs. `table` owns them. `ids`, `ready` and `due` are indexes into it, and `set` and `unschedule` keep the
+/// last two in step with a job's phase.
 #[derive(Debug)]
 pub(in crate::leader) struct Jobs {
     pub table: BTreeMap<Key, Job>,
@@ -58,12 +63,16 @@ pub(in crate::leader) struct Jobs {
     /// The queued jobs of each database, by their positions.
     ready: BTreeMap<TaskTarget, BTreeMap<u64, Key>>,
     next_place: u64,
+    /// The timers: each job's `due`, earliest first.
     due: BTreeSet<(Instant, Key)>,
     rng: StdRng,
 }
 
 /// The tasks a transaction needs now. `committing`: a caller waits for its commit. `is_committed` names the
 /// branches that need no Resolve task.
+///
+/// An AT branch is an ordinary one, with an undo record. A `Resolve` task finds out whether a branch has committed locally, and
+/// `Forget` deletes its undo record. `Release` and `Discard` deliver or delete a transaction's messages.
 pub(in crate::leader) fn wanted(
     tx: &Transaction,
     committing: bool,
@@ -74,7 +83,9 @@ pub(in crate::leader) fn wanted(
         move |(id, b): (BranchId, &atone_tc_server_raft::state::Branch)| (id, (kind, target(b)))
     };
     let of = |kind: Kind| tx.registered().filter(move |(_, b)| b.kind == kind);
-    // A prepared branch may hold the row locks that an undo needs, or the rows of messages.
+
+    // A prepared XA branch may hold the row locks that an undo needs, or the rows of messages. So those tasks wait until their
+    // resource has no unfinished XA branch.
     let after_xa = |(_, b): &(BranchId, &atone_tc_server_raft::state::Branch)| {
         of(Kind::Xa).all(|(_, xa)| xa.resource != b.resource)
     };
@@ -100,6 +111,7 @@ pub(in crate::leader) fn wanted(
         Some(Decision::Rollback(_)) => newest_of_each_resource(tx)
             .into_iter()
             .filter(after_xa)
+            // Seata's clients may have newer branches in the same database, under another resource name.
             .filter(|(_, branch)| tx.is_next_to_undo(branch))
             .filter_map(|(id, b)| Some((id, (undo(b.status)?, target(b)))))
             .chain(of(Kind::Xa).map(task(TaskKind::RollBackXa)))

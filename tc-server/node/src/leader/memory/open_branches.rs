@@ -1,9 +1,14 @@
 //! The table of open branches: local transactions that have written under an xid and have not ended.
 //!
-//! The branches are not logged, only the proxies that may have some (the reporters). Each stream starts with its proxy's
-//! list, and a new leader commits a transaction that it has inherited only after it has the list of every reporter.
-//!
 //! A commit waits for its transaction's open branches, because their changes would otherwise be missing from it.
+//!
+//! The branches are not logged, only the proxies that may have some, which are the *reporters*. So a new leader knows the
+//! reporters, but not their branches. Each stream starts with its proxy's list of them, and until then a reporter is *unheard*. A
+//! transaction that an earlier leader knew is *inherited*, and is committed only after this leader has the list of every reporter
+//! of its tenant. If one stays silent, the transaction is made rollback-only.
+//!
+//! A reporter has a numeric id, which outlasts its streams. A `SessionId` names one such stream, while the `session` of a branch
+//! is the database's id of its connection.
 
 use crate::leader::proxies::SessionId;
 use atone_protocol::open_branches::{OpenBranch, OpenBranches, OpenKey};
@@ -23,8 +28,10 @@ pub(in crate::leader) const LATE_BEGIN: Duration = Duration::from_secs(35);
 
 pub(in crate::leader) struct Open {
     pub branch: OpenBranch,
+    /// The id of its proxy.
     reporter: u64,
-    /// A commit has been requested since it opened, or may have been at an earlier leader.
+    /// A commit has been requested since it opened, or may have been at an earlier leader. If the branch then rolls back, so must
+    /// its transaction.
     pub awaited: bool,
     /// The branch is registered, so the database can tell its outcome.
     pub registered: bool,
@@ -36,7 +43,8 @@ pub(in crate::leader) struct Open {
 enum Link {
     /// The proxy was a reporter when this leader started, and has not sent its list.
     Unheard(Instant),
-    /// `logged`: it was made a reporter during this stream. That also proves that no later leader has its list.
+    /// The proxy has a stream, and has sent its list. `logged`: it was made a reporter during this stream. That also proves that
+    /// no later leader has its list.
     Connected {
         session: SessionId,
         logged: bool,
@@ -49,11 +57,13 @@ struct Proxy {
     /// The proxy's number of its latest stream. The list of an older one is ignored.
     stream: u64,
     link: Link,
+    /// When it has last opened a branch, or sent its list.
     last_open: Instant,
 }
 
 #[derive(Default)]
 pub(in crate::leader) struct OpenTable {
+    /// By reporter id. It also has the proxies that have sent a list, but are not logged as reporters.
     proxies: BTreeMap<u64, Proxy>,
     branches: BTreeMap<OpenKey, Open>,
     /// The transactions that an earlier leader knew, while a reporter is unheard.
@@ -99,6 +109,8 @@ impl OpenTable {
     /// Takes the list that a stream starts with.
     pub(crate) fn replace(&mut self, session: SessionId, reporter: Reporter, list: OpenBranches) {
         let OpenBranches { reporter: id, stream, branches, begins } = list;
+
+        // `begins` are those that an earlier leader may have accepted without logging them, so they count as inherited too.
         self.inherited.extend(begins);
         if self.proxies.get(&id).is_some_and(|known| known.stream > stream) {
             return;
@@ -107,6 +119,8 @@ impl OpenTable {
         self.proxies.insert(id, Proxy { reporter, stream, link, last_open: Instant::now() });
         let listed: BTreeSet<OpenKey> = branches.iter().map(|branch| branch.key).collect();
         self.branches.retain(|key, open| open.reporter != id || listed.contains(key));
+
+        // A listed branch that is new here counts as awaited, because an earlier leader may have had a commit request.
         branches.into_iter().for_each(|branch| self.insert(id, branch, true));
     }
 
@@ -133,7 +147,8 @@ impl OpenTable {
         self.branches.remove(&key);
     }
 
-    /// The reporter of a branch, and whether it is logged. `None` if the branch or the stream has ended.
+    /// The id and description of a branch's reporter, and its flag `logged` for the caller to set. `None` if the branch or the
+    /// stream has ended.
     pub(crate) fn reporter_of(&mut self, key: OpenKey) -> Option<(u64, &Reporter, &mut bool)> {
         let id = self.branches.get(&key)?.reporter;
         let Proxy { reporter, link: Link::Connected { logged, .. }, .. } = self.proxies.get_mut(&id)? else {
@@ -142,12 +157,15 @@ impl OpenTable {
         Some((id, reporter, logged))
     }
 
+    /// Notes that the open branch on this database connection has registered.
     pub(crate) fn set_registered(&mut self, xid: Xid, resource: &str, session: u64) {
         for (_, open) in self.branches.range_mut(all_of(xid)) {
             open.registered |= open.branch.resource == resource && open.branch.session == session;
         }
     }
 
+    /// A stream has ended. Its registered branches are dropped, because their database can tell whether they have committed. The
+    /// others stay until the proxy comes back, or they are `lost`.
     pub(crate) fn disconnect(&mut self, session: SessionId) {
         if let Some((id, proxy)) = self.proxies.iter_mut().find(|(_, proxy)| proxy.is_on(session)) {
             proxy.link = Link::Disconnected(Instant::now());
@@ -164,12 +182,15 @@ impl OpenTable {
         self.branches.range(all_of(xid)).filter_map(|(key, _)| self.get(*key))
     }
 
-    /// Records a commit request. Returns what it must wait for, as the reason for a rollback.
+    /// Records a commit request. Returns `None` if the commit may go on. Otherwise it must wait for an open branch or an unheard
+    /// reporter, and the result is the reason for a rollback if that wait fails.
     pub(crate) fn request_commit(&mut self, xid: Xid, tenant: &str) -> Option<String> {
         self.branches.range_mut(all_of(xid)).for_each(|(_, open)| open.awaited = true);
         if let Some((open, proxy)) = self.of(xid).find(|(_, proxy)| proxy.tenant == tenant) {
             return Some(open.describe(proxy, "was still open when the commit stopped waiting"));
         }
+
+        // Only an inherited transaction can have branches that this leader has not been told of.
         self.inherited.get(&xid)?;
         self.unheard().find(|proxy| proxy.reporter.tenant == tenant).map(Proxy::silence)
     }
@@ -191,22 +212,25 @@ impl OpenTable {
         self.inherited.iter().filter_map(reason).collect()
     }
 
-    /// A transaction from [`Self::unaccounted`] is rollback-only now.
+    /// Call it when a transaction from [`Self::unaccounted`] has been made rollback-only.
     pub(crate) fn accounted(&mut self, xid: Xid) {
         self.inherited.remove(&xid);
     }
 
-    /// Returns the reporters that need not be any longer, and forgets proxies that are gone. Their removal must reach the
-    /// log before any later proposal.
+    /// Returns the proxies that need not be reporters any longer, and forgets those that are gone. A reporter with an open branch
+    /// stays. Their removal must reach the log before any later proposal.
     pub(crate) fn retire(&mut self, state: &State) -> Vec<u64> {
         let busy: BTreeSet<u64> = self.branches.values().map(|open| open.reporter).collect();
         let accounted = self.unaccounted(state).is_empty();
         let mut retired = Vec::new();
         for (id, proxy) in self.proxies.iter_mut().filter(|(id, _)| !busy.contains(id)) {
             let idle = match &mut proxy.link {
+                // It must stay in the log until each transaction that it may have written is rollback-only.
                 Link::Unheard(since) => accounted && since.elapsed() >= RECONNECT,
                 Link::Connected { logged, .. } => {
                     let idle = proxy.last_open.elapsed() >= LINGER;
+
+                    // Its next open branch must log it again.
                     *logged &= !idle;
                     idle
                 }
@@ -214,6 +238,8 @@ impl OpenTable {
             };
             retired.extend((idle && state.topology().reporters.contains_key(id)).then_some(*id));
         }
+
+        // A proxy that is gone is kept for a while, with the number of its latest stream.
         let needed = |id: &u64| busy.contains(id) || state.topology().reporters.contains_key(id);
         self.proxies.retain(|id, proxy| needed(id) || proxy.absence() < LATE_BEGIN);
         if self.unheard().next().is_none() {

@@ -2,6 +2,9 @@
 //!
 //! An *owner* is the process that has begun a transaction and will decide it, such as an application or a gateway. A transaction
 //! whose owner has been gone for the grace period is *abandoned*, and is rolled back.
+//!
+//! A proxy *announces* an owner while one of its sessions has named it. A *gateway* is a proxy's HTTP listener, which owns the
+//! transactions of its requests.
 
 use crate::leader::proxies::SessionId;
 use atone_protocol::Xid;
@@ -17,8 +20,9 @@ type Key = (String, String);
 pub(in crate::leader) struct Owners {
     /// The streams that have announced each owner.
     announced: BTreeMap<Key, BTreeSet<SessionId>>,
+    /// Since when each owner is known to be gone.
     gone_since: BTreeMap<Key, Instant>,
-    /// These transactions need their owners no longer.
+    /// The transactions whose commit has been requested. They need their owners no longer.
     asked_to_commit: BTreeSet<Xid>,
 }
 
@@ -33,6 +37,8 @@ impl Owners {
         streams.remove(&stream);
         if streams.is_empty() {
             self.announced.remove(&owner);
+
+            // No stream announces the owner any more. It counts as gone only if the client itself has ended its last session.
             if presence == Presence::ClientEnded {
                 self.gone_since.insert(owner, now);
             }
@@ -55,6 +61,8 @@ impl Owners {
     /// The active transactions whose owners have been gone for the grace period, each with that owner.
     pub(crate) fn abandoned<'s>(&mut self, state: &'s State, now: Instant) -> Vec<(Xid, &'s str)> {
         self.asked_to_commit.retain(|xid| state.transaction(*xid).is_some_and(|tx| tx.decision.is_none()));
+
+        // Group the transactions by owner. One that is in doubt is left to an operator.
         let mut transactions = BTreeMap::<_, Vec<Xid>>::new();
         for (xid, tx) in
             state.active().filter(|(xid, tx)| !tx.is_in_doubt() && !self.asked_to_commit.contains(xid))
@@ -75,6 +83,8 @@ impl Owners {
                 abandoned.extend(xids.iter().map(|xid| (*xid, id)));
             }
         }
+
+        // Forget an owner once its grace period is over and it has no transaction left.
         self.gone_since.retain(|(tenant, id), since| {
             now - *since < GRACE || transactions.contains_key(&(tenant.as_str(), id.as_str()))
         });

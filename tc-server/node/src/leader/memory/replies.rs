@@ -19,7 +19,8 @@ impl<T> Replies<T> {
         self.last
     }
 
-    /// A proxy's reply to that request. If it was not sent, the receiver fails at once.
+    /// The receiver for one proxy's reply to the request that `begin` has last started. Unless the request `is_sent` to that
+    /// proxy, the receiver fails at once.
     pub(crate) fn expect(&mut self, proxy: SessionId, is_sent: bool) -> oneshot::Receiver<T> {
         let (reply, replied) = oneshot::channel();
         self.pending.extend(is_sent.then_some(((proxy, self.last), reply)));

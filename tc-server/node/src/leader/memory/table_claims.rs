@@ -6,6 +6,9 @@
 //!
 //! A branch has its locks only once its log entry is applied. Until then a *claim* stands for them. Claims are not replicated: a
 //! branch is reported as registered only by the leader that has checked it, and a new leader starts from all applied locks.
+//!
+//! The locks of Seata's clients are under resource names that begin with `SEATA_PREFIX`. So one table has two names, a
+//! `SeataTable` and a `ProxyTable`, and `SeataTable::may_be` decides whether they match.
 
 use super::table_writers::{ProxyTable, SeataWriter};
 use crate::leader::proxies::Proxies;
@@ -62,6 +65,8 @@ impl TableClaims {
     /// The first table of a claim in which the other kind of writer has locks or a claim.
     pub(crate) fn clash(&self, claim: &Claim, state: &State, proxies: &Proxies) -> Option<Clash> {
         let is_of_seata = claim.seata_application.is_some();
+
+        // `pair` compares a table of the claim with one of the other kind, and `shared_table` tries all tables of the claim.
         let pair = |own_table: &str, resource: &str, table: &str| {
             let own = (claim.resource.as_str(), own_table);
             let (seata, proxy) =

@@ -9,6 +9,9 @@
 //!   database. Its connections may be at other nodes, so the table is a suspect until those have answered.
 //!
 //! No decision depends on this. A new leader knows only the writers of unfinished branches.
+//!
+//! One table has two names: a `SeataTable` for Seata's client, and a `ProxyTable` for the proxies. `SeataTable::may_be` decides
+//! whether they match.
 
 use crate::leader::proxies::Proxies;
 use crate::leader::seata_tables::{SEATA_PREFIX, SeataTable, bare_name};
@@ -54,8 +57,10 @@ pub(in crate::leader) struct Evidence {
 pub(in crate::leader) struct TableWriters {
     /// The time of each writer's last branch, by the table's [`bare_name`].
     seata: BTreeMap<String, BTreeMap<SeataWriter, Instant>>,
-    /// When a proxy has written the table of a writer that may have gone.
+    /// The tables that a proxy has written after a Seata writer, which may have gone since. Each has the time of the first such
+    /// write.
     suspects: BTreeMap<(ProxyTable, SeataWriter), Instant>,
+    /// The tables that are known to have both kinds of writer.
     reported: BTreeMap<ProxyTable, Evidence>,
 }
 
@@ -104,7 +109,8 @@ impl TableWriters {
                 if has_written_row(state, &writer.table.resource, &writer.table.table) {
                     self.report(table, writer, now);
                 } else if self.suspects.len() < MAX_REPORTED {
-                    // The first time stays. Under steady traffic, every list of clients is older than the last write.
+                    // The time of the first write stays. If each write renewed it, then under steady traffic every list of
+                    // clients would be older than the last write, and could not decide the suspect.
                     self.suspects.entry((table, writer)).or_insert(now);
                 }
             }
@@ -130,6 +136,7 @@ impl TableWriters {
                 // It may be connected to a node that has not answered.
                 self.suspects.insert((table, writer), written_at);
             } else if let Some(writers) = self.seata.get_mut(&bare_name(&writer.table.table)) {
+                // The application is gone. Forget it, unless it has registered a branch since the list was requested.
                 writers.retain(|known, last_branch| *known != writer || *last_branch > asked_at);
             }
         }

@@ -20,7 +20,7 @@ const MARGIN: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(in crate::leader) struct ViewLeases {
     all: BTreeMap<Subscription, Lease>,
-    /// The streams whose proxies are about to stop.
+    /// The streams that have given their leases back, because their proxies are about to stop. They get no new one.
     returned: BTreeSet<SessionId>,
 }
 
@@ -36,7 +36,8 @@ pub(in crate::leader) struct Awaited {
     subscription: Subscription,
     /// The stream and the event to acknowledge. `None` if the holder cannot be told.
     acknowledgement: Option<(SessionId, u64)>,
-    /// The end of the lease as it was. A renewal names a later event, so it need not be waited for.
+    /// The end of the lease when the Register began to wait. A later renewal counts only once the view has the newest event,
+    /// which includes this branch, so it need not be waited for.
     pub until: Instant,
 }
 
@@ -76,6 +77,7 @@ impl ViewLeases {
 
     /// A proxy has opened a stream, so it has given up the leases of its earlier ones.
     pub(crate) fn supersede(&mut self, new: Subscription, now: Instant) {
+        // The range has the same proxy's streams with lower numbers. Their leases run out now, unless they have ended already.
         for (_, lease) in self.all.range_mut(Subscription { stream: 0, ..new }..new) {
             lease.expires = lease.expires.and(Some(now));
         }
@@ -84,6 +86,8 @@ impl ViewLeases {
     /// A proxy has given its lease back for good.
     pub(crate) fn give_back(&mut self, stream: SessionId, subscription: Subscription, now: Instant) {
         self.returned.insert(stream);
+
+        // End the lease as if the proxy had opened its next stream.
         self.supersede(Subscription { stream: subscription.stream.saturating_add(1), ..subscription }, now);
     }
 
@@ -104,6 +108,9 @@ impl ViewLeases {
         let mut awaited = Vec::new();
         for (subscription, lease) in &self.all {
             let Some(until) = lease.expires.filter(|expires| now < *expires) else { continue };
+
+            // If an earlier leader has granted the lease, or its stream has ended, the holder cannot be asked. The Register then
+            // waits for the end of the lease.
             let mut acknowledgement = None;
             if let Some((stream, resources)) = &lease.holder {
                 if *stream == own || !resources.contains(resource) {

@@ -24,7 +24,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The most keys that are listed for one waiting request.
 const MAX_KEYS_SHOWN: usize = 16;
 
-/// The keys that a reservation waits for, each with its holders. A key without one has the waiters ahead instead.
+/// The keys that a reservation, which is a session's place in the queue for global locks, waits for. Each comes with its holders.
+/// A key without one has the waiters ahead instead.
 fn blockers_of<'a>(
     reservations: &'a Reservations,
     position: Position,
@@ -37,6 +38,9 @@ fn blockers_of<'a>(
             Actor { xid: other.xid, connection: Some(other.connection.number) }
         }
     };
+
+    // The blockers come key by key, and for each key the holders of the global lock come first. Only those as strong as the first
+    // are shown.
     let by_key = all.chunk_by(|one, next| one.0 == next.0).take(MAX_KEYS_SHOWN);
     by_key
         .map(|of_key| {
@@ -62,6 +66,7 @@ impl Leader {
         self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Counts a call to the target of a TCC branch or a saga step, with its error if it has failed.
     pub(in crate::leader) fn record_attempt(
         &self,
         xid: Xid,
@@ -72,6 +77,7 @@ impl Leader {
         self.activity().origins.add_attempt(xid, branch, operation, error);
     }
 
+    /// Lists a wait for the key `want` until the result is dropped. `position` is its place in a queue, if it has one.
     pub(in crate::leader) fn show_wait(
         &self,
         kind: WaitKind,
@@ -200,6 +206,8 @@ impl Leader {
         for &xid in effects.decided.iter().chain(&effects.moved) {
             let finished = state.transaction(xid).filter(|tx| tx.finished_at.is_some());
             let Some(tx) = finished.filter(|_| !origins.of(xid).exported) else { continue };
+
+            // `grow` gives the record, and creates it if there is none.
             let record = origins.grow(xid, 0);
             record.exported = true;
             if exporter.try_send(Finished { xid, transaction: tx.clone(), record: record.clone() }).is_err() {

@@ -2,6 +2,9 @@
 //!
 //! A database is expected from the first report of its primary until an operator retires it. The log has the primary's addresses, so a
 //! new leader expects it too.
+//!
+//! In this file, a database's `views` are the connected proxies' reports of the server that their address for it leads to. They
+//! are unrelated to the views of the global locks.
 
 use crate::leader::Leader;
 use crate::leader::proxies::{Proxies, Session};
@@ -11,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The expected databases and their primaries, by name.
 fn expected<'a>(state: &'a State, proxies: &'a Proxies) -> BTreeMap<&'a str, &'a Primary> {
+    // A retired database keeps its logged primary, but without addresses. What the leader has in memory overrides the log.
     let logged = state.topology().primaries.iter().map(|((name, _), primary)| (name.as_str(), primary));
     let announced = proxies
         .databases
@@ -30,6 +34,8 @@ fn at_primary<'a>(proxies: &'a Proxies, name: &'a str) -> impl Iterator<Item = &
 fn outage(proxies: &Proxies, name: &str) -> Option<String> {
     let obstacle =
         |proxy: &Session| Some(format!("proxy {}: {}", proxy.name, proxy.health.obstacle(name)?.describe()));
+
+    // One proxy at the primary without an obstacle is enough, and ends this with `None`.
     let obstacles: Vec<String> = at_primary(proxies, name).map(obstacle).collect::<Option<_>>()?;
     let has_proxy = proxies.databases.get(name).is_some_and(|database| !database.views.is_empty());
     Some(if !obstacles.is_empty() {

@@ -1,4 +1,7 @@
 //! What operators must know about delivery: calls that keep failing, backlogs, and messages that were given up.
+//!
+//! A *target* is an HTTP service or a broker. The leader itself calls targets for TCC branches and saga steps. Messages wait in
+//! each database's *outbox* table, which the proxies measure and report.
 
 use crate::leader::Leader;
 use atone_protocol::targets::Backlog;
@@ -10,7 +13,7 @@ const BACKLOG_AGE_MS: u64 = 30_000;
 /// The most problems of outboxes that are listed.
 const MAX_LISTED: usize = 50;
 
-/// The kind, target and database of each problem that is in the log.
+/// The kind, target and database of each problem that has been written to the process's log.
 pub(in crate::leader) type Logged = BTreeSet<(String, String, Option<String>)>;
 
 impl Leader {

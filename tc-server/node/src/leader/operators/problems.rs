@@ -1,4 +1,7 @@
 //! What needs an operator's attention, besides blocked rollbacks and deliveries.
+//!
+//! A *loss* is a failover or restore in which a database has lost commits. A committed transaction that has lost a branch in it
+//! is *half-done*.
 
 use crate::leader::{Leader, proxies::ranking::Unhealthy};
 use atone_protocol::{BranchId, TaskKind, Xid};
@@ -14,7 +17,8 @@ const MAX_STALLED: usize = 20;
 const MAX_LOGGED: usize = 1000;
 const LOST_COMMITS: &str = "lost_commits";
 
-/// The kind, database and transaction, loss, proxy or table of each problem that is in the log.
+/// The problems that have been written to the process's log. Each is given by its kind, its database, and what tells it from
+/// others of that kind: its transaction, proxy or table, or the message of a loss.
 pub(in crate::leader) type Logged = BTreeSet<(String, Option<String>, Option<String>)>;
 
 impl Leader {
@@ -79,7 +83,7 @@ impl Leader {
         })
     }
 
-    /// One problem for each transaction, oldest first.
+    /// One problem for each transaction whose commit or rollback has waited for `STALLED_AFTER`, oldest first.
     fn stalled(&self) -> Vec<Problem> {
         // Collect the old tasks of phase two, and the branches that are still in their local commit.
         let (jobs, committing): (Vec<_>, Vec<_>) = {

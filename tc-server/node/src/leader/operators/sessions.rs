@@ -1,4 +1,7 @@
 //! Asks the proxies for their client sessions or their coverage, or to end a session. The leader stores nothing about them.
+//!
+//! *Coverage* is a proxy's count of the writes with and without an xid. The types `Session` and `SessionId` stand for a proxy's
+//! stream, and `SessionInfo` for a client's session.
 
 use crate::leader::memory::{Memory, replies::Replies};
 use crate::leader::{
@@ -23,7 +26,8 @@ pub struct FromProxies<T> {
     pub missing: Vec<String>,
 }
 
-/// Sends a request to the proxies for which `request` returns one. `name` gets each item with the name of its proxy.
+/// Sends a request to the proxies for which `request` returns one, given the request's id and the proxy. The returned future
+/// collects the replies, and is awaited after the memory's lock is released. `name` gets each item with the name of its proxy.
 fn query<T, R: Fn(u64, &Session) -> Option<ToProxy>>(
     (proxies, requests): (&BTreeMap<SessionId, Session>, &mut Replies<Vec<T>>),
     request: R,

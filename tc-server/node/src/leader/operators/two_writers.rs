@@ -1,4 +1,8 @@
 //! Reports the tables that both Seata's client and a proxy write.
+//!
+//! The two lock rows under different keys, so each must wait for the other's transactions in the whole table.
+//! `memory::table_writers` collects the evidence. A table is a *suspect* if a proxy has written it after Seata's client, and it
+//! is not known whether that client is still connected.
 
 use crate::leader::Leader;
 use crate::leader::memory::table_writers::{Evidence, ProxyTable};

@@ -3,6 +3,9 @@
 //! The leader pings each proxy over its stream, so the round trip includes the network, the stream's queue and the proxy's CPU.
 //! The reply names the databases that do not answer the proxy. Health is only a preference: a proxy is passed over for a
 //! database while a healthier one serves it, and no promise depends on the choice.
+//!
+//! Each check of a proxy, `Health::judge`, notes its present `Symptom`s. An `Episode` joins the symptoms that follow each other
+//! closely, and its age gives the `Fitness`. A proxy's *peers* are the other proxies with which its delay is compared.
 
 use atone_protocol::messages::Pong;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -81,7 +84,9 @@ impl Episode {
     fn after(previous: Option<Self>, symptom: Symptom, now: Instant) -> Self {
         let new = Self { symptom, first_seen: now, last_seen: now, recovery: RECOVERY };
         match previous {
+            // The proxy had not recovered yet, so the episode goes on.
             Some(old) if now - old.last_seen < old.recovery => Self { symptom, last_seen: now, ..old },
+            // It had recovered only recently. This is a relapse, and takes twice as long to recover from.
             Some(old) if now - old.last_seen < old.recovery + MAX_RECOVERY => {
                 Self { recovery: (2 * old.recovery).min(MAX_RECOVERY), ..new }
             }
@@ -92,6 +97,7 @@ impl Episode {
     fn fitness(&self, judged_at: Instant) -> Fitness {
         match self.symptom {
             _ if judged_at - self.last_seen >= self.recovery => Fitness::Healthy,
+            // The last check has not seen the symptom, but the recovery time is not over.
             _ if judged_at > self.last_seen => Fitness::Recovering,
             Symptom::Slow { .. } => Fitness::Slow,
             Symptom::Silent | Symptom::CutOff => Fitness::Unusable,
@@ -120,8 +126,9 @@ struct Measurements {
 /// One proxy's health.
 pub(in crate::leader) struct Health {
     measured: Measurements,
+    /// The latest episode of being slow or silent, which concerns all its databases.
     of_stream: Option<Episode>,
-    /// By resource name.
+    /// The latest episode of being cut off from each database, by resource name.
     of_databases: BTreeMap<String, Episode>,
     judged_at: Instant,
 }
@@ -188,6 +195,8 @@ impl Health {
     pub(crate) fn delay(&self, now: Instant) -> Option<Duration> {
         let ages = self.measured.unanswered.iter().map(|(_, sent)| now - *sent);
         let mut samples = Vec::from_iter(ages.chain(self.measured.round_trips.iter().copied()).take(SAMPLES));
+
+        // The longest come first, so that three samples are enough, and the missing ones count as short.
         samples.sort_unstable_by(|one, other| other.cmp(one));
         samples.get(SAMPLES / 2).copied()
     }
@@ -216,6 +225,7 @@ impl Health {
         self.of_stream.as_ref().map_or(Fitness::Healthy, |episode| episode.fitness(self.judged_at))
     }
 
+    /// Its fitness for one database: the worse of that of its stream and that of its way to the database.
     pub(crate) fn fitness(&self, resource: &str) -> Fitness {
         let of_database = self.of_databases.get(resource).map(|episode| episode.fitness(self.judged_at));
         self.of_stream().max(of_database.unwrap_or(Fitness::Healthy))

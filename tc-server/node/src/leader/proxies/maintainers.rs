@@ -29,13 +29,15 @@ impl Proxies {
 
     /// Chooses the maintainers, and tells each proxy of a change. Call it after each check of their health.
     pub(crate) fn assign_maintainers(&mut self, now: Instant) {
-        // Group the proxies that could stand in for each other.
+        // Group the proxies that could stand in for each other: by resource, tenant and address.
         let mut groups: BTreeMap<(&str, &str, &str), Vec<Rank>> = BTreeMap::new();
         for (id, session) in &self.sessions {
             for (name, served) in &session.resources {
                 let Some(database) = self.databases.get(name) else { continue };
                 let is_used = database.used_at.is_some_and(|at| now - at < KEPT_FOR);
-                // A single proxy knows by itself whether its database is in use.
+
+                // `views` has one entry for each proxy of the database, and a single proxy knows by itself whether that is in
+                // use. `admits` says that this proxy is at the primary.
                 if is_used && database.views.len() > 1 && database.admits(*id) {
                     let rank = (session.health.fitness(name), served.maintainer != Maintainer::This, *id);
                     groups.entry((name, &session.tenant, &served.address)).or_default().push(rank);

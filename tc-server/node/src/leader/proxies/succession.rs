@@ -1,11 +1,21 @@
 //! Decides which server of one database is its primary. Replicas and restored copies have the same lineage.
 //!
-//! Another writable server is a candidate if a proxy saw it replace the primary, if it is at an address of the primary, or
-//! if an operator chose it. A candidate starts a round, during which no server counts as the primary and every proxy probes.
-//! If one still finds the primary writable, the candidate is a copy. Otherwise it succeeds.
+//! The *lineage* is an id that is stored in the database, and a *server* is known by its own identity, which changes when it
+//! restarts. To *probe* is to log in anew and read that identity. A *view* here is what one proxy finds at its address, not its
+//! copy of the locks. A *copy* is a server that was writable at the same time as the primary.
 //!
-//! The *lineage* is an id that is stored in the database, and a *server* is known by its own identity. To *probe* is to log in
-//! anew and read that identity. A *view* here is what one proxy finds at its address, not its copy of the locks.
+//! Another writable server is a *candidate* if a proxy saw it replace the primary, if it is at an address of the primary, or if
+//! an operator chose it. A candidate starts a *round*, during which no server counts as the primary and every proxy probes. If
+//! one still finds the primary writable, the candidate is a copy. Otherwise it succeeds.
+//!
+//! For example, the proxies P and Q are at the server A, and then P reports B. That starts a round. If Q probes and finds A
+//! writable, B is a copy. If Q finds B, or finds A read-only, or does not answer within `ROUND`, B becomes the primary.
+//!
+//! A report may be old, because its proxy may have been frozen. So each carries the number of the last round that its proxy had
+//! heard of before the probe began. Only a report with the current number shows what is true during this round.
+//!
+//! This file only decides. `primaries.rs` logs the result, together with the successor's *contents*: its undo records and the
+//! time in its `atone.progress`, which show what a failover has lost.
 
 use super::SessionId;
 use super::progress::{KnownProgress, RestoreCheck};
@@ -29,9 +39,10 @@ pub(in crate::leader) struct View {
     pub server: String,
     /// The server is read-only, or fails its proxy's checks.
     unusable: bool,
-    /// The server was probed recently at the hello, or has been reported since the last succession.
+    /// The view is recent enough to act on. The server was probed shortly before the proxy connected, or has been reported since
+    /// the last succession.
     fresh: bool,
-    /// The server was probed during the current round.
+    /// The server was probed during the current round, or the address has come back to the primary from another server.
     answered: bool,
     /// The address led to the primary before, or an operator chose this server.
     follows_primary: bool,
@@ -45,6 +56,7 @@ pub(in crate::leader) struct View {
 pub(in crate::leader) struct Succession {
     pub name: String,
     pub lineage: Option<Lineage>,
+    /// The primary that the leader has decided on, with its addresses and its known copies.
     pub primary: Primary,
     /// What the log has. A server acts only once it is logged.
     pub logged: Primary,
@@ -88,8 +100,13 @@ impl Succession {
     pub(crate) fn connect(&mut self, id: SessionId, resource: Resource) {
         let Resource { primary, address, evidence, .. } = resource;
         let history = &evidence.history;
+
+        // `primary` is the server that the proxy finds now. Without one, the last that it has seen stands in. `history` has all
+        // that it has seen at this address, oldest first.
         let fresh = !primary.is_empty();
         let server = if fresh { primary } else { history.last().cloned().unwrap_or_default() };
+
+        // If a known copy came after the primary at this address, the present server follows that copy, and not the primary.
         let mut since_primary = history.iter().rev().take_while(|seen| **seen != self.primary.server);
         let follows_copy = since_primary.any(|seen| self.primary.copies.contains(seen));
         let follows_primary =
@@ -118,8 +135,15 @@ impl Succession {
         let was_primary = view.server == self.primary.server;
         let is_primary = server == self.primary.server;
         let is_in_round = self.contested.is_some() && evidence.round == self.round;
+
+        // The address may have led away from the primary and back. This report is then newer than the same proxy's report of the
+        // other server, so it counts without the round's number.
         view.answered = is_in_round || is_primary && view.follows_primary;
+
+        // Both `follows` flags stay set until the address leads to the primary again.
         view.follows_primary = !is_primary && (view.follows_primary || was_primary);
+
+        // Only a current report marks the address as that of a copy.
         let is_copy = evidence.round == self.round && self.primary.copies.contains(&server);
         view.follows_copy = !is_primary && (view.follows_copy || is_copy);
         let changed = view.server != server;
@@ -168,6 +192,7 @@ impl Succession {
         }
     }
 
+    /// Keeps what a proxy has read from its server, if a round or the check of a restore needs it.
     pub(crate) fn report_contents(&mut self, id: SessionId, mut contents: Contents) {
         // The primary's contents from before this round lack the branches that have committed since.
         let is_outdated = contents.server == self.logged.server && contents.round != self.round;
@@ -202,13 +227,17 @@ impl Succession {
         self.primary.copies.drain(..self.primary.copies.len().saturating_sub(MAX_KEPT));
     }
 
-    /// A running round starts again, because a probe that is under way may predate the news.
+    /// Starts a round, and discards the answers so far. A running round gets a new number too, because a probe that is under way
+    /// may predate the news. It keeps its start time.
     fn start_round(&mut self) {
         self.contested.get_or_insert_with(Instant::now);
         self.round = self.round.wrapping_add(1);
         self.views.values_mut().for_each(|view| (view.answered, view.contents) = (false, None));
     }
 
+    /// Whether this view's server may succeed the primary. It must be writable and another server. It must also follow the
+    /// primary at its address, or be in the primary's place: at one of its addresses and no copy, or anywhere if there is no
+    /// primary yet.
     fn is_candidate(&self, view: &View) -> bool {
         let Primary { server, addresses, copies } = &self.primary;
         let is_copy = view.follows_copy || copies.contains(&view.server);
@@ -223,13 +252,17 @@ impl Succession {
         }
         if let Some(start) = self.contested {
             // End the round. The primary stays if a proxy has found it writable again. Otherwise a proven candidate succeeds,
-            // once no proxy is left at the primary, or the time is up.
+            // once no proxy is left at the primary, or the time is up. `incumbents` are the views that still show a writable
+            // primary.
             let first = self.primary.server.is_empty();
             let incumbents = || {
                 self.views
                     .values()
                     .filter(|view| !first && view.server == self.primary.server && !view.unusable)
             };
+
+            // A candidate that is merely at an address of the primary may come from an old report, so it needs a probe in this
+            // round.
             let proven =
                 |view: &&View| self.is_candidate(view) && (first || view.follows_primary || view.answered);
             if incumbents().any(|view| view.answered) {
@@ -261,6 +294,8 @@ impl Succession {
                 other = view.server,
                 "a second writable server is refused"
             );
+
+            // The address counts as that of a copy only if a probe in this round has confirmed the server.
             (view.follows_primary, view.follows_copy) = (false, view.answered);
             let copies = &mut self.primary.copies;
             copies.retain(|copy| *copy != view.server);
@@ -280,6 +315,8 @@ impl Succession {
                 "the primary has changed; its undecided branches will be checked again"
             );
         }
+
+        // The views of other servers predate the succession, so their proxies must probe again.
         for view in self.views.values_mut() {
             (view.follows_primary, view.fresh) = (false, view.server == server);
         }
@@ -305,6 +342,9 @@ impl Succession {
     }
 
     /// What a proxy is told about its server: it is the primary, it is refused, or that is not decided yet.
+    ///
+    /// It is undecided if the view is not fresh, or if the server is the primary or a candidate while the database is not
+    /// settled. The proxy then probes again, and reports with the given round.
     pub(crate) fn standing(&self, view: &View) -> Standing {
         if self.is_primary(&view.server) {
             Standing::Primary

@@ -73,6 +73,9 @@ impl Leader {
         let Request::PipelinedBegin { xid, name, timeout, creator, owner } = request else { return None };
         let initiator =
             Initiator { tenant: tenant.to_owned(), creator: creator.clone(), owner: owner.clone() };
+
+        // The begin may be answered early only if the state is sure to take it: it is valid, the time in its xid is near the
+        // leader's, and the xid is new.
         let usual = xid.begun_ms().abs_diff(self.now()) < MAX_SKEW_MS;
         let entry = entry(*xid, name, *timeout, initiator.clone()).ok().filter(|_| usual)?;
         let logged = self.node.read(|state| {

@@ -5,6 +5,10 @@
 //!
 //! A *target* is a service or a broker from the coordinator's configuration. A *callback* is a branch's pair of paths there: the
 //! forward one (confirm or action), and the backward one (cancel or compensate).
+//!
+//! A `Step` is one thing that the leader must do for a transaction: call a target, commit a saga whose actions have all
+//! succeeded, or have a Seata client finish a branch. A saga is *forward-only* once it has reached its last steps that have no
+//! compensation.
 
 use super::rollback::truncate_reason;
 use crate::leader::Leader;
@@ -47,6 +51,8 @@ impl Leader {
         self.inbox.targets().find(tenant, name)
     }
 
+    /// Checks that a callback names an HTTP target of the tenant, and has a valid payload and paths. The backward path may be
+    /// empty.
     pub(in crate::leader) fn check_callback(&self, tenant: &str, callback: &Callback) -> Result<(), String> {
         if !self.target(tenant, &callback.target)?.transport.has_paths() {
             return Err(format!("target '{}' is a broker, which takes only messages", callback.target));
@@ -75,6 +81,7 @@ impl Leader {
                     Callback { target, forward: confirm, backward: cancel, payload: payload.into() };
                 if let Err(why) = self
                     .check_callback(tenant, &callback)
+                    // Unlike a saga step, a TCC branch must have a backward path.
                     .and_then(|()| check_path(&callback.backward))
                     .and_then(|()| headers.check())
                 {
@@ -233,6 +240,8 @@ impl Leader {
                 attempts = attempts.saturating_add(1);
                 self.record_attempt(xid, branch, operation, error.map(|failure| failure.why.as_str()));
             }
+
+            // `ignored` is a bug that is planted on purpose, to test the history checker. It is false in an ordinary build.
             let acts = operation == Operation::Action;
             let ignored =
                 planted(Bug::TccWithoutRetry) && matches!(operation, Operation::Confirm | Operation::Cancel);
@@ -244,7 +253,9 @@ impl Leader {
                 });
             };
 
-            // A saga action that fails for good ends the saga. Any other call without attempts left blocks its branch.
+            // A saga action that is declined, or has no attempts left, rolls its saga back. If the saga is forward-only, a
+            // declined action is logged as such: it rolls the saga back at the first step without a compensation, and blocks a
+            // later step. Any other call without attempts left blocks its branch.
             let why = &failure.why;
             let declined = failure.kind == FailureKind::Declined;
             let exhausted = policy.gives_up(&failure, attempts);

@@ -1,6 +1,7 @@
 //! Takes the proxies' reports of the columns that each branch has changed, and passes them on in the feed.
 //!
-//! A statement's condition then meets few branches, and usually none.
+//! The *feed* is the stream of lock events to the proxies. With these reports, a statement must consider only the undecided
+//! branches that have changed a column which it uses. Those are few, and usually there is none.
 
 use crate::leader::Leader;
 use atone_protocol::undecided::BranchChanges;

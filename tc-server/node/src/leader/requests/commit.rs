@@ -4,6 +4,9 @@
 //! A branch is *open* while its local transaction has written and has not ended. A proxy normally *reports* the local commit. If
 //! it does not, a Resolve task finds out by the *guard insert*: it tries to insert a row with the key of the branch's undo
 //! record, after which the branch can never commit.
+//!
+//! A transaction *depends* on those whose undecided rows it has read, and its commit waits for their decisions. It is *in doubt*
+//! if coordinators that have lost their data may have decided it.
 
 use super::{Watch, plain, unavailable};
 use crate::leader::{Leader, proxies::TaskTarget};
@@ -72,7 +75,8 @@ impl Drop for Proposed<'_> {
 
 /// Whether the local outcome of every branch is known.
 enum Known {
-    /// Propose the commit with these branches. The state still validates it.
+    /// Propose the commit with these branches. The state still validates it. The list is also empty if the transaction cannot
+    /// commit any more, because the state then answers without it.
     All(Vec<BranchId>),
     /// The transaction has not begun, or only its outcome is retained.
     Absent,
@@ -87,7 +91,8 @@ enum Known {
 impl Leader {
     /// Commits, or returns the actual outcome.
     pub async fn commit(self: &Arc<Self>, xid: Xid, by: &str) -> Answer {
-        // The guard insert would take a deleted undo record for a failed branch.
+        // Only an operator decides a transaction in doubt. If it has committed, its undo records may be deleted, and the guard
+        // insert would take that for a failed branch.
         if self.node.read(|state| state.is_in_doubt(xid)) {
             return Answer::Refused(Refusal::Invalid(atone_tc_server_raft::state::IN_DOUBT.to_owned()));
         }
@@ -107,6 +112,7 @@ impl Leader {
                 self.undone(xid, &mut watch, deadline).await;
                 answer
             }
+            // It has read a row whose writer has rolled back.
             Answer::Refused(Refusal::ReadUndone { .. }) => {
                 self.undone(xid, &mut watch, deadline).await;
                 self.await_undo_of_dependency(xid, deadline).await;
@@ -147,9 +153,11 @@ impl Leader {
         watch: &mut Watch,
         deadline: Instant,
     ) -> Answer {
+        // While `asking` is set, the unreported branches get Resolve tasks.
         let mut asking: Option<Committing> = None;
         let mut has_awaited_dependencies = false;
         loop {
+            // Until `guard_at`, which is `PHASE_ONE` after the request, live sessions may report their branches themselves.
             let guard_at = deadline - (RESOLVE - PHASE_ONE);
             let unknown = match self.known(xid, Instant::now() < guard_at) {
                 // A transaction that has only read never waits. Branches may register during the wait.
@@ -171,6 +179,7 @@ impl Leader {
                     drop(proposed);
                     failpoint::reach("tc.after_decide").await;
                     match reply {
+                        // The entry must name exactly the registered branches, and those have changed meanwhile.
                         Ok(Reply::BranchesChanged) if Instant::now() < deadline => continue,
                         Ok(reply) => return plain(reply),
                         Err(error) => return unavailable(error),
@@ -189,6 +198,8 @@ impl Leader {
                     if tokio::time::timeout_at(deadline, watch.changed()).await.is_ok() {
                         continue;
                     }
+
+                    // The branch has stayed open for too long, so roll back. Another request may have committed meanwhile.
                     return match self.propose(Entry::Rollback { xid, reason }).await {
                         Answer::Status(status, reason) => {
                             Answer::Refused(Refusal::Finished { status, reason })
@@ -272,6 +283,7 @@ impl Leader {
     }
 }
 
+/// The error for a commit whose time is up. `unknown` is as in `Known::Unknown`.
 fn not_known(unknown: &[(BranchId, String, String)]) -> String {
     let (branch, resource, why) = match unknown {
         [first, ..] => first,

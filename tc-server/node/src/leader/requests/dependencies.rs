@@ -36,6 +36,8 @@ struct Wait {
     connection: Option<Connection>,
     writers: BTreeSet<Xid>,
     deadline: Instant,
+    /// What the waiter does afterwards. A commit fails after a writer's rollback, so that ends its wait. A read needs the
+    /// restored rows, so it also waits for the undo. `FirmCommit` needs every decision, and `ReadWithRowLocks` may block an undo.
     before: NextStep,
 }
 
@@ -66,6 +68,7 @@ impl Wait {
         }
     }
 
+    /// The writers that have not committed, by their state. It is empty if all have.
     fn decisions(&self, state: &State) -> Decisions {
         let mut decisions = Decisions::default();
         for writer in &self.writers {
@@ -106,7 +109,9 @@ impl Leader {
         match status {
             _ if dependencies.reads.is_empty() => return Answer::Done,
             Some((TxStatus::Active, _)) => {}
+            // The reader is decided already, so its dependencies no longer matter.
             Some(_) => return Answer::Done,
+            // Its begin has been answered, and is ahead of this entry in the log.
             None if is_accepted => {}
             // A proxy may still bring its begin, and the transaction would commit without waiting.
             None if u128::from(xid.begun_ms().abs_diff(self.now())) < LATE_BEGIN.as_millis() => {
@@ -156,6 +161,8 @@ impl Leader {
                 before,
             };
             let all = BTreeSet::from_iter(state.dependencies(xid).iter().filter_map(|read| read.writer));
+
+            // A writer has rolled back, so the commit will fail. The wait of zero length only counts that in the metrics.
             if state.dependencies(xid).iter().any(|read| state.writer_state(read.writer).fails_readers()) {
                 return Some(vec![wait(all, Duration::ZERO, NextStep::Commit)]);
             }
@@ -169,6 +176,9 @@ impl Leader {
                 wait(yielding, COMMIT_WAIT, NextStep::Commit),
             ])
         });
+
+        // Wait for the firm dependencies first. If one of their writers has not committed, the commit fails, and the others do
+        // not matter.
         for wait in waits.unwrap_or_default() {
             if !wait.writers.is_empty()
                 && Box::pin(self.wait_for_writers(&wait)).await != Decisions::default()
@@ -220,6 +230,9 @@ impl Leader {
                 let is_awaited = |writer| wait.awaits(state, writer);
                 (memory.waiters.graph.yielding.remaining(&wait.who, id, is_awaited), decisions)
             });
+
+            // `remaining` are the writers that are still awaited. An undecided one is missing from it only if the wait has given
+            // way to it in a cycle. One such writer is enough to fail a firm commit, and one rollback to fail any commit.
             has_timed_out &= !remaining.is_empty();
             let is_in_cycle = decisions.undecided.iter().any(|writer| !remaining.contains(writer));
             if has_timed_out
@@ -229,6 +242,8 @@ impl Leader {
             {
                 break decisions;
             }
+
+            // An undo may need the waiter's row locks, so it is awaited only for `UNDO_WAIT`.
             let may_block_undo = wait.before == NextStep::ReadWithRowLocks
                 && decisions.rolling_back.iter().any(|writer| remaining.contains(writer));
             undo_deadline =

@@ -85,6 +85,8 @@ impl Leader {
 
     /// Grants or renews a lease. The answer lists the tables unless the holder has `seen` their version. A renewal without news
     /// waits briefly for some, so that a new table reaches the holder at once.
+    ///
+    /// `busy` are the enlisted tables on which the holder still runs unchecked writes. Such a renewal does not wait.
     async fn lease(&self, LeaseRequest { resource, holder, seen, busy }: LeaseRequest) -> Answer {
         let mut changed = self.leases.changes();
         let waits = busy.is_empty();
@@ -100,6 +102,7 @@ impl Leader {
         });
         match current {
             Err(why) => return Answer::Refused(Refusal::Invalid(why.into())),
+            // The log does not have this holder yet.
             Ok(None) => {
                 let change = EnlistmentChange::Lease(holder);
                 match self.propose(Entry::Enlistment { resource: resource.clone(), change }).await {
@@ -130,6 +133,7 @@ impl Leader {
 
     /// Logs the ends of leases, acknowledgements and the retirement of idle tables, forever.
     pub async fn maintain_enlistments(&self) {
+        // When idle tables were last looked for.
         let mut retired = Instant::now();
         loop {
             let retires = retired.elapsed() >= RETIRE_INTERVAL;

@@ -1,7 +1,7 @@
 //! Logs the failed writes that proxies report, and their repetitions.
 //!
-//! A write that fails because of Atone, as at a lock timeout, keeps a strict transaction from committing. That ends when the
-//! application repeats the write successfully.
+//! A write may fail because of Atone, as at a lock timeout, and the application may ignore that error. A *strict* transaction,
+//! which is the default, then cannot commit. That ends when the application repeats the write successfully.
 
 use crate::leader::{Leader, memory::open_branches::LATE_BEGIN};
 use atone_protocol::failed_writes::{WritesCommitted, WritesFailed};
@@ -16,7 +16,9 @@ impl Leader {
             self.node.read(|state| (state.status(xid), self.accepted.tenant_of(xid).is_some()));
         match status {
             Some((TxStatus::Active, _)) => {}
+            // The transaction is decided already.
             Some(_) => return Answer::Done,
+            // Its begin has been answered, and is ahead of this entry in the log.
             None if is_accepted => {}
             // A proxy may still bring its begin, and the transaction would commit without these writes.
             None if u128::from(xid.begun_ms().abs_diff(self.now())) < LATE_BEGIN.as_millis() => {
@@ -27,7 +29,8 @@ impl Leader {
         self.propose(Entry::WritesFailed(failed)).await
     }
 
-    /// Logs a repetition ahead of any later commit.
+    /// Handles a proxy's list of the writes that a local transaction has committed. If one repeats a failed write, that is logged
+    /// ahead of any later commit.
     pub fn report_writes(&self, committed: WritesCommitted) {
         let repeats = self.node.read(|state| {
             state.failed_writes(committed.xid).any(|write| committed.writes.contains(&write.id))

@@ -3,6 +3,9 @@
 //! A branch is *open* while its local transaction has written under an xid and has not ended. A commit waits for it. Open
 //! branches are only in the leader's memory (`memory::open_branches`). The log has the *reporters*: the proxies that may have
 //! some, whose lists a new leader must wait for.
+//!
+//! The *guard insert* finds out in the database whether a registered branch has committed, and otherwise keeps it from ever doing
+//! so. A transaction is *rollback-only* if it is undecided, but can no longer commit.
 
 use crate::leader::{Leader, memory::open_branches::LATE_BEGIN, proxies::SessionId};
 use atone_protocol::dyn_future;
@@ -96,11 +99,14 @@ impl Leader {
         self.node.linearize().await.map_or_else(Answer::Unavailable, |_| Answer::Done)
     }
 
-    /// Ends a branch whose writes are gone. If that fails its transaction, it stays open until that is logged.
+    /// Ends a branch whose writes are gone: it has rolled back, or with `lost` its connection or proxy has failed. If that fails
+    /// its transaction, it stays open until that is logged.
     pub(in crate::leader) async fn close_branch(&self, key: OpenKey, lost: bool) -> Answer {
         let xid = key.0;
         let failure = self.with(|state, memory| {
             let (open, proxy) = memory.open.get(key)?;
+
+            // The branch counts only in an undecided transaction of its proxy's tenant.
             let concerned = match state.transaction(xid) {
                 Some(tx) => tx.decision.is_none() && tx.tenant == proxy.tenant,
                 None => self.accepted.tenant_of(xid).is_none_or(|tenant| tenant == proxy.tenant),
@@ -110,6 +116,9 @@ impl Leader {
             } else {
                 "rolled back after the commit was requested, or during a failover"
             };
+
+            // For a registered branch, the database can tell the outcome. A rollback before any commit request is the
+            // application's own choice. Any other end loses writes that the application may count on.
             let fails = concerned && !open.registered && (lost || open.awaited);
             fails.then(|| (open.describe(proxy, what), open.since))
         });
@@ -118,6 +127,9 @@ impl Leader {
             // A commit may be waiting at a later leader, which must then learn of this end.
             return self.confirm_leadership().await;
         };
+
+        // A proxy may still bring the transaction's begin, and it would then commit without these writes. So the caller must try
+        // again.
         let is_known =
             self.node.read(|state| state.status(xid).is_some() || self.accepted.tenant_of(xid).is_some());
         if !is_known && since.elapsed() < LATE_BEGIN {

@@ -2,6 +2,9 @@
 //!
 //! The proxy finds those writers in its lock view, and learns their outcomes from it too. It waits here because the leader has the
 //! wait-for graph. The wait ends when all writers have committed, or as soon as one has ended so that the read must be repeated.
+//!
+//! A `CheckRead` names the writers, and the tables that were read. `Answer::ReadChecked` only ends the wait. It does not say that
+//! the result is valid.
 
 use crate::leader::{
     Leader,
@@ -26,13 +29,14 @@ const MAX_TABLES: usize = 10_000;
 struct WaitGuard {
     leader: Arc<Leader>,
     id: u64,
+    /// The reader's node in the wait-for graph. `None` if it has neither an xid nor a known connection.
     who: Option<Party>,
     wakeup: Arc<Wakeup>,
     /// The transactions that were undecided when the check arrived.
     behind: BTreeSet<Xid>,
-    /// The transactions in `behind`, plus the reader's own.
+    /// The transactions whose changes wake the reader: those in `behind`, and its own.
     watched: BTreeSet<Xid>,
-    /// A key of the first of them.
+    /// A key of the first transaction in `behind`, by which operators see the wait.
     lock: Lock,
 }
 
@@ -65,6 +69,7 @@ fn has_invalidated(state: &State, xid: Xid, check: &CheckRead) -> bool {
     let Some(tx) = state.transaction(xid) else { return true };
     match tx.decision {
         None => false,
+        // Its keys in these tables are released once they are undone.
         Some(Decision::Rollback(_)) => obstacle(tx, check).is_none(),
         Some(Decision::Commit) => {
             let is_here = |branch: &&Branch| branch.resource == check.resource && branch.registered_keys > 0;
@@ -89,7 +94,8 @@ fn refusal(key: &Key, check: &CheckRead, xid: Xid, status: TxStatus) -> Refusal 
     conflict(&Lock { resource: check.resource.as_str().into(), key: key.to_lock_key() }, xid, status)
 }
 
-/// The transactions in `behind` that are still undecided. Fails if the reader must not wait.
+/// The transactions in `behind` whose changes to these tables may still be undone. If there is one, it fails with a conflict
+/// unless the reader may wait for it, and is still `in_time`.
 fn remaining(
     state: &State,
     check: &CheckRead,

@@ -3,6 +3,9 @@
 //! A *reservation* is a session's place in the queue for the keys that its next statement will lock (`locks::reservations`). It
 //! is kept only in the leader's memory. At its deadline it is granted although other reservations are in its way, but it fails if
 //! a global lock is.
+//!
+//! DDL reserves a *fence key* for each of its tables, or one whose table is `FENCE` for the whole resource. A *copy* is a server
+//! of the database that is not its primary. A `Party` is a node of the wait-for graph.
 
 use super::wants;
 use crate::leader::{
@@ -30,7 +33,7 @@ const REVIEW_INTERVAL: Duration = Duration::from_millis(200);
 const DDL_REVIEW_INTERVAL: Duration = Duration::from_millis(20);
 /// The least wait of DDL on a table in use. Transactions that have only read it, or are inserting, show themselves meanwhile.
 const DDL_SETTLE: Duration = Duration::from_millis(200);
-/// A table is in use if it got a lock this many milliseconds ago.
+/// A table is in use if it got a lock within this many milliseconds.
 const IN_USE_MS: u64 = 2_000;
 /// After this time, an unfinished undo is assumed to need the waiter's row locks, if any session is blocked by them.
 const UNDO_GRACE: Duration = Duration::from_secs(1);
@@ -117,6 +120,9 @@ impl Attempt {
         if let Some(reason) = own.xid.and_then(|xid| state.transaction(xid)?.rollback_only.clone()) {
             return Some(Refusal::RollbackOnly { reason });
         }
+
+        // Time how long the same undo has been in the way. If it is slow while some statement waits for this session's row locks,
+        // that statement may be the undo.
         let undo = reservations.lock_conflict(self.position, state, |status| status == TxStatus::RollingBack);
         self.undo = undo.map(|undo| {
             self.undo.take().filter(|(known, _)| *known == undo).unwrap_or((undo, Instant::now()))
@@ -149,6 +155,9 @@ fn reservation_for(
     for parent in wants(Arc::clone(&reserve.resource), &[], &reserve.parents) {
         reservation.add_parent(parent, state);
     }
+
+    // The statement takes the first rows in some order, and has already waited for rows that another then took. Without priority
+    // it could be last in the queue of each next row.
     if reserve.keeps_turn {
         reservation.go_first();
     }
@@ -194,7 +203,7 @@ impl Leader {
         })
     }
 
-    /// Reserves keys whose row locks a session has already.
+    /// Records a reservation as granted, without a wait. Its proxy has already let the statement run.
     pub fn hold(&self, stream: SessionId, reserve: &Reserve) {
         self.with(|state, memory| {
             if let Some(reservation) = reservation_for(state, memory, stream, reserve) {
@@ -277,6 +286,8 @@ impl Leader {
         loop {
             self.with(|state, memory| {
                 if memory.waiters.graph.is_awaited(&guard.connection) {
+                    // Somebody waits for this session's row locks, and it may be the undo of a parent row that the reservation
+                    // waits for.
                     memory.waiters.reservations.overtake_undo_of_parent(position, state);
                 }
                 // Every cycle has a member that holds something. Most waiters for a hot row do not.

@@ -1,4 +1,7 @@
 //! Handles an operator's resolution of a blocked branch.
+//!
+//! A `Resolution` retries the undo, overwrites the dirty rows, keeps the current rows, or gives up on a database that is `Gone`.
+//! A transaction is *in doubt* if coordinators that have lost their data may have decided it.
 
 use super::{Watch, plain, rollback::truncate_reason, unavailable};
 use crate::leader::{Leader, proxies::TaskTarget};
@@ -55,6 +58,8 @@ impl Leader {
             let now = self.node.read(|state| {
                 let tx = state.transaction(xid)?;
                 let Branch { status, reason, kind, .. } = tx.branch(branch)?;
+
+                // A saga step whose action has succeeded stays registered until its saga is decided. For the operator it is done.
                 let acted = tx.decision.is_none() && matches!(kind, Kind::Saga { acted: true, .. });
                 Some(Resolved {
                     status: tx.status(),

@@ -32,6 +32,8 @@ impl Leader {
         if let Answer::Status(TxStatus::RollingBack, _) = answer {
             answer = self.undone(xid, &mut watch, deadline).await;
         }
+
+        // If it has read rows that are being undone, a retry by the caller should not read them again.
         self.await_undo_of_dependency(xid, deadline).await;
         answer
     }

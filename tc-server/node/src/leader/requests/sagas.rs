@@ -1,4 +1,7 @@
 //! Begins sagas, and recognises a repeated request by its id and steps.
+//!
+//! A saga is a list of steps, each a `Callback`: an action at an HTTP service, and the compensation that reverses it. The log
+//! keeps a digest of the steps under the request's id. Payloads that differ only in their JSON formatting have the same digest.
 
 use super::{
     Watch,
@@ -55,7 +58,9 @@ impl Leader {
         steps.iter().try_for_each(|step| self.check_callback(&tenant, step)).map_err(invalid)?;
         headers.check().map_err(invalid)?;
         self.require_working_format().await.map_err(Answer::Unavailable)?;
-        // A stored saga may have the digest of its payloads as they were written. A new one gets that of their canonical form.
+
+        // A saga that is already stored may have the digest of its payloads as they were written. A new one gets that of their
+        // canonical form. So `id` gets both digests, and either may match.
         let normalize =
             |step: &Callback| Callback { payload: canonical(&step.payload, 0).into(), ..step.clone() };
         let id = id.map(|id| (id, [digest(&steps), digest(&Vec::from_iter(steps.iter().map(normalize)))]));

@@ -1,4 +1,7 @@
 //! The leader's part for Seata's clients: their requests, and the retries of their phase two.
+//!
+//! Such a client writes its database itself, without a proxy, and also carries out phase two. Its branches are of the mode AT
+//! (with an undo record), TCC or XA. The *transport* takes a task to a suitable client, through any node.
 
 use super::{obstacle, rollback::truncate_reason, unavailable};
 use crate::leader::{
@@ -107,6 +110,9 @@ impl Leader {
         if let Some(refusal) = refusal {
             return Answer::Refused(refusal);
         }
+
+        // The keys of proxies cannot be compared with these. So the branch claims its whole tables against them until its entry
+        // is applied.
         let claim = Claim {
             xid: Some(xid),
             resource: check.resource.clone(),
@@ -133,7 +139,12 @@ impl Leader {
             let tx = state.transaction(xid)?;
             let open = tx.branch(id).filter(|branch| branch.status.is_open())?;
             let branch = open.seata()?.clone();
+
+            // An abandoned XA branch has failed or was read-only, so it has nothing to commit, and will never be prepared.
             let commit = tx.decision == Some(Decision::Commit) && !branch.abandoned;
+
+            // Any other may still be prepared late. It gets its transaction's timeout once more after the deadline, but at least
+            // `UNKNOWN_XA_MS`.
             let grace = tx.deadline_at.saturating_sub(tx.begun_at).max(UNKNOWN_XA_MS);
             let settled_at = if branch.abandoned { 0 } else { tx.deadline_at.saturating_add(grace) };
             let tenant = tx.tenant.clone();
@@ -153,6 +164,7 @@ impl Leader {
             let resource = task.resource.clone();
             let is_clean_up = commit && task.branch.mode == SeataMode::At;
             if is_clean_up {
+                // Sleep until the next multiple of the interval, so that all such tasks start together.
                 tokio::time::sleep(Duration::from_millis(CLEAN_UP_MS - self.now() % CLEAN_UP_MS)).await;
             }
             let Some(transport) = self.inbox.seata.get() else {

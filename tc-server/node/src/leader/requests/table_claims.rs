@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// The least time for which a proxy's branch waits. The proxy repeats an autocommit write as soon as the row's own key is free,
-/// which here it always is.
+/// The least time for which a proxy's branch waits. After a conflict, the proxy repeats an autocommit write as soon as the row's
+/// own key is free. In a conflict over a table that key is always free, so without this wait the proxy would spin.
 const MIN_WAIT: Duration = Duration::from_millis(50);
 
 /// A claim. Dropping it releases the claim.
@@ -112,7 +112,8 @@ impl Leader {
                 Ok(guard) => return Ok(guard),
                 Err(conflict) => conflict,
             };
-            // The holder's undo may need the row locks of this branch.
+
+            // A holder that is rolling back gets only the least wait, because its undo may need the row locks of this branch.
             let until =
                 if conflict.holder_status == TxStatus::Active { deadline.max(earliest) } else { earliest };
             if Instant::now() >= until {

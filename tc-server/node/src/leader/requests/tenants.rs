@@ -1,5 +1,8 @@
 //! Tenant isolation. A transaction is visible only to the tenant that began it. For any other tenant, it is
 //! unknown.
+//!
+//! This file also checks who may commit, and adds advice to lock conflicts. The empty string is the tenant of those that have
+//! none.
 
 use crate::leader::{Leader, accepted::Initiator};
 use atone_protocol::dyn_future;
@@ -50,7 +53,8 @@ impl Leader {
         }
     }
 
-    /// Whether an application's account may commit. Operators use the HTTP API, which does not come this way.
+    /// Whether an application's account may commit. A transaction with a creator admits only that account. One without admits
+    /// any, unless the request has `only_own`. Operators use the HTTP API, which does not come this way.
     fn may_commit(&self, xid: Xid, account: &str, only_own: bool) -> bool {
         let admits = |creator: &str| if creator.is_empty() { !only_own } else { creator == account };
         self.node.read(|state| match state.transaction(xid) {

@@ -4,7 +4,8 @@ use crate::leader::Leader;
 use atone_protocol::{BranchId, Xid, targets::MAX_XA_WRITES};
 
 impl Leader {
-    /// Keeps and feeds the description of a branch that has just been registered.
+    /// Keeps the description of a branch that has just been registered, and sends it in the feed, the stream of lock events. A
+    /// description that is too large is left out, which means that the writes are unknown.
     pub(super) fn publish_xa_writes(&self, xid: Xid, branch: BranchId, resource: &str, writes: Vec<u8>) {
         self.with(|state, memory| {
             let Some(tx) = state.transaction(xid) else { return };
