@@ -248,8 +248,6 @@ impl RowWait<'_> {
         locks: Locks,
         since: Moment,
     ) -> Result<Next, W::Stop> {
-        // Without a limit the statement keeps its earlier keys, so that those behind it cannot bring a matching row back first.
-        // It does not queue again for the same keys, since it may have got them by overtaking in a cycle.
         let locks = self.mode.applied_to(locks);
 
         // Without a limit the statement keeps its earlier keys, so that those behind it cannot bring a matching row back first.

@@ -1,4 +1,4 @@
-//! Why a statement is refused in a global transaction.
+//! Why a statement is refused, which mostly happens in a global transaction.
 
 /// A statement that cannot be protected. The text is a noun phrase that names the construct.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

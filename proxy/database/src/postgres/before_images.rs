@@ -152,7 +152,6 @@ impl Postgres {
             }
         };
 
-        // The rollback takes back all that the owner's code may have done to the session, except for what the check covers.
         let table_name = qualified(&table.schema, &table.name);
 
         // The rollback takes back all that the owner's code may have done to the session, except for advisory locks and prepared

@@ -87,7 +87,7 @@ impl Replies {
 /// * The client does not use `session_track_transaction_info`, with which it would see the proxy's queries.
 /// * It is known that no temporary table hides the table.
 /// * The table has no JSON column, because some JSON values cannot be restored exactly.
-/// * The branch has room for one more row.
+/// * The branch has room for one more row, and has used less than half of its limit in bytes.
 pub(crate) fn captures_by_key(link: &Link, branch: &Branch, table: &Table, job: Job<'_>) -> bool {
     let plan = job.plan;
     let write = &job.plan.write;

@@ -18,8 +18,8 @@ use std::time::Instant;
 
 /// How phase one has ended.
 pub(crate) struct Committed {
-    /// The server's reply to COMMIT, or the error for the client. `Ok(None)` means that the reply was lost, or that there was
-    /// nothing to commit.
+    /// The server's reply to COMMIT, or the error for the client. `Ok(None)` means that the reply was lost, that there was
+    /// nothing to commit, or that the client's statement has failed and was rolled back.
     pub reply: Result<Option<Bytes>, ClientError>,
     /// Why it has failed, if it has.
     pub error: Option<CommitError>,

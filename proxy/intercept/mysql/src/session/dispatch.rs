@@ -122,7 +122,6 @@ impl Session {
         role: Role,
         reading: Option<Box<Reading>>,
     ) -> Result<(), End> {
-        // Only while its snapshot may hold an undecided change does a transaction need to know which rows it has changed.
         let plan = statement.plan();
 
         // A transaction sees its own version of the rows that it has changed, so no before image may replace those. It needs to

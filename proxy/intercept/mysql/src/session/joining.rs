@@ -32,7 +32,6 @@ impl Session {
         let command = &statement.command;
         let plan = statement.plan();
 
-        // Most statements have no tag and meet no rule, and end here.
         let rules = &self.link.resource.rules;
 
         // Most statements have no tag and meet no rule, and end here. A statement is concerned if it has a tag or a gateway's

@@ -106,7 +106,7 @@ impl Term {
         })
     }
 
-    /// Whether it is a call of one of these functions, which are in lower case.
+    /// Whether it starts with a call of one of these functions, which are in lower case.
     pub fn calls(&self, functions: &[&str]) -> bool {
         matches!(self.0.first(), Some(Part::Other(name)) if functions.contains(&&**name))
     }
