@@ -125,12 +125,16 @@ pub async fn confirm_primary(binding: &mut Binding, server: &str) -> Result<(), 
     let resource = binding.resource();
     let name = binding.resource().backend.name();
     resource.backend.check_login().map_err(|error| ClientError::backend(&error))?;
+
+    // A failover or a restore may lose commits. With `after_lost_commits = "refuse"`, an operator must acknowledge that first.
     if resource.rules.refuses_after_loss && resource.coordinator.has_lost_commits(name) {
         let why = format!(
             "database '{name}' has lost commits, and takes no global transaction before `atone lost ack`"
         );
         return Err(ClientError::new(ErrorKind::Unavailable, why));
     }
+
+    // The coordinator's leader has decided that the server which this proxy reaches is not the primary.
     if let Some(Standing::Refused(why)) = resource.coordinator.standing(resource.backend.name()) {
         return Err(ClientError::new(ErrorKind::Unavailable, why));
     }
@@ -161,6 +165,8 @@ async fn create<S: ControlSession>(
     let timeout = parse_timeout(timeout)?;
     let BeginOptions { strict, owner } = BeginOptions::parse(options.unwrap_or_default())?;
     let mut creator = String::new();
+
+    // Where only the account that has begun a transaction may commit it, the coordinator must know that account.
     if session.binding().resource().coordinator.restricts_commits() {
         creator = Box::pin(qualified_account(session)).await?;
     }

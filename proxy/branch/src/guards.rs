@@ -68,6 +68,8 @@ pub fn child_writers<'k>(
     xid: Option<Xid>,
 ) -> BTreeSet<Xid> {
     let Ok(table) = &parent.table else { return BTreeSet::new() };
+
+    // There is no such writer if no foreign key references the table, or if no other transaction has a global lock in it.
     if table.referenced.is_empty() || !undecided.has_holders(&parent.name, xid) {
         return BTreeSet::new();
     }

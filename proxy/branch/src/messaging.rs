@@ -131,6 +131,8 @@ pub(crate) async fn publish<S: ControlSession>(
     let delay = delay.unwrap_or("0").parse().ok().filter(|ms| *ms <= MAX_DELAY_MS).map(Duration::from_millis);
     let delay =
         delay.ok_or_else(|| invalid(format!("the delay must be 0 to {MAX_DELAY_MS} milliseconds")))?;
+
+    // `is_migrated` says that the table `atone.outbox` has version 2, which lets applications delay a message.
     if !delay.is_zero() && !backend.messaging().is_migrated() {
         let why = "cannot delay a message until atone.outbox is migrated; see the proxy's log";
         return Err(ClientError::new(ErrorKind::Unavailable, why).into());
@@ -157,7 +159,7 @@ pub(crate) async fn publish<S: ControlSession>(
         coordinator.add_branch(branch).await.map_err(|error| failed(Some(xid), &error))?;
     }
 
-    // Insert the message. It waits in the outbox for the decision of `awaited`.
+    // Build the message.
     let message = Message {
         id,
         target: target.to_owned(),
@@ -171,6 +173,9 @@ pub(crate) async fn publish<S: ControlSession>(
     // whether the test suite notices a bug.
     let awaited = xid.filter(|_| !planted(Bug::DeliverBeforeDecision));
     session.insert("atone.outbox", &backend.outbox_insert(&message, awaited, delay)).await?;
+
+    // A message of a global transaction counts as a write of its branch. Any other can be delivered after the local commit, so
+    // unless it is delayed, the outbox task is woken then.
     if xid.is_some() {
         session.binding().open_branch.has_published = session.in_local_transaction();
         session.binding().write_log.published();

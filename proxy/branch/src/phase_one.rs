@@ -225,6 +225,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         }
         branch.find_counter_rows();
         branch.exclude(|table| self.rules.excludes(table));
+
+        // `xa` is set if the branch has writes that were not captured. It cannot be undone, so it is prepared instead.
         if branch.xa.is_some() {
             return Box::pin(self.prepare_xa(branch, true)).await;
         }
@@ -288,6 +290,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
 
     /// Whether a branch whose xid came only with a trace is an ordinary write, because that transaction has committed already.
     /// A trace also reaches work that a request leaves behind, such as a background job.
+    ///
+    /// That is not allowed if the setting `require_xid` names one of the written tables.
     fn may_commit_late(&self, error: &CommitError, locks: &Locks) -> bool {
         let CommitError::Call(error) = error else { return false };
         matches!(**error, CallError::Refused(Refusal::Finished { status: TxStatus::Committed, .. }))

@@ -24,6 +24,7 @@ pub async fn check_save(
     constants: &dyn Constants,
     limit: Duration,
 ) -> Result<Option<ClientError>, CheckError> {
+    // `stale_rows` remembers the rows of which this session or transaction has read before images, each with its hidden writer.
     let reader = Reader { connection: check.connection, xid: check.xid };
     let stale_rows = check.undecided.stale_rows();
     let writers = Vec::from_iter(stale_rows.overwritten_by(reader, saved, constants));
@@ -31,6 +32,8 @@ pub async fn check_save(
         return Ok(None);
     }
 
+    // `ReadWithRowLocks` tells the coordinator that the session may hold a row that an undo needs, so it waits only briefly for
+    // an undo. A writer that is in none of the answer's lists has committed.
     let decisions =
         check.await_decisions(writers.clone(), NextStep::ReadWithRowLocks, Instant::now(), limit).await?;
     let decided = writers.iter().copied().filter(|writer| !decisions.undecided.contains(writer));

@@ -205,6 +205,8 @@ impl<D: DialectBranch> Builder<'_, D> {
             tables.len() as u32 - 1
         });
         let place = self.record.rows.len() as u32;
+
+        // An *orphan* referenced a missing parent before the branch, or was that parent. The record lists those for the undo.
         if !self.branch.orphans.is_empty() && self.branch.orphans.contains(&(table, key.bytes.clone())) {
             self.record.orphans.push(place);
         }

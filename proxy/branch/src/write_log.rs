@@ -167,6 +167,8 @@ impl WriteLog {
             return;
         };
         let shape = running.shape();
+
+        // `writes` means that the statement may write or lock rows, and `reads` that it is a query which the server runs.
         if shape.writes {
             state.exact_id = Some(exact_id(shape, values()));
             return;

@@ -48,7 +48,8 @@ impl<L: Local> PhaseOne<'_, L> {
     ) -> Result<CommitOutcome, CommitError> {
         let xid = self.xid;
         let id = branch.id;
-        // Its row locks last until the decision, and would hold up the undo of the others that add to the same counters.
+        // Its rows are checked as exclusive ones, even if they got only counter updates. Its row locks last until the decision,
+        // and would hold up the undo of the others that add to the same counters.
         branch.counter_rows.clear();
         if let Err(failure) = self.register_xa(&mut branch, by_key).await {
             return Err(self.roll_back(id, failure).await);

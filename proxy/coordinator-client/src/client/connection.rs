@@ -4,8 +4,12 @@
 //! the same order. Reports are sent once.
 //!
 //! Each stream starts with a *hello*, which names the proxy and its databases. A follower answers it with a redirect to the
-//! leader. The leader may *accept* a begin before it has logged it. The caller then goes on, but the begin stays in `waiting`, so
-//! that a new leader gets it too.
+//! leader. The leader admits the proxy, and sends the position of its Raft log. The proxy *rejects* that log if it belongs to
+//! another cluster, or lacks entries that are known to exist. Such a coordinator may have forgotten locks, and is not used.
+//!
+//! The begin of a global transaction is *pipelined* if the leader may answer it before it has logged it. That early answer is
+//! `Answer::Accepted`, and makes it an *accepted begin*. The caller then goes on, but the begin stays in `waiting`, so that a new
+//! leader gets it too. The function `accepted` is unrelated: it waits for the reply to a hello.
 //!
 //! A *call* is a request that expects an answer, and a *report* is a message that has none. A *frame* is one gRPC message, which
 //! carries many of either. An *embedded* coordinator runs in this process. Its stream has no frames, and callers use it directly:
@@ -35,8 +39,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status, Streaming};
 
-/// Maximum messages and approximate maximum bytes in a frame, well below the receiver's limit.
+/// The most messages that `write` takes from the queue for one frame. Frames of repeated calls have only the limit in bytes.
 const FRAME_MESSAGES: usize = 256;
+/// A frame takes no further message once it has this many bytes, which is well below the receiver's limit.
 const FRAME_BYTES: usize = 1 << 20;
 /// Frames handed to the transport and not yet written.
 const FRAMES: usize = 8;
@@ -50,7 +55,7 @@ const ALIVE: Duration = Duration::from_millis(1_500);
 const MAX_REDIRECTS: usize = 3;
 /// For this long, redirects to an unreachable node are ignored: followers may still take it for the leader.
 const REDIRECT_BACKOFF: Duration = Duration::from_secs(1);
-/// Pause after a coordinator's log was rejected.
+/// Pause after this proxy has rejected a coordinator's Raft log in `verify_log`.
 const REJECTED_PAUSE: Duration = Duration::from_secs(2);
 /// Pause after a coordinator refused a database because its name is in use.
 const NAME_IN_USE_PAUSE: Duration = Duration::from_secs(15);
@@ -110,9 +115,9 @@ pub(super) struct Connection {
     /// Where the coordinator's own messages go, such as phase-two tasks.
     pushed: Queues,
     waiting: Calls,
-    /// A coordinator has accepted this proxy at least once.
+    /// This proxy has had an open stream at least once.
     known: bool,
-    /// A coordinator's log was rejected, and none has been accepted since.
+    /// This proxy has rejected a coordinator's log, and has opened no stream since.
     rejected: bool,
 }
 
@@ -126,8 +131,9 @@ enum End {
     Reconnect,
     /// Another database uses the name of one of ours.
     NameInUse(String),
-    /// The coordinator's log was rejected.
+    /// The coordinator's log has failed `verify_log`, for this reason.
     Rejected(String),
+    /// The stream could not be opened or has failed, for this reason.
     Broken(String),
 }
 
@@ -204,7 +210,7 @@ impl Connection {
             }
 
             // A refused name gets a long pause. The proxies that own it may be disconnected briefly, and must find it free when
-            // they return. A proxy that was accepted before is such an owner, so it does not wait that long.
+            // they return. A proxy that has had a stream before (`known`) is such a proxy, so it does not wait that long.
             let pause = match (taken && !self.known, self.rejected) {
                 (true, _) => NAME_IN_USE_PAUSE,
                 (false, true) => REJECTED_PAUSE,
@@ -251,7 +257,9 @@ impl Connection {
             }
         }
 
-        // Exchange messages, and meanwhile report owners and keep the lock view current.
+        // Exchange messages. Meanwhile keep the lock view current, which is the proxy's copy of the global locks. Also report the
+        // *owners*, the application processes that have announced themselves on this proxy's sessions. A transaction rolls back
+        // when its owner is gone.
         let sender = self.sender.clone();
         let client = || Some(Client { shared: Arc::clone(&shared), queue: sender.upgrade()? });
         let serve = async {
@@ -284,7 +292,7 @@ impl Connection {
     }
 
     /// Opens a stream to a remote coordinator. Its first frame has the hello, this proxy's open branches, and the subscription to
-    /// the lock events. The stream is open once the coordinator has accepted the hello, and its log has passed `verify_log`.
+    /// the lock events. The stream is open once the coordinator has admitted the proxy, and its log has passed `verify_log`.
     async fn open_remote(&self, address: &str) -> Result<Stream, End> {
         let hello = hello(&self.options.proxy, self.current_resources().await, &self.options.tenant);
         let open_branches = self.shared.open_branches.list(unanswered_begins(&self.waiting));
@@ -325,6 +333,9 @@ impl Connection {
     /// Lets the callers use the embedded coordinator, and handles its own messages until the stream ends.
     async fn serve_embedded(&mut self, stream: OpenedStream) -> End {
         let OpenedStream { leader, mut pushed, mut closed, .. } = stream;
+
+        // `slot` is where callers find the embedded leader. It stays locked while the closure runs, so no caller can overtake
+        // these first messages.
         self.shared.slot.open(leader, |leader| {
             // An embedded coordinator has no other leader that could have accepted a begin.
             leader.report(self.shared.open_branches.list(Vec::new()));
@@ -341,6 +352,7 @@ impl Connection {
                 // Only reports that found the queue full between two streams come this way.
                 queued = self.queue.recv() => match queued {
                     Some(Outgoing::Report(message)) => Some(message),
+                    // This does not occur. With an embedded coordinator, calls go through `slot` and are never queued.
                     Some(Outgoing::Call { .. }) => None,
                     None => return End::NoClient,
                 },
@@ -356,7 +368,7 @@ impl Connection {
     }
 }
 
-/// A stream that the coordinator has accepted.
+/// A stream whose hello has succeeded.
 enum Stream {
     Remote { frames: mpsc::Sender<wire::FromProxy>, inbound: Box<Streaming<wire::ToProxy>> },
     Embedded(OpenedStream),
@@ -375,17 +387,33 @@ impl<'s> OpenGuard<'s> {
 impl Drop for OpenGuard<'_> {
     fn drop(&mut self) {
         let shared = self.0;
+
+        // Callers tell an election from an outage by the time since the last stream.
         *shared.disconnected_at() = tokio::time::Instant::now();
         shared.connected.store(false, Ordering::Release);
+
+        // Note how far an embedded leader's log has come, while `slot` still has that leader. The next log is checked against
+        // that position.
         shared.read_embedded_position();
+
+        // The lock view gets no more events, so it no longer counts as current.
         shared.view.end_stream();
+
+        // A *maintainer* is the proxy that the leader has chosen for a database's background work. Without a stream, nobody would
+        // tell this proxy of its failure.
         shared.primaries.forget_maintainers();
+
+        // Calls to an embedded coordinator wait for the next stream.
         shared.slot.close();
+
+        // Sessions wait at the tables that the leader has *closed* for DDL. Without a stream, no notice would open them again.
         shared.closed_tables.clear();
     }
 }
 
 /// Waits for the coordinator's reply to a hello.
+///
+/// A follower's error names the leader. `AlreadyExists` means that another database uses the name of one of this proxy's.
 async fn accepted<T>(opening: impl Future<Output = Result<T, Status>>) -> Result<T, End> {
     match tokio::time::timeout(2 * CONNECT, opening).await {
         Ok(Ok(stream)) => Ok(stream),
@@ -512,7 +540,7 @@ fn admit(outgoing: Outgoing, waiting: &Calls) -> Option<wire::ProxyMessage> {
     }
 }
 
-/// The calls that an earlier stream left unanswered.
+/// The calls that an earlier stream left unanswered, in frames. Only `FRAME_BYTES` limits these frames.
 fn unanswered(waiting: &Calls) -> Vec<wire::FromProxy> {
     let mut waiting = locked(waiting);
     waiting.retain(|_, call| call.is_wanted());

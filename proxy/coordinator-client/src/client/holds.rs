@@ -83,6 +83,9 @@ enum KnownTo {
 
 impl Holds {
     /// The holds that a new stream must begin with. An earlier leader may have known them, and the requests of their rivals follow.
+    ///
+    /// The oldest holds come first, up to `MAX_RESENT_KEYS` keys. A reservation that may still wait in the queue is left out,
+    /// because its own call is repeated.
     pub(super) fn for_new_stream(&self) -> Vec<Reserve> {
         let mut registry = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut held =

@@ -73,6 +73,8 @@ impl Primaries {
         let (now, mut all) = (Instant::now(), self.served());
         let mut before = std::mem::take(&mut *all);
         for mut resource in resources.iter().cloned() {
+            // The *lineage* is a database's random identity, which its replicas and backups inherit. With another lineage, the
+            // name means another database.
             let same = before.remove(&resource.name).filter(|old| old.resource.lineage == resource.lineage);
             resource.evidence.history = same.map(|old| old.resource.evidence.history).unwrap_or_default();
             let mut served = Served {

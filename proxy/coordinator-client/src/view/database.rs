@@ -285,7 +285,8 @@ impl Database {
         }
 
         // Remember the branch if a running statement may have to react to its end. That is so after an undo. After a commit it is
-        // so only if the transaction had several branches here. A branch without exclusive keys has written nothing.
+        // so only if the transaction had several branches here, because a snapshot may include only some of them. A branch
+        // without exclusive keys has written nothing, and a `Failed` one has never committed locally.
         let has_siblings = || self.branches_of(branch.xid).next().is_some() || self.committed.has(branch.xid);
         let history = match outcome {
             _ if branch.keys.is_empty() => return,

@@ -312,7 +312,8 @@ impl Database {
             self.undone.ended_after(window.since).filter_map(|branch| seen(branch, BranchState::Undone)),
         );
         if changes == Changes::Visible {
-            // A branch from after the window counts too, since that is the one which the snapshot lacks.
+            // A branch from after the window counts too, since that is the one which the snapshot lacks. `taken_in` is the global
+            // transaction in which the snapshot was taken, whose branches are the reader's own.
             let concerns = |branch: &Branch| {
                 Some(branch.xid) != window.taken_in
                     && rows.clone().any(|one| branch.key_among(one, changes).is_some())

@@ -99,6 +99,7 @@ fn read_argument(
 /// `SET atone.xid` and the functions that store data always run on the server. Nothing else may be pending either: no earlier
 /// message of the batch, no queued message, and no check of the row counters.
 fn needs_no_server(link: &Link, txn: &Transaction, control: &Control) -> bool {
+    // In the client's block, only a join of that block qualifies, and only while the block has not failed (`OPEN`).
     let keeps_status = if link.block.is_explicit() {
         control.function == Function::JoinLocal && link.block.status() == OPEN
     } else {
@@ -139,6 +140,9 @@ pub(crate) async fn run_control(
 ) -> Result<(), Stop> {
     let statement = &execution.statement;
     let function = control.function;
+
+    // `is_local` says that the proxy answers without the server. In the extended protocol, `answer_bind` has decided that
+    // already.
     let is_local = match execution.is_simple() {
         true => needs_no_server(link, txn, control),
         false => link.portals.take_delivery(&execution.bind.portal) == Delivery::Answered,
@@ -163,6 +167,8 @@ pub(crate) async fn run_control(
     carrier::traceparent(statement.text.as_bytes())
         .into_iter()
         .for_each(|value| txn.binding.activity().note_trace(value));
+
+    // `atone_own` makes this connection stand for the client's process, so a dead client must be noticed soon.
     if function == Function::Own {
         link.client.shorten_keepalive();
     }

@@ -55,6 +55,8 @@ impl ControlSession for ControlCall<'_> {
         if self.txn.writes.may_have_written() {
             check_counters(self.link, self.txn).await.map_err(ControlError::End)?;
         }
+
+        // Besides captured writes, DDL and unchecked writes count, as long as their block or implicit transaction is open.
         let open = self.link.block.is_explicit() || self.link.batch.awaits_sync();
         if self.has_written() || open && (self.txn.targets.has_ddl() || self.txn.unchecked.any()) {
             return Err(ClientError::misuse(ALREADY_WRITTEN).into());
@@ -92,6 +94,8 @@ impl ControlSession for ControlCall<'_> {
             })?;
         }
         send(self.link, self.txn).await.map_err(ControlError::End)?;
+
+        // `skips()` means that a message of this batch has failed, so the client's messages are skipped until its Sync.
         if self.link.skips() {
             return Err(ClientError::misuse("an earlier statement has failed").into());
         }

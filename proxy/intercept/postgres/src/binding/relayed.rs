@@ -6,6 +6,10 @@
 //! A `Subject` has the statements that a message is about. `Carried` is what their text carries: tags in comments, and
 //! assignments to `atone.xid`. A table is *closed* while DDL is queued for it. A statement with an xid may have to wait for that,
 //! which the relay cannot do.
+//!
+//! `names_atone` says that the word `atone` occurs outside the comments, as in a control statement. `binding.is_local()` means
+//! that the open local transaction has joined a global one, but the session has not. A *block* is a transaction that began with
+//! BEGIN, and `moves_block()` says that the message's first statement begins or ends one.
 
 use super::tags::trace_of_untagged_write;
 use crate::{
@@ -82,6 +86,9 @@ pub(crate) fn relaying(
     let reads = !link.statements.may_write(about, body)
         && !about.moves_block()
         && link.statements.all_of(about, body).iter().all(hides_nothing);
+
+    // A transaction cannot join once it has run DDL or a write that was not captured (`unchecked`), since an undo would miss
+    // that.
     let may_join = joined.is_none() && !txn.unchecked.any() && !txn.targets.has_ddl();
 
     // A tag fits if the transaction has the same one already, or has none and has not written. No ReadyForQuery may be
@@ -105,13 +112,18 @@ pub(crate) fn relaying(
 /// it.
 pub(crate) fn writes_unchecked(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject) -> bool {
     match about {
+        // The session captures its writes, either for a branch or for the lock check.
         _ if txn.captures(link) => false,
+        // A statement that the proxy does not know may write. `Counted` is one whose writes only the server's row counters
+        // reveal, such as MERGE or CALL.
         Subject::Bind(bound) => bound.as_ref().is_none_or(|bound| {
             matches!(bound.class(), Class::Write(_) | Class::Counted(_) | Class::Unsupported(_))
         }),
         Subject::Query(query) => {
             // A Query that is a transaction of its own leaves nothing open that could join.
             let open = !link.block.is_idle() || !relay.pending.is_empty() || about.moves_block();
+
+            // A lone locking read writes nothing, unless it `calls` a function that may write.
             let only_locks = matches!(&query.statements[..], [one] if matches!(&one.plan.class, Class::Locking(Some(locking)) if !locking.calls));
             open && query.may_write() && !only_locks
         }

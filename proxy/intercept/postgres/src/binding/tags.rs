@@ -10,8 +10,19 @@
 //! again as a local write.
 //!
 //! A `Subject` has the statements that a message is about, and `Carried` the tags and assignments in their text. A *block* is a
-//! transaction that began with BEGIN. A variable `tag` of the type `u8` is a message's type: E for Execute, F for FunctionCall, Q
-//! for Query and S for Sync.
+//! transaction that began with BEGIN, and `link.block.is_explicit()` says that the client has sent that BEGIN. A *batch* is the
+//! messages up to a Sync.
+//!
+//! The word *tag* has a second meaning in the wire protocol. `message.tag`, and any variable `tag` of the type `u8`, is a
+//! message's type byte: B for Bind, E for Execute, F for FunctionCall, Q for Query and S for Sync. The xid tag has the type
+//! `Tag`, and the module `tag` and `carried.tags` are about xid tags too.
+//!
+//! `binding.is_local()` means that the open local transaction has joined a global one, but the session has not. Such a binding
+//! ends with the local transaction. The session calls `join_by_tag` before it handles a message, and `release_binding`
+//! afterwards.
+//!
+//! A *gateway* is the proxy's HTTP listener, which runs each request in a global transaction. If it starts the request's trace,
+//! the trace id holds a prefix of the xid. A write with that trace but without the xid has lost its tag on the way.
 
 use super::{control_call::ControlCall, trailing_tag};
 use crate::{
@@ -37,7 +48,11 @@ use atone_sql::{
 };
 use std::borrow::Cow;
 
-/// Joins the message's local transaction if a tag calls for it. Returns whether the message commits or rolls that transaction back.
+/// Joins the message's local transaction to a global one, if a tag calls for it.
+///
+/// The result is the `ends` of `release_binding`. It is true for the Execute of a COMMIT or ROLLBACK, and for some Queries that
+/// have one (see `join_query`). False does not prove that the transaction goes on, because `release_binding` also ends a binding
+/// when it finds no transaction open.
 pub(crate) async fn join_by_tag(
     link: &mut Link,
     txn: &mut Transaction,
@@ -46,9 +61,13 @@ pub(crate) async fn join_by_tag(
 ) -> Result<bool, Stop> {
     let tag = message.tag;
     let body = message.body();
+
+    // `abort_reason` is set if the proxy itself has aborted the block.
     if let Some(why) = link.block.abort_reason().filter(|_| fails_in_failed_block(about)) {
         return Err(why.clone().into());
     }
+
+    // Remember the xid of the newest text. That later reveals a prepared statement whose comment has an outdated xid.
     about.carried().into_iter().for_each(|carried| txn.binding.tag_history.text_arrived(carried));
     match (tag, about) {
         (_, Subject::Query(query)) => {
@@ -60,7 +79,8 @@ pub(crate) async fn join_by_tag(
             join_bind(link, txn, statement, body).await?;
             check_trace(link, txn, about).await?;
         }
-        // The statement of the Bind was prepared in SQL, or does not exist.
+        // The statement of the Bind was prepared in SQL, or does not exist. Like a FunctionCall it may write, so it enters the
+        // global transaction if an earlier statement has recorded a tag.
         (_, Subject::Bind(None)) | (b'F', _) => follow_tag(link, txn, None, Access::Enters).await?,
         (_, Subject::Parse(parsed))
             if !parsed.statement.is_utf8() && !parsed.statement.carried().tags.is_empty() =>
@@ -99,12 +119,20 @@ async fn check_trace(link: &Link, txn: &mut Transaction, about: &Subject) -> Res
     Ok(())
 }
 
-/// Ends the binding of a local transaction that this message has ended. `ends`: it is a COMMIT or ROLLBACK.
+/// Ends the binding of a local transaction that a message has ended. A binding of the whole session stays.
+///
+/// `tag` is the message's type byte, and `ends` is what `join_by_tag` has returned for the message.
 pub(crate) fn release_binding(link: &Link, txn: &mut Transaction, tag: u8, ends: bool) {
-    // A failed block stays open until its ROLLBACK. `idle` says that the message ends an implicit transaction.
+    // A failed block stays open until its ROLLBACK. `skips()` means that an earlier message of the batch has failed, so the
+    // client's messages are skipped until its Sync. A skipped COMMIT or ROLLBACK has ended nothing.
     let failed = link.block.is_explicit() && link.skips() || link.block.has_failed();
+
+    // `idle` says that the message ends an implicit transaction: the client has no block, and nothing that has run still awaits a
+    // Sync.
     let idle = matches!(tag, b'S' | b'Q' | b'F') && !link.block.is_explicit() && !link.batch.awaits_sync();
     if idle || ends && !failed {
+        // `txn.unchecked` remembers that the transaction has written without capture, which keeps it from joining. The next
+        // transaction may join again.
         txn.unchecked.transaction_ended();
         txn.binding.end_local_transaction();
     }
@@ -181,6 +209,10 @@ async fn join_bind(
     if !assigned.is_empty() && !link.block.is_explicit() {
         return Err(ClientError::misuse(NOT_OPEN).into());
     }
+
+    // Only an xid from a trace can turn out to be late. `replay` keeps the messages of a batch so that they can run again.
+    // `will_keep` says that the Execute and the Sync have arrived behind this Bind, so the batch is only this write, and all of
+    // it will be kept.
     let access = if !carried.explicit
         && is_repeatable_write(link, txn, statement)
         && link.replay.will_keep(link.client.arrived())
@@ -194,7 +226,11 @@ async fn join_bind(
     follow_tag(link, txn, tag::read(carried, &assigned)?, access).await
 }
 
-/// Follows the tag of a simple Query. Returns whether the Query ends the local transaction that it has bound.
+/// Follows the tag of a simple Query. Returns whether the binding ends with the Query, even if a block is open afterwards.
+///
+/// That is so if the Query has a COMMIT or ROLLBACK, with two exceptions. A Query that has no xid, in a transaction that has not
+/// joined by itself, has no binding to end. And a comment's tag covers the whole text, so it also binds the new block in `COMMIT;
+/// BEGIN; … /*atone_xid='XID'*/`.
 async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Result<bool, Stop> {
     let statements = &query.statements;
     let carried = query.carried();
@@ -212,6 +248,9 @@ async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Re
     let assigned = assigned(carried, |_| None)?;
     let xid = tag::read(carried, &assigned)?;
     let entering: Vec<usize> = (0..statements.len()).filter(|at| enters(link, &statements[*at])).collect();
+
+    // Without a comment, the xid comes from an assignment in this Query or from an earlier statement. It then covers only one
+    // local transaction.
     if carried.tags.is_empty() && (xid.is_some() || txn.binding.is_local()) {
         // The session cannot change its mode in the middle of a Query. So each statement that enters must lie between `first`,
         // the assignment of the xid, and `end`, the first COMMIT or ROLLBACK.
@@ -223,6 +262,8 @@ async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Re
                  global one; send them separately";
             return Err(ClientError::misuse(message).into());
         }
+
+        // Outside a block, a lone assignment would end with its own statement.
         if !assigned.is_empty() && statements.len() == 1 && !link.block.is_explicit() {
             return Err(ClientError::misuse(NOT_OPEN).into());
         }
@@ -241,8 +282,15 @@ async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Re
 ///
 /// Returned rows might reach the client before a refusal. The session must have captured the table before, so that the attempt
 /// neither enlists it nor lacks a privilege.
+///
+/// Such a write need not ask the coordinator first whether its trace's transaction has committed. The shortcut is only for the
+/// mode AT. `may_prepare()` is true in the modes XA and auto, where the write may become an XA branch.
 fn is_repeatable_write(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     let (Class::Write(write), [table]) = (statement.class(), statement.tables()) else { return false };
+
+    // `could_repeat` says that the batch so far has been kept, and that this statement may run twice. `awaits_sync` says that the
+    // batch has run something already. `targets.written` has the tables that the session has written or locked in a global
+    // transaction.
     !write.returning
         && link.replay.could_repeat(statement, &link.resource)
         && !link.batch.awaits_sync()
@@ -251,9 +299,15 @@ fn is_repeatable_write(link: &Link, txn: &Transaction, statement: &Statement) ->
 }
 
 /// Whether a statement must enter the global transaction, because it may write, or lock rows or advisory keys.
+///
+/// `reached.local` is a `Hidden`, which has two flags for the side effects that the statement's functions and views may have
+/// outside a global transaction: `writes` and `locks`. `Hidden::default()` means neither.
 fn enters(link: &Link, statement: &Statement) -> bool {
+    // An advisory lock that lasts until the end of the transaction also gets a global lock, so even a read that takes one enters.
     let must_enter = statement.plan.traits.takes_transaction_locks;
-    // Nothing can enter on a replica, so a call runs as a local statement. If the row counters then show a write, its check fails.
+    // Nothing can enter on a replica (`is_read_only`), so a call or a cursor WITH HOLD runs there as a local statement, unless it
+    // locks. That needs `checks_writes`, which says that the session's local writes are checked for global locks. If the row
+    // counters then show a write, its check fails.
     let may_only_read = matches!(statement.class(), Class::Read | Class::Counted(_))
         || statement.plan.definition.session_object == Some(SessionObject::HeldCursor);
     if may_only_read && link.resource.backend.is_read_only() && link.settings.checks_writes {

@@ -33,6 +33,9 @@ enum Next {
 }
 
 /// Whether the statement has no tag, and is the first write of its local transaction, so that a later tag would come too late.
+///
+/// A locking read counts as a write here. So do `Counted::Plain`, such as MERGE or a read that calls a writing function, and
+/// `Counted::Procedure`, which is CALL or DO. `txn.unchecked` has the earlier writes that were relayed without capture.
 pub(crate) fn may_follow(txn: &Transaction, statement: &Statement, carried: &Carried) -> bool {
     let is_first = !txn.binding.is_bound() && !txn.unchecked.any() && !txn.writes.may_have_written();
     is_first
@@ -52,6 +55,8 @@ pub(crate) fn is_possible(link: &Link, txn: &Transaction, statement: &Statement,
 /// What the first tagged text carries that follows the Bind which has just been read.
 pub(crate) async fn await_next(link: &mut Link) -> Result<Option<Carried>, End> {
     let mut seen = 0;
+
+    // While the proxy handles kept messages again, the next messages are those, and not the ones in the client's socket.
     while !link.replay.is_pending() {
         match next(link, link.client.arrived(), seen) {
             Next::Tag(carried) => return Ok(Some(carried)),

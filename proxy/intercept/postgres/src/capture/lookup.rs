@@ -124,7 +124,9 @@ pub(crate) fn predict_plain(
         return None;
     }
 
-    // Find out how a mispredicted write could be taken back: to a savepoint in a block, or else with its whole transaction.
+    // Find out how a mispredicted write could be taken back. In a block that is a savepoint, provided that no earlier captured
+    // statement still awaits its reply (`running`). Otherwise the whole implicit transaction is rolled back. It must then hold
+    // only this write, and all portals must be such that they can be bound again (`may_restart`).
     let rewind = if link.block.is_explicit() {
         (!link.block.has_failed() && txn.writes.running.is_empty()).then_some(SAVEPOINT)
     } else {
@@ -134,6 +136,8 @@ pub(crate) fn predict_plain(
     // In a simple Query, only the last statement is predicted.
     let is_last = link.batch.sync_follows() || !link.batch.is_query();
     let rewind = rewind.filter(|_| is_last && may_be_plain(link, name))?;
+
+    // `number` is the predicted OID. The inner `None` means that the cache knows the name, but not as a plain table.
     let Some(number) = txn.targets.predict(name, execution, rewind)? else { return Some(false) };
 
     // A real lookup would also read `atone.lock_wait`. Unless the session is known to set that, it is assumed to be unset.

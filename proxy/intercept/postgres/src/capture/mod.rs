@@ -74,6 +74,9 @@ pub(crate) async fn choose_method(
     if !is_global && Box::pin(returns_under_policies(link, txn, execution)).await? {
         return Ok(Method::Returning);
     }
+
+    // A write with rules must be sent as a simple Query. That is not done where an open implicit transaction would outlast the
+    // Query (`survives_query`), as it does from PostgreSQL 18 on.
     let may_query = !is_global && execution.is_simple() && !link.batch.survives_query();
     Ok(if may_query && txn.targets.has_rules(name) { Method::CountersWithRules } else { Method::Counters })
 }
@@ -90,6 +93,8 @@ async fn returns_under_policies(
     let oid = txn.targets.guess(name).flatten();
     let Some(entry) = entry_unless_locked(&link.resource, oid).await? else { return Ok(false) };
     let (Ok(table), Some(conditions)) = (&entry.table, statement.plan.conditions()) else { return Ok(false) };
+
+    // The table must have policies and undecided rows, and the write a condition on one of the table's own columns.
     let is_wanted = entry.as_postgres().row_security.is_some()
         && link.resource.undecided.has_holders(&entry.name, None)
         && conditions.uses().any(|place| place.is_target() && place.has_own_condition(table));
@@ -113,9 +118,13 @@ pub(crate) async fn capture<'a>(
     txn.show_statement(statement);
     let rewritten = Rewritten::prepare(link, txn, execution).await?;
     match statement.class() {
+        // `Locking(Some(_))` is a locking read whose rows can be identified. `skips` is SKIP LOCKED.
         Class::Locking(Some(locking)) if locking.skips => {
             Ok(Some(Box::new(RepeatableRead::skipping(link, txn, rewritten))))
         }
+
+        // A poll is repeated only if it has neither NOWAIT nor SKIP LOCKED (`waits`), its Execute asks for all rows, and it calls
+        // no function that may write.
         Class::Locking(Some(locking))
             if reserved.polls && locking.waits && execution.limit == 0 && !statement.calls() =>
         {

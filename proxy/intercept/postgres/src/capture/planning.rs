@@ -24,6 +24,9 @@ pub(crate) fn withhold_bind(
     bind: &Bind,
 ) -> Option<Delivery> {
     let is_write = matches!(statement.class(), Class::Write(_));
+
+    // A global transaction captures its writes, and its locking reads whose rows can be identified (`Locking(Some(_))`). Outside
+    // one, a write is captured only if the session's writes are checked for global locks.
     let is_captured = match statement.class() {
         Class::Write(_) | Class::Locking(Some(_)) if txn.binding.is_bound() => true,
         // Until the session has looked its table up, a local write may have to be taken back and run again.
@@ -36,6 +39,8 @@ pub(crate) fn withhold_bind(
     if !is_captured || link.block.has_failed() {
         return None;
     }
+
+    // Only the Bind of the unnamed portal is withheld, and not while the proxy handles kept messages again (`replay`).
     if !bind.portal.is_empty() || link.replay.is_pending() {
         return None;
     }
@@ -44,6 +49,8 @@ pub(crate) fn withhold_bind(
     let execute = NextExecute::at_start_of(link.client.arrived())?;
     // A read with a row limit stays open in a portal of its own.
     let completes = is_write || !execute.has_limit;
+
+    // With a wrong number of values or result formats (`has_counts_of`), the client must get the error of its own statement.
     let is_withheld = completes && b"SBP".contains(&execute.followed_by) && statement.has_counts_of(bind);
     is_withheld.then_some(Delivery::Withheld { described: execute.described })
 }
@@ -59,6 +66,10 @@ pub(crate) fn is_reusable(execution: &Execution, table: &Entry) -> bool {
     // A type of 0 is undeclared, and the format 0 is text. The server reads a value in text format as any type, or rejects it. It
     // might misread one in binary format.
     let is_readable = |at: usize| execution.declared_type(at) != 0 || execution.format(at) == 0;
+
+    // The result columns may change if a write returns more than a key column, or if a locking read selects `*` or also returns
+    // rows of tables that it does not lock. `has_reusable_body` below requires parameters, and excludes strings and planner
+    // hints.
     let keeps_columns = match statement.class() {
         Class::Write(write) => !write.returning || returns_only_key(statement, table),
         _ => !statement.plan.traits.reads_unlocked_tables && !statement.plan.traits.may_select_all,

@@ -194,6 +194,8 @@ impl<'a> Rewritten<'a> {
         if let Some(tables) = &self.counted {
             begin_counting_in(link, txn, tables);
         }
+
+        // `calls()` says that the statement may call functions that write.
         if kind != Kind::Write && statement.calls() {
             // Only the counters reveal what its functions write.
             txn.writes.counters.rely();

@@ -146,13 +146,16 @@ impl Local for LocalCommit<'_> {
             !entry.as_postgres().has_triggers && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique())
         };
 
-        // Rows that no statement has returned, changed keys and changed foreign keys all add lock keys that only the images show.
+        // Rows that no statement has returned (`uncaptured`), changed keys (`moved`) and changed foreign keys all add lock keys
+        // that only the images show. So do the `unexplained` changes below, which the server has counted beyond the returned
+        // rows.
         let all_captured = branch.specific.uncaptured.is_empty()
             && branch.specific.moved.is_empty()
             && !branch.may_change_references;
 
-        // The commit may refuse these tables once it has their images (`super::restorable`). A refusal after the registration
-        // would doom the global transaction.
+        // The commit may refuse these tables once it has their images (`super::restorable`). They have a NOT VALID constraint, or
+        // a type, index or property that the undo is not known to restore (`unlisted`). A refusal after the registration would
+        // doom the global transaction.
         let may_be_refused = |entry: &Arc<Entry>| {
             entry.has_unvalidated_constraint() || entry.as_postgres().unlisted.needs_proof()
         };

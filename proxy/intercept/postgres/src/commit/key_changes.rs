@@ -25,6 +25,9 @@ pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages)
         if branch.tables[*table].name != name {
             continue;
         }
+
+        // Give up if a row's old values are unknown, or if the branch has two descriptions of the table. `at` is the table's
+        // index.
         if !(*gone || old.is_known()) || at.is_some_and(|at| at != *table) {
             return false;
         }
@@ -63,6 +66,9 @@ pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages)
 }
 
 /// Adds net changes to the branch.
+///
+/// `at` is the table's index. `New` is an inserted row. `Was` and `Gone` are the before images of an updated and of a deleted
+/// row. `Moved` has both images of a row whose key has changed.
 pub(crate) fn record(branch: &mut Branch, at: usize, net: Vec<Net>) {
     branch.changes.extend(net.into_iter().map(|change| match change {
         Net::New(row) => Change::Resolved(at, vec![row]),

@@ -60,6 +60,7 @@ pub(crate) async fn commit_checked(
     mut branch: Branch,
     commit: Option<&[u8]>,
 ) -> Result<Committed, End> {
+    // `planted` skips the check only in a build that tests whether the test suite notices a bug.
     let checked = if planted::skips_commit_check() { Ok(()) } else { check(link, txn, &mut branch).await };
     let failed = |response, lost, by_database| Committed::No(FailedCommit { response, lost, by_database });
     let mut queued = link.pipeline.split();
@@ -86,6 +87,8 @@ pub(crate) async fn commit_checked(
 async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Result<(), CommitError> {
     // Rows that got only counter updates do not need an exclusive lock. They must be found before the changes are rearranged.
     branch.find_counter_rows();
+
+    // `takes_tables` says that DDL may have truncated, dropped or altered tables, or added foreign keys.
     if branch.specific.takes_tables {
         check_tables(link, txn, &branch.specific.altered_tables).await?;
     }
@@ -124,7 +127,8 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
             ) => {
                 // The rows cannot be found, so wait for the whole tables.
                 let mut tables = tables;
-                // The server itself keeps new rows apart. Only a value that a branch has freed could be needed by an undo.
+                // The server itself keeps new rows apart. Only a value that a branch has freed could be needed by an undo. So
+                // there is no conflict if both this transaction and the undecided branches have only inserted into these tables.
                 if only_inserts && link.resource.undecided.are_all_inserts(&tables.tables.written).await {
                     tables.tables.written.clear();
                 }

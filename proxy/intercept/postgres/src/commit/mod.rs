@@ -80,6 +80,8 @@ pub(crate) fn queue_proof(link: &mut Link, txn: &Transaction) -> bool {
 /// their errors come before it is registered. `always`: do so even if the catalog shows none, provided that the transaction is
 /// counted.
 pub(crate) async fn fire_deferred(link: &mut Link, txn: &Transaction, always: bool) {
+    // Deferred code matters to a counted transaction, and to a branch that may have written. `may_defer` says whether the
+    // database has deferrable triggers at all.
     let is_counted = expects_counts(link, txn);
     let is_branch = txn.binding.is_bound() && txn.writes.may_have_written() && !link.block.has_failed();
     if is_counted && always || (is_counted || is_branch) && may_defer(&link.resource).await {

@@ -87,6 +87,9 @@ pub(crate) async fn check_restorable(
             }
             orphans.insert((at, row.key.bytes.clone()));
         }
+
+        // To undo a swap of unique values, one row is deleted for a moment. The foreign keys that reference it allow that only if
+        // their checks can be turned off. This is tested for `uncaptured` tables, whose net changes a search has found.
         if entry.suppressible_foreign_keys.is_none()
             && swaps_unique_values(entry, &rows)
             && branch.specific.uncaptured.contains(&entry.name)

@@ -32,12 +32,13 @@ use atone_undo_log::images::postgres::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Selects those of the given tables that have over 64 kB.
+/// Selects the OIDs of those of the given tables that have over 64 kB.
 const LARGE: &str = "SELECT t FROM pg_catalog.unnest($1::pg_catalog.text::pg_catalog.oid[]) t WHERE pg_catalog.pg_relation_size(t) > 65536";
 /// A table with more changes than this is scanned at once.
 const MAX_GUESSED_VERSIONS: u64 = 2_000;
-/// The ranges of the two guesses, in newest rows and last pages. Other sessions may have appended that many rows since this
-/// transaction has.
+/// The ranges of the two guesses. A `Newest` says how far from the end of a table new rows are looked for: among this many rows
+/// with the greatest keys, and in this many last pages. Other sessions may have appended that many rows since this transaction
+/// has.
 const NEAR: Newest = Newest { rows: 50, pages: 3 };
 const FAR: Newest = Newest { rows: 5_000, pages: 64 };
 /// The condition of a scan.
@@ -57,12 +58,17 @@ struct Found {
 struct Search<'a> {
     link: &'a mut Link,
     backend: &'a Postgres,
-    /// The id of a transaction that began after the last write.
+    /// The id of a transaction that began after the last write. It is an upper bound for the `xmin` of this transaction's rows,
+    /// and has nothing to do with the type `Newest`, which is a range of rows.
     newest: u64,
+    /// The transaction's isolation level, and whether policies may hide rows from it.
     visibility: Visibility,
 }
 
-/// Adds the uncaptured changes to the branch. `needs_images`: it belongs to a global transaction.
+/// Adds the uncaptured changes to the branch, and their after images to `after`.
+///
+/// `needs_images` says that the branch belongs to a global transaction, whose undo needs exactly the changed rows. Otherwise the
+/// rows serve only for the lock check of a local write.
 pub(crate) async fn search_tables(
     link: &mut Link,
     branch: &mut Branch,
@@ -110,6 +116,9 @@ pub(crate) async fn search_tables(
     for Found { entry, made, before, taken } in found {
         let table = table_of(&entry)?;
         let at = branch.table(&entry);
+
+        // `net` matches the created row versions with the committed ones, and gives the net change of each row: an insert, an
+        // update, a deletion or a change of its key. `record` adds those to the branch. Rows without a key have no after images.
         key_changes::record(branch, at, net(table, &made, before, taken));
         after.extend(
             made.into_iter().filter(|_| !table.is_keyless()).map(|row| ((at, row.key.bytes.clone()), row)),
@@ -132,6 +141,8 @@ impl Search<'_> {
         evidence: &mut Evidence,
         range: Newest,
     ) -> Result<Option<Vec<Found>>, CommitError> {
+        // `counted` has the most row versions that the transaction can have created and removed, by the row counters. An INSERT
+        // creates one, a DELETE removes one, and an UPDATE does both.
         let counted = evidence.counted(name);
         if counted.created.max(counted.removed) > MAX_GUESSED_VERSIONS {
             return Ok(None);
@@ -146,14 +157,19 @@ impl Search<'_> {
             let table = table_of(entry)?;
 
             // With an ascending key, the greatest keys lead to the new rows, so the near guess does not read the last pages. The
-            // newest rows are read only if the transaction has created versions.
+            // newest rows are read only if the transaction has created versions, so the range `newest` is `None` otherwise.
             let pages = if has_ascending_key(table) && range.rows == NEAR.rows { 0 } else { range.pages };
             let newest =
                 (counted.created > 0).then_some(Newest { rows: counted.created + range.rows, pages });
+
+            // The condition selects that range, the rows with mentioned values, and the children of deleted or updated parents.
             let removed_parents = |parent: &str| evidence.removed.get(parent);
             conditions.push(likely_rows((table, layout.oid), &evidence.mentioned, removed_parents, newest));
         }
         let has_key = !table_of(&parts[0])?.is_keyless();
+
+        // `seen` counts the versions that the found rows account for. It gives zero if they lack a row that a statement has
+        // returned.
         let seen = |found: &[Found]| {
             let made = Vec::from_iter(found.iter().flat_map(|part| &part.made));
             let replaced =
@@ -190,7 +206,8 @@ impl Search<'_> {
         let Some(first) = entries.first() else { return Ok(Vec::new()) };
         let refused = |why: String| Err(CommitError::Unsearchable(first.name.clone(), why));
 
-        // Where the mode allows XA, a large table is not scanned. This error makes the branch an XA branch instead.
+        // Where the mode allows XA (`may_prepare`), a large table is not scanned. This error makes the branch an XA branch
+        // instead, which stays prepared and needs no images. `name` holds the OID of the first large table, and not its name.
         if needs_images
             && self.link.resource.backend.mode().may_prepare()
             && let Some(name) = texts(query_one(self.link, LARGE, &[&oids(entries)], entries).await?)

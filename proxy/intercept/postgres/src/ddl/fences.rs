@@ -15,6 +15,10 @@
 //! * `Turn`: DDL with `CONCURRENTLY`. It gets a turn and no fence, so that others can keep writing.
 //!
 //! The message tags here are `Q` (Query), `P` (Parse), `B` (Bind), `E` (Execute), `S` (Sync) and `F` (FunctionCall).
+//!
+//! `link.skips()` means that a message of this batch has failed, so the client's messages are skipped until its Sync.
+//! `checks_local_writes` means that the session is outside a global transaction, and that its writes are checked for global
+//! locks. Only such a session raises fences.
 
 use super::{
     queue::{may_have_ddl, queue_ddl},
@@ -192,6 +196,8 @@ impl Fences {
                 tables.referred.extend(branch.specific.referred.iter().cloned());
             }
         }
+
+        // No fence is needed if the statement will be skipped, if it reaches no table, or if the same fence is up already.
         if link.skips() || reach.is_nothing() || self.standing.iter().any(|(around, _)| *around == reach) {
             return Ok(());
         }

@@ -53,6 +53,7 @@ impl Found {
             } else if statement.starts_with(&["DO"]) {
                 definition.nested.iter().for_each(|nested| found.add(nested));
             } else if !definition.may_define {
+                // The statement is no CREATE, ALTER or DROP (`may_define`), so the routines that it names may really run.
                 for (routine, nested) in &link.effects_of(statement).reached.nested_ddl {
                     // A routine that has queued lately is skipped. If it is called often and seldom runs its DDL, it would stall
                     // its tables.
@@ -119,6 +120,8 @@ pub(crate) async fn queue_ddl(
         reaches_further: found.reaches_further,
         is_computed: found.is_computed,
     };
+
+    // After an error in its batch the DDL will be skipped, so it needs no turn.
     if link.skips() {
         return Ok(());
     }

@@ -130,9 +130,13 @@ impl Turns {
             // fence only if that needs no wait.
             Kind::Additive => queued.fence(Duration::ZERO, interrupt, Victim::Transaction).await.or(Ok(())),
             Kind::LocksTables | Kind::ChangesParts => {
+                // `Victim::Transaction`: if the DDL waits for the row locks of a transaction that waits at its fence, that
+                // transaction fails, and the DDL goes on.
                 queued.fence(wait, interrupt, Victim::Transaction).await
             }
         };
+
+        // Without a fence, the tables open again after a short head start, so that others may write while the DDL runs.
         if queued.fenced().is_none() {
             queued.run_online();
         }
@@ -160,6 +164,8 @@ impl Turns {
         let limit = wait.min(if wanted.is_computed { BRIEF_CLOSURE } else { OPTIONAL_WAIT });
         let begun = Instant::now();
         await_open_transactions(session, &[], limit).await;
+
+        // `Users::All` waits for the holders of global locks as well as for open local transactions.
         if let Err(error) = closure.drain([FENCE], Users::All, limit.saturating_sub(begun.elapsed())).await {
             tracing::debug!(%error, "a migration starts while rows have global locks");
         }

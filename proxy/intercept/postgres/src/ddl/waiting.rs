@@ -37,6 +37,9 @@ pub(crate) async fn await_ddl(
     link.resource.ddl.refresh();
     let tag = message.tag;
     let body = message.body();
+
+    // There is nothing to wait for if no table is closed, or if an earlier error keeps the statement from running (`can_run`). A
+    // read outside a block does not wait either.
     if link.resource.ddl.closed.is_empty()
         || !matches!(tag, b'Q' | b'P' | b'B')
         || !link.can_run()

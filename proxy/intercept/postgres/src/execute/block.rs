@@ -54,6 +54,10 @@ pub(crate) async fn run_commit(
     count_what_is_deferred(link, txn).await;
     if !queue_proof(link, txn) {
         fire_deferred(link, txn, true).await;
+
+        // Both arms compare the row counters with the captured rows. `check_before` leaves the Parse and Bind of the `COMMIT`
+        // queued if there is nothing to compare. That suits a local transaction, and a branch in the mode AT, which is never
+        // prepared.
         match txn.checks_local_writes(link) || !link.resource.backend.mode().may_prepare() {
             true => check_before(link, txn).await?,
             // An XA branch does not run the client's `COMMIT`, so its Parse and Bind must not stay queued.
@@ -171,6 +175,8 @@ async fn has_only_read(link: &mut Link, txn: &mut Transaction) -> Result<bool, E
     const UNWRITTEN: &str = "SELECT 1 WHERE pg_catalog.txid_current_if_assigned() IS NULL";
     let open = &txn.binding.open_branch;
     let has_rows = txn.writes.branch.as_ref().is_some_and(Branch::has_writes);
+
+    // The server is asked only if the branch counts as written, has no captured write, and can still run a query.
     if !open.has_written || has_rows || !link.can_run() {
         return Ok(false);
     }
@@ -186,6 +192,8 @@ pub(crate) async fn run_savepoint(
     frame: &[u8],
     follows: impl FnOnce(&mut Branch),
 ) -> Result<(), Stop> {
+    // The session is outside a global transaction, its writes are checked for global locks, and it has a baseline or has queued
+    // one.
     if txn.checks_local_writes(link) && expects_counts(link, txn) {
         // Local writes are never refused, so the counts can be read after the statement.
         queue_counts(link, txn);

@@ -172,6 +172,8 @@ async fn out_of_block(link: &mut Link, txn: &mut Transaction, text: &str) -> Res
 }
 
 /// Whether the statement may behave differently inside a block.
+///
+/// `Unsupported` includes DDL and utility statements, and `Counted::Procedure` is CALL or DO.
 fn needs_block(statement: &Statement) -> bool {
     matches!(
         statement.class(),

@@ -69,6 +69,8 @@ pub(crate) async fn run_watched(
         note_session_effects(link, txn, statement, matches!(watch, Watch::LockingRead));
     }
     match watch {
+        // `proves_read` exempts SHOW, and a harmless SELECT in a transaction that has joined by a tag. `reached.local.writes`
+        // says that the read's functions or views may write.
         Watch::Read if proves_read(link, txn, statement) => {
             txn.binding.open_branch.has_written |= link.effects_of(statement).reached.local.writes;
             begin_counting(link, txn);
@@ -112,6 +114,9 @@ fn note_session_effects(link: &mut Link, txn: &mut Transaction, statement: &Stat
 }
 
 /// Prepares for a statement whose writes only the counters can reveal. Fails if they would reveal them too late.
+///
+/// `how` is `Procedure` for CALL and DO, `Copy` for a COPY in which the client sends rows, and `Execute` for SQL's EXECUTE of a
+/// named statement. It is `Plain` for the rest, such as MERGE or a read that calls a writing function.
 async fn prepare_counted(
     link: &mut Link,
     txn: &mut Transaction,
@@ -119,12 +124,17 @@ async fn prepare_counted(
     statement: &Statement,
 ) -> Result<(), Stop> {
     let is_global = txn.binding.is_bound();
+
+    // `only_computes` means a SELECT whose user functions only compute values from their arguments.
     if is_global && link.block.is_explicit() && statement.plan.only_computes(backend_of(&link.resource)).await
     {
         // It opens no branch. The counters still prove that it has written nothing.
         begin_counting(link, txn);
         return Ok(());
     }
+
+    // Its tables may get global locks, so they are *enlisted*: all proxies then check local writes to them. An XA branch takes no
+    // global locks.
     if is_global && link.resource.backend.mode() != Mode::Xa {
         enlist_targets(&link.resource, &txn.targets, statement).await;
     }
@@ -145,6 +155,7 @@ async fn prepare_counted(
             .into());
         }
         Counted::Execute(name) if is_global => check_executed(link, name).map_err(error::unprotected)?,
+        // The prepared statement only reads, so there is nothing to count.
         Counted::Execute(name) if link.statements.reads(name) => return Ok(()),
         // Finish everything earlier before the client is asked for rows.
         Counted::Copy => send(link, txn).await?,
@@ -157,6 +168,7 @@ async fn prepare_counted(
 fn check_executed(link: &Link, name: &str) -> Result<(), &'static str> {
     match link.statements.get(name.as_bytes()).as_deref().map(Statement::class) {
         _ if link.statements.locks(name) => Err("EXECUTE of a read that locks rows (FOR UPDATE, FOR SHARE)"),
+        // The server may know statements that the proxy does not.
         None if link.statements.is_incomplete() => {
             Err("EXECUTE of a statement that may have been prepared too long ago")
         }
@@ -170,12 +182,18 @@ fn check_executed(link: &Link, name: &str) -> Result<(), &'static str> {
 async fn prepare_unparsed(link: &mut Link, txn: &mut Transaction, statement: &Statement) {
     let definition = &statement.plan.definition;
     let extension = definition.on_tables.as_ref().and_then(|ddl| ddl.extension.as_ref());
+
+    // `takes_tables` says that the DDL may truncate, drop or alter tables. It is *additive* if undo records from before it still
+    // apply after it.
     let takes_tables = definition.takes_tables
         && !Box::pin(is_additive(&link.resource, definition.altered_table(), extension)).await;
-    // TRUNCATE triggers, column defaults and checks may write.
+    // TRUNCATE triggers, column defaults and checks may write. `is_counted` says that the statement is itself of a kind that may
+    // write rows.
     if takes_tables || statement.plan.traits.is_counted {
         rely_on_counts(link, txn, statement.starts_with(&["CALL", "DO"]));
     }
+
+    // The commit checks the tables of such DDL, and those that a new foreign key references (`adds_reference`).
     if takes_tables || definition.adds_reference {
         let branch = txn.writes.open_branch();
         branch.specific.takes_tables |= takes_tables;

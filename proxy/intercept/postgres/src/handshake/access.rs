@@ -2,6 +2,9 @@
 //!
 //! The server sees the proxy's address and TLS state, which *mask* the client's. Where they differ, the proxy reads the rules
 //! itself.
+//!
+//! In a `Masking`, `address` says that the server sees the proxy's address while the client is elsewhere. `encryption` says that
+//! the server sees TLS or a Unix socket while the client sends plain text.
 
 use super::startup::{Applicant, MESSAGE_LIMIT, terminate};
 use crate::{catalog::backend_of, error};
@@ -64,6 +67,9 @@ pub(crate) async fn check_access(
             return Ok(Access::Refused(error::fatal_response(&error)));
         }
     };
+
+    // The verdict is what the rules would do with the client. `Trusted` admits it without credentials, and `Challenged` asks for
+    // them. `Unknown` means that the rules cannot be read, or depend on a host name or a regular expression.
     Ok(match verdict {
         HbaVerdict::Trusted => Access::Free,
         HbaVerdict::Refused if masking.address || masking.encryption => {

@@ -104,8 +104,10 @@ pub(super) async fn answer_from_images(
 fn may_have_written(txn: &Transaction, table: &str, guess: &Guess) -> bool {
     let Some(branch) = &txn.writes.branch else { return true };
 
-    // The branch's keys are complete only if every write has returned its rows, and the table has no triggers or cascades. The
-    // keys of a very large branch are not compared.
+    // The branch's keys are complete only if every write has returned its rows. So none may have been left to the server's row
+    // counters (`relied_on`) or relayed without capture (`unchecked`), and the counters must have shown no further change
+    // (`uncaptured`, `counted`). The table must also have no triggers or cascades (`self_contained`). The keys of a very large
+    // branch are not compared.
     let has_all_keys = !txn.writes.counters.relied_on()
         && !txn.unchecked.any()
         && branch.specific.uncaptured.is_empty()

@@ -121,8 +121,12 @@ impl CheckedRead {
         // `is_first`: this is the portal's first Execute. A later one only fetches further rows.
         let (since, is_first) =
             link.portals.read(&execution.bind.portal).unwrap_or((link.resource.undecided.mark(), true));
+
+        // `has_later_snapshots` says that a routine reads some of the rows, perhaps in a later snapshot than the statement's.
         let has_later_snapshots = statement.plan.reads(backend_of(&link.resource)).has_later_snapshots;
         // The rows of a portal or cursor were checked when it was opened, unless a routine reads them later.
+        // `has_late_cursor` says that a cursor may have such rows. A statement that is neither a read nor `Counted::Plain`, such
+        // as CALL or EXECUTE, may read tables that its text does not show.
         let has_unchecked_rows = match statement.starts_with(&["FETCH"]) {
             true => link.portals.has_late_cursor(),
             false => {
@@ -168,6 +172,8 @@ impl CheckedRead {
         if execution.is_simple() && link.portals.fetches_binary(&execution.statement) {
             Arc::make_mut(&mut execution.bind).results = vec![1];
         }
+
+        // `may_have_set` says that the session may have changed `atone.isolation`, in which case the read needs a gate.
         let may_stand_in = may_sync && !reads.may_have_set();
         let stand_in = if may_stand_in { StandIn::open(link, txn, &execution) } else { None };
         link.open(&execution);
@@ -223,6 +229,8 @@ impl CheckedRead {
         if self.stand_in.is_some() && Box::pin(self.answer_by_stand_in(link, txn)).await? {
             return Ok(RunVerdict::Passed);
         }
+
+        // `held` has the buffered reply. `skips()` means that a message has failed, so there are no rows to check.
         let (mut held, is_synced) = self.run(link, txn).await?;
         if link.skips() {
             return Ok(RunVerdict::Passed);
@@ -240,7 +248,8 @@ impl CheckedRead {
             return Ok(RunVerdict::Passed);
         }
 
-        // Check the buffered reply, without a query if that is possible.
+        // Check the buffered reply, without a query if that is possible. `overflow` is set if the reply did not fit into the
+        // buffer, and has been discarded.
         let checked = if held.overflow.is_none() && self.is_clear(link, txn).await {
             Checked::Stands
         } else {
@@ -472,6 +481,8 @@ impl CheckedRead {
 
         // The transaction has ended, so the session's locks no longer show which tables it has read, and its snapshot is gone. If
         // either is needed, the read runs again in a transaction that stays open.
+        // `may_keep_snapshot` says that the isolation level may use one snapshot for the whole transaction. `has_begun` says that
+        // the client has got a part of the reply, which rules a second run out.
         if has_ended && !held.has_begun && (self.uses.is_none() || txn.reads.may_keep_snapshot()) {
             return Ok(Checked::Undone { mark: link.resource.undecided.mark(), repeats: true });
         }

@@ -73,6 +73,7 @@ pub(crate) fn claimed_tables(link: &Link, statement: &Statement) -> Vec<String> 
     let mut names = match statement.class() {
         // Shared locks would not make it skip anything.
         Class::Locking(Some(locking)) if !locking.exclusive => return Vec::new(),
+        // `Counted::Plain` includes writes within WITH, and reads that call a function which may write.
         Class::Write(_) | Class::Locking(_) | Class::Counted(Counted::Plain) => {
             statement.plan.skipped_tables().to_vec()
         }
@@ -90,6 +91,9 @@ impl Claim {
         execution: &Execution,
     ) -> Result<Option<Self>, Stop> {
         let statement = &execution.statement;
+
+        // Nothing is held for a statement that an earlier error keeps from running, or in a session whose writes are neither
+        // captured nor checked. In the mode XA, prepared branches keep their own row locks. A replica has no global locks.
         if !link.can_run()
             || !txn.captures(link)
             || link.resource.backend.mode() == Mode::Xa

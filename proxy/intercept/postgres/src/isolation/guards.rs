@@ -55,6 +55,8 @@ async fn isolation(
 
 /// Whether the session's locks are compared with those of global transactions. A replica has no global locks.
 pub(crate) fn checks_guards(link: &Link, txn: &Transaction) -> bool {
+    // `checks_writes` says that the session's local writes are checked for global locks, and `fit` that it may enter a global
+    // transaction.
     let is_checked =
         link.settings.checks_writes || txn.binding.joined().is_some() && link.settings.fit.is_ok();
     is_checked && !link.resource.backend.is_read_only()
@@ -69,8 +71,8 @@ pub(crate) async fn await_children(
 ) -> Result<(), Stop> {
     let Class::Locking(Some(locking)) = execution.statement.class() else { return Ok(()) };
 
-    // Only a lock that waits for writers of children guards them. Without undecided branches of others there is nothing to wait
-    // for.
+    // Only a lock that waits for writers of children guards them: FOR UPDATE or FOR NO KEY UPDATE (`exclusive`), with neither
+    // NOWAIT nor SKIP LOCKED (`waits`). Without undecided branches of others there is nothing to wait for.
     let locks_parents = locking.exclusive && !locking.weak && locking.waits && !locking.skips;
     let (resource, xid) = (link.resource.clone(), txn.binding.xid());
     if !(locks_parents && link.can_run() && checks_guards(link, txn))

@@ -38,7 +38,8 @@ pub(crate) async fn note_self_contained_statement(
     }
 
     // The search path is not known here, so a name stands for the tables of that name in all schemas. None of them may have
-    // partitions, triggers or cascades.
+    // partitions, triggers or cascades. Nor may one be unlogged, foreign or a catalog (`non_transactional`), or be excluded from
+    // locking and undo (`is_unprotected`).
     let mut tables = Vec::new();
     for name in table_names(link, statement) {
         let entries = backend_of(&link.resource)
@@ -80,6 +81,8 @@ fn table_names(link: &Link, statement: &Statement) -> Vec<String> {
         return Vec::new();
     }
     match statement.class() {
+        // `locks_beside_write` means that the write contains a locking read of another table. `plain_target` is the written
+        // table, without its schema.
         Class::Write(_) if !traits.locks_beside_write => Vec::from_iter(traits.plain_target.clone()),
         // In autocommit it takes global locks, so that a later local transaction can still write its rows.
         Class::Locking(Some(_)) if link.block.is_explicit() => {
@@ -95,6 +98,8 @@ pub(crate) fn may_read_own_writes(statement: &Statement) -> bool {
     match statement.class() {
         Class::Read => statement.plan.traits.is_plain_read || statement.starts_with(&["TABLE"]),
         Class::Locking(_) => true,
+        // A statement whose writes only the row counters reveal, such as a call, counts as a read unless it has a word that
+        // begins a write.
         Class::Counted(_) => !statement.plan.traits.names_write,
         Class::Unsupported(_) => statement.starts_with(&["DECLARE", "CREATE"]),
         _ => false,
