@@ -67,6 +67,9 @@ pub(crate) fn withhold_read(
         return None;
     }
     let execute = NextExecute::last_at_start_of(link.client.arrived())?;
+
+    // A read gets no stand-in if the server's row counters must prove that it writes nothing. `has_counts_of`: the Bind has the
+    // right numbers of values and result formats.
     let is_counted = txn.captures(link) && proves_read(link, txn, statement);
     let is_withheld =
         !is_counted && is_read_by_key(link, statement, &bind.statement) && statement.has_counts_of(bind);
@@ -136,7 +139,8 @@ impl StandIn {
         if !link.portals.is_withheld(&bind.portal) || !link.can_run() {
             return None;
         }
-        // The client's Sync goes along, so it must have nothing to commit.
+        // The client's Sync goes along, so it must have nothing to commit. That holds if the read is all of an implicit
+        // transaction outside a global one (`is_alone`), or if the Sync follows in the client's own block (`may_sync_early`).
         let is_alone = link.batch.sync_follows() && link.batch.allows_own_sync() && !txn.binding.is_bound();
         let only_reads = match statement.class() {
             Class::Read => true,

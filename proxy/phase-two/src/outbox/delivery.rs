@@ -1,12 +1,21 @@
 //! The loop that delivers one database's messages to one target. Each round acknowledges the finished runs, scans a page for
 //! lanes that no session has signalled, and claims as many lanes as there are free slots.
 //!
+//! A *message* is a row of the table `atone.outbox`, which an application has committed together with its other writes. Its
+//! *target* is the HTTP service or broker that must get it at least once. The coordinator makes the call, and the proxy then
+//! deletes the row. A message is *ready* unless it waits for its global transaction or has been given up. It is *due* if it is
+//! also neither claimed nor paused after a failure.
+//!
 //! A *lane* is the messages of one key, which are delivered in order. A *run* is some consecutive messages of a lane. A proxy
 //! *claims* a lane in the database, which keeps the other proxies off it. A session *signals* a lane when it has committed a
 //! message there. Each run takes one *slot* of the target's concurrency limit.
 //!
-//! The `Schedule` decides which lanes get a `Turn`, which is one run. A lane's *class* is `Retry` if its first message has failed
-//! before, and otherwise `Fresh`. The target's `Policy` has its timeout, its concurrency limit and its rules for retries.
+//! The `Schedule` decides which lanes get a `Turn`, which is one run. A lane's *class* is `Retry` if its first message has
+//! failed before, and otherwise `Fresh`. The target's `Policy` has its timeout, its concurrency limit and its rules for
+//! retries.
+//!
+//! A run ends with an `Outcome`: the ids of its delivered messages, and a `Setback` if a delivery has failed. The setback has
+//! that message's error and the pause until its next attempt. It has no pause if the policy gives the message up.
 
 use super::{
     log,
@@ -26,15 +35,17 @@ use tokio::{
 
 /// The rows of one page.
 const PAGE: usize = 500;
-/// A page follows without a pause only after this many deliveries, which bounds the rows that are scanned for each.
+/// A scan reads its next page without a pause only if this many messages were delivered since its last page. At full speed it
+/// thus reads at most five rows for each delivery, even if most messages are stuck.
 const MIN_PROGRESS: u64 = 100;
-/// The pause between pages otherwise, and while the proxy may not deliver.
+/// The pause between two pages after fewer deliveries, and between two rounds while the proxy may not deliver.
 const PAGE_PAUSE: Duration = Duration::from_millis(200);
 /// The pause after the last page, and after an error.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The loop ends when its target has had no ready message for this long.
 const MAX_IDLE: Duration = Duration::from_secs(600);
-/// Makes the claims of two proxies differ even if they read in the same microsecond.
+/// The most microseconds that are added at random to a claim. Its end time also identifies a claim, so the claims of two
+/// proxies must differ even if they read in the same microsecond.
 const CLAIM_JITTER_US: i64 = 100_000;
 
 /// A pass over the ready messages, oldest first. Each class has its own, so that slow retries do not hide new messages.
@@ -56,6 +67,7 @@ pub(crate) struct Delivery {
     runs: JoinSet<(Turn, Outcome)>,
     /// The runs whose outcome is not in the database yet.
     finished: Vec<(Turn, Outcome)>,
+    /// When a scan last found a ready message, or a run was last acknowledged.
     last_busy: Instant,
 }
 
@@ -76,8 +88,12 @@ impl Delivery {
         }
     }
 
+    /// Delivers until the target has been idle for `MAX_IDLE`. `signals` has the lanes in which sessions have committed
+    /// messages.
     pub(crate) async fn run(mut self, mut signals: mpsc::Receiver<Lane>) {
         while self.last_busy.elapsed() < MAX_IDLE || !self.schedule.is_empty() {
+            // A database that nobody uses becomes *dormant*, and its connection pools are closed. The loop pauses until it is
+            // used again.
             self.backend.await_wake().await;
             while let Ok(lane) = signals.try_recv() {
                 self.schedule.add_signalled(lane);
@@ -86,6 +102,8 @@ impl Delivery {
                 self.finished.extend(ended);
             }
             let result = self.round().await;
+
+            // `log` reports a failed round and gives `None` for it. The loop then pauses and tries again.
             let Some(wake_at) = log(&self.backend, result) else {
                 sleep(POLL_INTERVAL).await;
                 continue;
@@ -110,13 +128,17 @@ impl Delivery {
         if !turns.is_empty() {
             return self.start(turns, policy).await.map(|()| now);
         }
+
+        // No turn can start now. The next round is due at the next page or retry, and after `POLL_INTERVAL` at the latest.
         let pages =
             self.scans.iter().filter(|scan| self.schedule.wants_page(scan.class)).map(|scan| scan.next_page);
         Ok(pages.chain(self.schedule.next_retry()).fold(now + POLL_INTERVAL, Instant::min))
     }
 
-    /// The target's delivery policy, or `None` while this proxy must not deliver. A copy of the database holds messages that the
-    /// primary has delivered, or will.
+    /// The target's delivery policy, or `None` while this proxy must not deliver.
+    ///
+    /// It delivers only while the coordinator is connected and has confirmed that this server is the database's primary. A
+    /// replica or another copy has the same messages, which the primary has delivered or will deliver.
     async fn policy(&self) -> Option<Policy> {
         if !self.coordinator.connected()
             || self.coordinator.standing(self.backend.name()) != Some(Standing::Primary)
@@ -125,7 +147,8 @@ impl Delivery {
         }
         match self.backend.messaging().policy(&self.coordinator, &self.target).await {
             Ok(policy) => Some(policy),
-            // The attempts record that the target is unknown.
+            // The coordinator does not know the target. The messages are tried all the same, so that each stores that failure
+            // as its last error.
             Err(CallError::Refused(_)) => Some(Policy::default()),
             Err(CallError::Unavailable(_)) => None,
         }
@@ -134,10 +157,14 @@ impl Delivery {
     /// Writes the outcomes of the finished runs to the database: it postpones the failed messages, and deletes the delivered
     /// ones.
     async fn acknowledge(&mut self) -> Result<(), BackendError> {
-        // The first message of a run holds the claim, so it is deleted last.
+        // A lane stays claimed only while the first message of its run exists. So the failed messages are postponed before any
+        // is deleted.
         let setbacks =
             Vec::from_iter(self.finished.iter().filter_map(|(_, outcome)| outcome.setback.as_ref()));
         self.backend.postpone_messages(&setbacks).await?;
+
+        // The messages are deleted in chunks. `rev` puts the first message of each run last, so that no other proxy can take
+        // the lane and deliver the rest again.
         let delivered = Vec::from_iter(
             self.finished.iter().flat_map(|(_, outcome)| &outcome.delivered).rev().map(String::as_str),
         );
@@ -145,6 +172,9 @@ impl Delivery {
         self.scans.iter_mut().for_each(|scan| scan.delivered += count);
         for (turn, Outcome { delivered, setback }) in self.finished.drain(..) {
             self.last_busy = Instant::now();
+
+            // A lane whose message has failed waits for its pause. If none has failed, or the message was given up, the lane
+            // goes on.
             let next = setback
                 .and_then(|setback| setback.pause)
                 .map_or(Next::Continue(delivered.len()), Next::RetryAfter);
@@ -194,6 +224,8 @@ impl Delivery {
                 self.schedule.end(turn, Next::Forget, claim.since);
                 continue;
             };
+
+            // `contain` gives `None` after a panic. The run then counts as having delivered nothing.
             let outcome = tasks::contain("message delivery", claim.clone().deliver(run));
             self.runs.spawn(async { (turn, outcome.await.unwrap_or_default()) });
         }
@@ -217,7 +249,8 @@ impl Delivery {
             self.schedule.end(turn, Next::RetryAfter(Duration::ZERO), claim.since);
         }
 
-        // A lane is claimed by its first message, until a time on the server's clock.
+        // A lane is claimed by its first message, until a time on the server's clock. `read_at` is the time at which the
+        // messages were read, and `lease` is the longest time that a run and its acknowledgement may take.
         let Some(read_at) = runs.values().next().map(|run| run[0].read_at) else { return Ok(runs) };
         claim.until =
             read_at + lease(&claim.policy).as_micros() as i64 + rand::random_range(0..CLAIM_JITTER_US);

@@ -47,12 +47,14 @@ pub(crate) struct Outcome {
 }
 
 impl Claim {
+    /// Delivers the messages in order, until one fails or `RUN_TIME` has passed.
     pub(crate) async fn deliver(self, run: Vec<Due>) -> Outcome {
         let mut outcome = Outcome::default();
         for due in run {
             let (id, attempts, is_retry) = (due.message.id.clone(), due.attempts, due.message.is_retry);
             if let Err(failure) = self.attempt(due).await {
-                // Only the first real failure of a message frees its slot at once. Some failures do not count as an attempt.
+                // Only the first real failure of a message frees its slot at once. A failure is no attempt if the target is
+                // still at work or not configured yet, or if nothing was sent.
                 if is_retry || !failure.is_attempt() {
                     sleep_until(self.since + MIN_FAILED_RETRY).await;
                 }

@@ -93,6 +93,8 @@ impl Reads {
         // A Bind may pass the name to `set_config`.
         self.mentioned |= tag == b'B' && mentions_atone(message.body()) && mentions_isolation();
         // The client may have learned of an undo's end from another proxy. That undo must not fail its retry too.
+        // `expects_retry`: a statement of this session has just failed. `catch_up` brings the proxy's copy of the global locks
+        // up to date.
         if self.between_batches && link.turn.expects_retry() && link.resource.coordinator.connected() {
             link.resource.undecided.catch_up().await;
         }
@@ -111,6 +113,9 @@ impl Reads {
         } else if !self.mentioned {
             return Ok(true);
         }
+
+        // With `Gate`, the result has `passed` set if the setting is valid and is not `read_committed`. `skips`: a message has
+        // failed.
         let held = query_after_queue(link, txn, settings_query(link), ReplyAction::Gate).await?;
         Ok(!held.passed && !link.skips())
     }

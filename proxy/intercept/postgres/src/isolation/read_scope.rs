@@ -40,6 +40,8 @@ const TABLE: &str = "SELECT (SELECT oid FROM pg_catalog.pg_class WHERE oid = pg_
 pub(crate) fn may_read_tables(link: &Link, statement: &Statement) -> bool {
     let may_run_query = match statement.class() {
         Class::Read | Class::Write(_) | Class::Locking(_) | Class::Counted(_) => true,
+        // DDL and statements that cannot be parsed read rows only if they run a query. `is_counted`: by its first words the
+        // statement may run one, as `CREATE TABLE … AS` does.
         Class::Unsupported(_) => {
             statement.gives_rows()
                 || statement.plan.traits.is_counted
@@ -75,6 +77,7 @@ pub(super) async fn seems_quiet(
     statement: &Statement,
     since: Moment,
 ) -> bool {
+    // `reads_as` is the session's own global transaction, whose undecided changes its reads may see.
     let (undecided, xid) = (&link.resource.undecided, txn.binding.reads_as());
     undecided.seems_quiet(since, xid, any_table())
         || undecided.seems_quiet(since, xid, &table_names(link, txn, statement).await)
@@ -111,6 +114,8 @@ pub(super) async fn uses_of_query(
 
     // If a query names all its tables itself, its conditions apply to them, and it can be rewritten to use before images.
     let reads = statement.plan.reads(backend);
+
+    // `has_later_snapshots`: a routine reads rows for it, perhaps in a later snapshot than the query's.
     if let Some(conditions) = statement.plan.conditions()
         && reads.names.iter().all(|name| statement.plan.table_names().contains(name))
         && !reads.has_later_snapshots

@@ -72,6 +72,7 @@ impl RowsRead<'_> {
     }
 
     async fn finding(&self, link: &mut Link, txn: &mut Transaction) -> Finding {
+        // `reads_as` is the session's own global transaction, whose undecided changes its reads may see.
         let locks = RowLocks::held_if(self.holds_rows);
         Finding::of_read(
             &link.resource.undecided,

@@ -92,6 +92,8 @@ fn resolve_side_effects(
 /// The side effects of a statement. Uncommitted DDL (`defines`) is invisible to the service account, so
 /// anything may write then. In a global transaction the counters cover all writes.
 fn hidden_in(link: &Link, txn: &Transaction, statement: &Statement, defines: bool) -> Hidden {
+    // `is_bound`: the session is in a global transaction. `checks_local_writes`: it is outside one, and its writes are checked
+    // for global locks. `captures` means either. In any other session, side effects do not matter.
     let Hidden { writes, locks } = link.effects_of(statement).hidden(txn.binding.is_bound());
     Hidden {
         writes: txn.checks_local_writes(link) && (writes || defines),

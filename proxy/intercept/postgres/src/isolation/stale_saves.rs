@@ -23,6 +23,8 @@ pub(crate) async fn refuse_stale_save(
     execution: &Execution,
 ) -> Result<(), Stop> {
     let reader = Reader { connection: link.server.id, xid: txn.binding.xid() };
+
+    // There is nothing to check if an earlier error keeps the statement from running, or if no row is stale for this session.
     if !link.can_run() || !link.resource.undecided.stale_rows().has_any(reader) {
         return Ok(());
     }

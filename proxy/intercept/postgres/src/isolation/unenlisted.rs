@@ -93,6 +93,8 @@ fn admit_unchecked(
     if txn.reads.isolation() != Isolation::ReadUncommitted && statement.plan.has_sources() {
         return None;
     }
+
+    // `may_admit` is a quick test of whether the admission below is worth trying.
     if !link.resource.enlistment.may_admit(name) {
         return None;
     }
@@ -122,6 +124,8 @@ pub(crate) fn pass_unenlisted(
         return false;
     }
     let Some(admitted) = admit_unchecked(link, txn, reads, &execution.statement) else { return false };
+
+    // The transaction keeps the admission until the server has finished the write, and can no longer join a global transaction.
     txn.unchecked.sent(Some(admitted), 0);
     link.open(execution);
     // The server's portal is the one that has run, so a second Execute must reach it too.

@@ -45,8 +45,9 @@ pub(crate) async fn await_sources(
 ) -> Result<Option<Sources>, Stop> {
     let statement = &execution.statement;
 
-    // A statement that returns rows has its reply checked as a read, except for a locking read, of which only the locked rows are
-    // checked. A statement that will be refused reads nothing.
+    // A statement that returns rows has its reply checked as a read, except for a locking read, of which only the locked rows
+    // are checked. A statement that will be refused reads nothing. A global transaction refuses the class `Unsupported`, such
+    // as DDL, unless it concerns only objects that end with the session.
     let has_checked_reply = statement.gives_rows() && !matches!(statement.class(), Class::Locking(_));
     let is_refused = txn.binding.is_bound()
         && matches!(statement.class(), Class::Unsupported(_))
@@ -54,6 +55,9 @@ pub(crate) async fn await_sources(
     if !link.can_run() || has_checked_reply || is_refused {
         return Ok(None);
     }
+
+    // Only if some table has undecided changes does it matter whether the proxy's catalog has all the code that the statement
+    // runs.
     if !link.resource.undecided.seems_quiet(
         link.resource.undecided.mark(),
         txn.binding.reads_as(),
@@ -65,6 +69,8 @@ pub(crate) async fn await_sources(
     if !may_read_tables(link, statement) {
         return Ok(None);
     }
+
+    // A routine that reads rows may open a cursor. Each FETCH in this block must then be checked by itself.
     if link.block.is_open() && statement.plan.reads(backend_of(&link.resource)).has_later_snapshots {
         link.portals.routine_has_read();
     }
@@ -107,6 +113,9 @@ pub(crate) async fn await_sources(
         let Some(mark) = check.await_writers(link, txn).await? else { break };
         check.since = mark;
     }
+
+    // The proxy counts how often undos fail a statement. This one has not run yet, so the undos that it has waited for do not
+    // count.
     link.turn.forget_undos();
 
     // Undos during the wait do no harm if the statement takes a new snapshot. With an older one, the later check must see them.

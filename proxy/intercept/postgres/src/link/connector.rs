@@ -17,6 +17,7 @@ pub(crate) async fn connect(server: &Upstream) -> io::Result<Packets> {
     database.fill_to(1).await?;
     match database.take(1)[0] {
         b'S' => server.start_tls(database).await,
+        // The server does not offer TLS. `uses_tls` fails if `sslmode` requires it.
         b'N' => server.uses_tls(false).map(|_| database),
         // An error such as too many connections. The server repeats it in full after a startup packet.
         _ if server.mode == SslMode::Prefer => server.connect().await,

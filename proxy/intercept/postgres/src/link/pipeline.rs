@@ -67,9 +67,10 @@ pub(crate) struct Pipeline {
     pub max_captured: Option<usize>,
     /// Messages have been sent since the last Sync.
     unsynced: bool,
-    /// Notices are forwarded immediately.
+    /// Notices are forwarded immediately. This is set only in the pipeline whose reply goes straight to the client.
     prompt: bool,
-    /// Set while the running statement may be interrupted.
+    /// Set while the deadlock monitor may cancel the running statement. The `WriteLog` is the session's record of its writes,
+    /// which is told of the resulting error.
     gate: Option<(Arc<InterruptGate>, Arc<WriteLog>)>,
     /// Watches the running statement for a wait on a prepared branch.
     prepared_wait: Option<Arc<PreparedWait>>,

@@ -28,16 +28,22 @@ pub(crate) struct Replay {
 /// Whether a statement may run again. Functions may have effects that a rollback leaves, so they are repeated only if they lock
 /// rows, as those do that claim a job. A statement with `NOWAIT` wants the error.
 fn is_repeatable(statement: &Statement, resource: &Resource) -> bool {
+    // `leads_to_claim`: the statement reaches a routine with `SKIP LOCKED`.
     let claims = || statement.plan.effects(&backend_of(resource).side_effects()).reached.leads_to_claim;
     let repeatable = match statement.class() {
         Class::Write(_) => !statement.calls(),
+        // `waits`: the read has neither `NOWAIT` nor `SKIP LOCKED`.
         Class::Locking(Some(locking)) => locking.waits && !statement.calls(),
+        // These are reads whose locked rows cannot be identified, and statements that may write rows which their text does not
+        // show.
         Class::Locking(None) | Class::Counted(Counted::Plain) => {
             statement.locks_within() || statement.locks_in_routine() || claims()
         }
         _ => false,
     };
     let traits = &statement.plan.traits;
+
+    // A rollback does not always release advisory locks, and does not undo what `dblink` has done on another server.
     repeatable && !traits.takes_advisory_locks && !traits.reaches_other_server && !traits.is_nowait
 }
 

@@ -113,6 +113,9 @@ impl<'a> Replies<'a> {
         let notice = Fault::read(message.body());
         // The warning's text depends on the server's language, but its routine does not.
         self.ran.may_be_unreplicated |= notice.routine == "SyncRepWaitForLSN";
+
+        // The proxy runs a COMMIT or SET CONSTRAINTS for the client, so the notices are those of the client's deferred
+        // triggers.
         if action.runs_deferred_triggers(expected) {
             // The proxy's own statement may also warn that there is no block.
             if notice.state != NO_ACTIVE_TRANSACTION {
@@ -311,6 +314,9 @@ impl<'a> Replies<'a> {
     /// CommandComplete, EmptyQueryResponse or PortalSuspended.
     fn completion(&mut self, message: &Message, action: ReplyAction) {
         let is_complete = message.tag == b'C';
+
+        // `is_ours`: the statement is one of the proxy's own, of which the client sees nothing. Here `tag` is the command tag,
+        // such as `UPDATE 3`.
         let tag = if action.is_ours() { "" } else { command_tag(message.body()) };
         let passes = matches!(action, ReplyAction::Pass | ReplyAction::PassWithoutNotices);
         if let ReplyAction::Capture { .. } = action {

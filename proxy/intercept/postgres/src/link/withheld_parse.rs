@@ -43,6 +43,9 @@ impl Link {
             && statement.has_removable_tag()
             && statement.text.is_ascii()
             && statement.plan.has_only_plain_names();
+
+        // The Parse is also sent after an error (`can_run`), while a failed batch is being repeated (`is_pending`), and in XA
+        // mode, whose branches need no row images.
         if !is_candidate
             || !self.can_run()
             || self.replay.is_pending()

@@ -72,7 +72,8 @@ pub(crate) async fn table_named(
     txn: &mut Transaction,
     name: &str,
 ) -> Result<Option<Arc<Entry>>, Stop> {
-    // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline.
+    // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline. So within an implicit
+    // transaction the server is asked only if that may have changed what names mean (`have_moved`).
     let may_query = Place::before_statement(link) != Place::Implicit || txn.targets.have_moved();
     find_table(link, txn, name, may_query).await
 }
@@ -91,6 +92,9 @@ pub(crate) async fn find_table(
     }
     let entry = entry_unless_locked(&link.resource, guessed.flatten()).await?;
     let place = Place::before_statement(link);
+
+    // Otherwise ask the server. After DDL in this transaction (`has_ddl`), the name may mean a table that the service account
+    // cannot see.
     if entry.is_some() || !may_query || txn.targets.has_ddl() {
         return Ok(entry);
     }
@@ -120,6 +124,9 @@ impl<'a> ExpectedKeys<'a> {
             {
                 entry = None;
             }
+
+            // A table has no global locks if it cannot be captured (`table` is an error), or if it is never locked or undone
+            // (`is_unprotected`), as one that the configuration excludes.
             entries.push(
                 entry.filter(|entry| entry.table.is_ok() && !entry.is_unprotected(&link.resource.rules)),
             );
@@ -363,7 +370,8 @@ pub(crate) async fn rows_named_by(
     let Ok(table) = &entry.table else { return Ok(None) };
     let is_in_row_key = |part: &KeyPart| table.key.parts.contains(part);
 
-    // The row keys suffice only if the statement can change no other unique or referenced value.
+    // The row keys suffice only if the statement can change no other unique or referenced value. `derived` has the keys that
+    // involve more than stored columns, such as a unique index on an expression.
     let needs_no_other_key = match statement.class() {
         // A trigger may assign any column.
         Class::Write(write) if write.verb == Verb::Update => {

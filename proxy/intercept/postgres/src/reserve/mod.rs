@@ -103,7 +103,8 @@ pub(crate) async fn reserve(
     let mut reserved = Reserved::default();
 
     // Wait for the rows that the statement's own plan expects. In XA mode the server's row locks last until the decision, and a
-    // statement with `SKIP LOCKED` must not wait.
+    // statement with `SKIP LOCKED` must not wait. `can_run`: no earlier error keeps the statement from running. `captures`: the
+    // session is in a global transaction, or its local writes are checked. `are_possible` is false only in tests.
     let waits = link.can_run()
         && txn.captures(link)
         && link.resource.backend.mode() != Mode::Xa
@@ -179,7 +180,8 @@ async fn find_and_wait(
         .map(|table| named_rows(&given, table));
     given.extend(&further);
 
-    // Find the lock mode, and whether a policy or trigger may search further rows.
+    // Find the lock mode, and whether a policy or trigger may search further rows. A table is `self_contained` if it has no
+    // triggers, cascades or user functions.
     let entry = expected.tables.only_entry();
     let adds = entry.is_some_and(|entry| is_counter_update(&link.resource.backend, entry, execution));
     let runs_code = if rows.is_read() {
@@ -265,7 +267,8 @@ impl Waiter for Waiting<'_> {
     /// Renews the snapshot after a wait, if possible. `holders` are the transactions that had hidden matching rows. A transaction
     /// that keeps its snapshot cannot see a row that an undo has brought back, so it fails unless they have all committed.
     async fn before_next_round(&mut self, holders: &BTreeSet<Xid>) -> Result<(), Stop> {
-        // Without hidden rows the snapshot is renewed only at the start of a block.
+        // Without hidden rows the snapshot is renewed only at the start of a block. `renew_snapshot` returns whether the next
+        // statement sees all that has committed so far.
         if holders.is_empty() && !self.txn.is_at_start(self.link)
             || renew_snapshot(self.link, self.txn).await?
         {

@@ -23,6 +23,8 @@ const KEPT: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned()
 /// Makes the next statement see all that has committed so far, if possible. Returns whether it does.
 pub(crate) async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
     let place = Place::before_statement(link);
+
+    // No transaction is open, so the statement takes a new snapshot.
     if place == Place::Idle {
         return Ok(true);
     }
@@ -40,6 +42,8 @@ pub(crate) async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Re
     let Some(portals) = link.binds().filter(|_| may_begin) else { return Ok(false) };
     link.pipeline.command("ROLLBACK AND CHAIN", ReplyAction::Drop);
     send(link, txn).await?;
+
+    // `skips` means that a message has failed, and the client has its error.
     if !link.skips() {
         txn.snapshot_mark = mark;
         txn.writes.counters.forget();

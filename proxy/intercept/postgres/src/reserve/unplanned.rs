@@ -56,8 +56,11 @@ pub(super) fn own_searches(
     is_prepared: bool,
     table_code: TableCode,
 ) -> Option<OwnSearches> {
+    // A guess of `Some(None)` says that the name has lately meant no table.
     let names_no_table = || statement.tables().iter().any(|name| txn.targets.guess(name) == Some(None));
     match statement.class() {
+        // These statements write rows that their text does not show, such as MERGE, CALL and COPY, so nothing was reserved for
+        // them.
         Class::Counted(Counted::Plain | Counted::Procedure | Counted::Copy) => Some(OwnSearches::Wanted),
         Class::Write(_) | Class::Locking(_) if is_prepared => Some(OwnSearches::Wanted),
         // The name may be a view. An insert searches rows only if it may skip one, as with `ON CONFLICT DO NOTHING`.
@@ -271,7 +274,8 @@ async fn add_search(
         }
         return Ok(());
     };
-    // The statement's own skipped inserts have their check once it has run.
+    // The statement's own skipped inserts have their check once it has run. `lists_rows`: the search is that of an INSERT which
+    // lists its rows.
     if search.origin == Origin::Statement
         && !is_prepared
         && search.lists_rows()

@@ -47,6 +47,8 @@ pub(crate) async fn await_keys(
         Progress::Queued(queued) => queued,
     };
     let (timeout, _) = Box::pin(timeouts(link, txn, place)).await?;
+
+    // An earlier message has failed, so the statement will not run and need not wait.
     if link.skips() && place != Place::Idle {
         return Ok(false);
     }

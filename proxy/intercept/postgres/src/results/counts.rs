@@ -99,6 +99,7 @@ pub(crate) async fn note_uncaptured(
     txn: &mut Transaction,
     uncaptured: &UncapturedChange,
 ) -> Result<(), ClientError> {
+    // Outside a global transaction, the table is only noted for the lock check at the commit.
     if txn.checks_local_writes(link) {
         return record_uncaptured(link, &mut txn.writes, uncaptured).await;
     }
@@ -106,7 +107,8 @@ pub(crate) async fn note_uncaptured(
         return Ok(());
     }
 
-    // In a global transaction, the table must be excluded, left to XA, or restorable.
+    // In a global transaction, the table must be excluded, left to XA, or restorable. An excluded table is `is_unprotected`: it
+    // is never locked or undone.
     let refused = |why: &str| ClientError::uncaptured(&uncaptured.table, why);
     if uncaptured.counted < uncaptured.captured {
         let why = format!(
@@ -136,11 +138,15 @@ pub(crate) async fn note_uncaptured(
 /// Makes the branch an XA branch, if the mode calls for it after `rows` rows of this table were changed. Returns whether it has
 /// done so.
 pub(crate) fn leaves_to_xa(resource: &Resource, writes: &mut WriteSet, entry: &Entry, rows: usize) -> bool {
+    // `At` always uses undo records, and `Xa` never does. `Auto` uses XA only where an undo could not restore the table, or the
+    // images would exceed `max_rows`.
     let needed = match resource.backend.mode() {
         Mode::At => false,
         Mode::Xa => true,
         Mode::Auto => entry.restorable().is_err() || writes.check_row_limit(resource, rows).is_err(),
     };
+
+    // Not even an XA branch may write a `non_transactional` table, such as an unlogged or foreign one.
     let leaves = needed && !entry.non_transactional;
     if leaves {
         let branch = writes.open_branch();

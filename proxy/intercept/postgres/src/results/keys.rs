@@ -176,6 +176,8 @@ async fn protected_entry(
     }
     let is_listed =
         |table: &str| link.settings.required_tables.iter().any(|listed| WriteRules::names(listed, table));
+
+    // The configuration may demand an xid for all writes of the session (`requires_xid`), or for those to listed tables.
     match entry.filter(|entry| !entry.is_unprotected(&link.resource.rules)) {
         Some(entry) if link.settings.requires_xid || is_listed(&entry.name) => {
             Err(ClientError::xid_required(Some(&entry.name)))

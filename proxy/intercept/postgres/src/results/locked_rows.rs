@@ -34,6 +34,7 @@ pub(crate) async fn check_locked_rows(
     Returned { rows, overflow, requested, .. }: &Returned,
     rerun: Result<(), &'static str>,
 ) -> Result<Option<LockedRows>, ClientError> {
+    // `bound`: the session is in a global transaction. `overflow` has the tables with more rows than the proxy has kept.
     let bound = txn.binding.is_bound();
     if bound && !overflow.is_empty() {
         let limit = link.resource.max_rows;
@@ -46,7 +47,8 @@ pub(crate) async fn check_locked_rows(
     let mut keyed_rows = Vec::new();
     let table_oids = BTreeSet::from_iter(rows.iter().map(|row| row.target));
     for oid in table_oids.iter().chain(overflow.keys()) {
-        // An unknown table is temporary, or new in this transaction.
+        // An unknown table is temporary, or new in this transaction. An unprotected one, such as an excluded table, has no
+        // global locks.
         let entry = entry_of(&resource, Some(*oid)).await?;
         let Some(entry) = entry.filter(|entry| !entry.is_unprotected(&resource.rules)) else { continue };
         // A row can be skipped only by its key.

@@ -279,6 +279,8 @@ async fn record_write(
         return Err(ClientError::internal(&format!("{} of {count} written rows were captured", rows.len())));
     }
     let first_change = txn.writes.branch.as_ref().map_or(0, |branch| branch.changes.len());
+
+    // `checks_local_writes`: the session is outside a global transaction, and its writes are checked for global locks.
     if txn.checks_local_writes(link) {
         record_keys(link, &mut txn.writes, write, returned).await?;
     } else {

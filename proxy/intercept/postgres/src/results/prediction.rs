@@ -58,6 +58,8 @@ pub(crate) async fn predicted_table(
         }
         _ => !statement.calls(),
     };
+
+    // `reached.global.writes`: a view or function that the statement names is known to write.
     if !is_candidate || link.effects_of(statement).reached.global.writes {
         return None;
     }
@@ -68,6 +70,9 @@ pub(crate) async fn predicted_table(
 
 /// Whether a locking read in a global transaction is expected to write nothing, like a plain SELECT.
 pub(crate) async fn only_locks(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+    // `Locking(Some(_))` is a locking read whose rows can be identified. `is_local`: only the open local transaction has joined
+    // the global one, as by a tag, and not the whole session. `reached.local.writes`: a view or function that the read names is
+    // known to write.
     let is_harmless = matches!(statement.class(), Class::Locking(Some(_)))
         && txn.binding.is_local()
         && !statement.calls()

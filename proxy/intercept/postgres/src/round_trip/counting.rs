@@ -6,6 +6,9 @@
 //!
 //! The baseline is read before the first Bind that may write, because the planner runs functions too. The counts are read at each
 //! savepoint, because the counters include work that was rolled back.
+//!
+//! `txn.checks_local_writes` means that the session is outside a global transaction, and its writes are checked for global
+//! locks. `txn.captures` means that, or that it is in a global transaction.
 
 use super::sending::{report, send, send_statements};
 use crate::{
@@ -63,6 +66,7 @@ fn oid_array(oids: &BTreeSet<u32>) -> Vec<Option<Vec<u8>>> {
 
 /// Takes the baseline before a Bind. The planner runs IMMUTABLE and STABLE functions, whatever they call.
 pub(crate) fn count_planning(link: &mut Link, txn: &mut Transaction, statement: &Statement) {
+    // `Counted::Plain` may write rows that its text does not show, as a MERGE or a read that calls a function does.
     if txn.captures(link)
         && (*statement.class() == Class::Counted(Counted::Plain) || proves_read(link, txn, statement))
     {
@@ -74,6 +78,8 @@ pub(crate) fn count_planning(link: &mut Link, txn: &mut Transaction, statement: 
 /// TRANSACTION may follow it, which a query of the proxy would prevent. A SELECT that the catalog shows to be harmless is exempt
 /// in a transaction that has joined by a tag, as it was before that transaction's first write.
 pub(crate) fn proves_read(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+    // `is_local`: only the open local transaction has joined the global one, and not the whole session. `reached.local.writes`:
+    // a view or function that the read names is known to write.
     let is_harmless = || {
         txn.binding.is_local()
             && statement.starts_with(&["SELECT"])
@@ -138,6 +144,9 @@ pub(crate) async fn count_what_is_deferred(link: &mut Link, txn: &mut Transactio
             || !branch.specific.unexplained.is_empty()
             || branch.tables.iter().any(|entry| !entry.as_postgres().self_contained)
     };
+
+    // `are_missing`: the baseline was dropped within this transaction. Outside a global transaction, a new one is needed only
+    // if the database has deferrable triggers (`may_defer`).
     let missing = txn.writes.counters.are_missing() && txn.writes.branch.as_ref().is_some_and(fires);
     if missing && (!txn.checks_local_writes(link) || may_defer(&link.resource).await) {
         begin_counting(link, txn);

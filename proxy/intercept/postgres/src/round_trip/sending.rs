@@ -1,6 +1,9 @@
 //! Runs the queue, and fails or rolls back the local transaction in order with it.
 //!
 //! Atone's errors abort the server's transaction too, so that client and server agree on its state.
+//!
+//! After an error, `link.skips()` is true: the client has that error, and its messages are skipped until its Sync. To *poison*
+//! the pipeline is to queue a message that makes the server's transaction fail.
 
 use crate::{
     link::{End, Held, Link, ReplyAction, Stop},

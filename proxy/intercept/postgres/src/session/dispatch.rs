@@ -132,6 +132,9 @@ impl Session {
         {
             return self.run_unchanged(Unchanged::BY_TEXT, execution, reserved).await;
         }
+
+        // A global transaction must capture the rows. A local read is captured only if its tables are *plain*: the client may
+        // read them, and they have no rules or policies.
         if txn.binding.is_bound() || locks_plain_tables(link, txn, statement).await? {
             return self.capture(execution, reserved).await;
         }
@@ -182,6 +185,9 @@ impl Session {
         let Self { link, txn, reads, .. } = self;
         link.block.statement_received(BlockRole::Other);
         link.execute_received(true);
+
+        // `is_incomplete`: the server may have statements that the proxy does not know, so the portal could do anything. A
+        // global transaction refuses it. In other cases where writes matter, the row counters reveal them.
         if txn.binding.is_bound() && link.statements.is_incomplete() {
             return Err(error::unprotected("a portal whose statement the proxy has not seen").into());
         } else if txn.captures(link) {
@@ -189,6 +195,8 @@ impl Session {
         }
 
         // The portal may be a cursor that locks rows, or one whose rows have not been checked. Its reply is then buffered.
+        // `Holders` waits for the global locks in the tables in which it has locked rows. `Writers` is the check of
+        // `read_committed`. A *late* cursor is one for which a routine reads rows at each FETCH.
         let locks = link.portals.has_locking_cursor() && txn.checks_local_writes(link);
         let kind = if locks {
             Some(ReadCheckKind::Holders)

@@ -118,7 +118,8 @@ impl Session {
     async fn drive(&mut self, execution: &Execution, is_new: bool) -> Result<(), Stop> {
         let Self { link, txn, reads, .. } = self;
 
-        // The functions that it calls may be newer than the proxy's copy of the catalog.
+        // The functions that it calls may be newer than the proxy's copy of the catalog. A `Counted` statement is one that may
+        // write rows which its text does not show.
         if is_new && matches!(execution.statement.class(), Class::Counted(_)) {
             Box::pin(confirm_side_effects(link, txn, &execution.statement)).await;
         }
@@ -134,6 +135,9 @@ impl Session {
             sources = boxed(|| await_sources(link, txn, reads, execution)).await?;
             link.proceed()?;
         }
+
+        // A statement that reads tables with `SKIP LOCKED`, itself or in a routine, may be a claim. `proceed` stops here if a
+        // message has failed meanwhile.
         let mut claim = None;
         if is_new && !claimed_tables(link, &execution.statement).is_empty() {
             claim = Box::pin(Claim::of(link, txn, execution)).await?.map(Box::new);
@@ -142,6 +146,7 @@ impl Session {
 
         // A statement that takes transaction-level advisory locks must afterwards wait for their undecided holders. The locks
         // that the session holds already are listed first, since a session-level lock is not its transaction's.
+        // `checks_guards`: this session's locks are compared with those of global transactions.
         let takes_locks = is_new
             && execution.statement.plan.traits.takes_transaction_locks
             && link.can_run()

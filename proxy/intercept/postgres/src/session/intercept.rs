@@ -13,6 +13,10 @@
 //!
 //! A session's `Scope` is `Global` in a global transaction, `Local` where its local writes are checked for global locks, and
 //! otherwise `Unchecked`.
+//!
+//! After an error, `link.skips()` is true, and the client's messages are skipped until its Sync. An error is *deferred* if it
+//! has arisen while no statement ran, so that the next message must get it. `link.replay` keeps the messages of an autocommit
+//! write, which may run again after a lock conflict.
 
 use super::{
     Session,
@@ -71,6 +75,9 @@ impl Session {
                     || link.skips()
                     || link.recovery.has_deferred()
                     || link.replay.is_pending();
+
+                // The session also stays here in a global transaction (`is_bound`), while its writes await the check at the
+                // commit, and while it has a fence.
                 if !(txn.binding.is_bound()
                     || txn.writes.may_have_written()
                     || is_pending
@@ -314,7 +321,8 @@ impl Session {
         let Self { link, txn, reads, .. } = self;
         let large_object_call = LargeObjectCall::of(message.body());
 
-        // At `read_committed`, a function that may read tables is refused, since its result cannot be checked.
+        // At `read_committed`, a function that may read tables is refused, since its result cannot be checked. A global
+        // transaction refuses such a call anyway.
         let is_isolated = large_object_call.is_none()
             && !txn.binding.is_bound()
             && reads.may_leak_by_call(link, txn, message).await?;
@@ -338,6 +346,9 @@ impl Session {
     /// Relays a driver's call of a function for large objects, inside `BEGIN … COMMIT`.
     async fn on_large_object_call(&mut self, message: &Message, call: LargeObjectCall) -> Result<(), End> {
         let Self { link, txn, .. } = self;
+
+        // An undo cannot restore a deleted object. So a global transaction may delete one only if its branch can be XA
+        // (`may_prepare`).
         if call == LargeObjectCall::Deletes
             && txn.binding.is_bound()
             && !link.resource.backend.mode().may_prepare()

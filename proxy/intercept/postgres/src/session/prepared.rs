@@ -36,6 +36,8 @@ pub(crate) async fn on_parse(
         share(link, parsed, comments);
         return Ok(());
     }
+
+    // The Parse can be withheld only if its Bind, its Execute and the Sync have arrived with it.
     if NextExecute::ends_batch_after_parse(link.client.arrived()) && link.withhold_parse(parsed) {
         return Ok(());
     }
@@ -46,6 +48,7 @@ pub(crate) async fn on_parse(
             let (text, types) = placeholder(control, &statement.types);
             link.pipeline.parse(&String::from_utf8_lossy(name), text.as_bytes(), &types, ReplyAction::Pass);
         }
+        // This is a misuse of an `atone` function or of the xid.
         Class::Unsupported(what @ Unsupported::Control(_)) => {
             report(link, txn, ClientError::unsupported(what).into()).await?
         }
@@ -92,6 +95,7 @@ pub(crate) fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message)
             link.pipeline
                 .describe_statement(&String::from_utf8_lossy(&bind.statement), ReplyAction::DropUnlessError)
         }
+        // The proxy has answered the Bind of a control statement itself.
         Delivery::Answered => {}
     }
     link.portals.bound(bind, statement, delivery, link.resource.undecided.mark());

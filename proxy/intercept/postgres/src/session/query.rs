@@ -4,6 +4,10 @@
 //! A session's `Scope` is `Global` in a global transaction, `Local` where its local writes are checked for global locks, and
 //! otherwise `Unchecked`. A *control statement* is a call of an `atone` function, or a SET of the xid, which the proxy executes
 //! itself.
+//!
+//! A statement of the class `Counted` may write rows that its text does not show, as MERGE, CALL and EXECUTE do.
+//! `reads.is_enabled()` says that the session may use `read_committed`. After an error, `link.skips()` is true until the
+//! client's Sync.
 
 use super::Session;
 use crate::{
@@ -152,6 +156,8 @@ impl Session {
         let fails = self.link.block.has_failed()
             && self.link.block.abort_reason().is_none()
             && !statements.iter().any(recovers);
+
+        // A read cannot see what a prepared XA branch of its own global transaction has written, so the proxy must check it.
         let may_miss_own_writes =
             self.txn.binding.may_miss_own_writes() && statements.iter().any(|one| may_read_own_writes(one));
         Ok((is_needed || may_miss_own_writes || statements.iter().any(names_function)) && !fails)
@@ -167,11 +173,14 @@ impl Session {
                 && link.batch.survives_query());
         }
         let needs_it = |one: &Arc<Statement>| match one.class() {
+            // An EXECUTE needs the check unless its prepared statement is known to be a read.
             Class::Counted(Counted::Execute(name)) => !link.statements.reads(name),
             Class::Write(_) | Class::Locking(_) | Class::Counted(_) => true,
             // A read may lock rows through a view, a function or a cursor.
             Class::Read => self.situation(one).locks_opaquely(one),
-            // DDL, or a statement that the proxy cannot parse.
+            // DDL, or a statement that the proxy cannot parse. It needs the check if it may write rows (`is_counted`), may
+            // truncate, drop or alter tables, adds a foreign key within a block, or prepares or divides a transaction that has
+            // written.
             Class::Unsupported(_) => {
                 one.plan.traits.is_counted
                     || one.plan.definition.takes_tables

@@ -68,7 +68,9 @@ impl Session {
             }
 
             // Some messages are intercepted by their type or size alone: a FunctionCall, a large statement, and a Query that
-            // would continue an implicit transaction whose writes the proxy must follow.
+            // would continue an implicit transaction whose writes the proxy must follow. The proxy follows writes if local ones
+            // are checked for global locks (`checks_writes`), or if the open local transaction has joined a global one, as by
+            // an xid tag (`is_local`).
             let has_sql = matches!(tag, b'Q' | b'P' | b'B');
             let is_followed = link.settings.checks_writes || txn.binding.is_local();
             if tag == b'F'
@@ -90,6 +92,8 @@ impl Session {
             let body = body.unwrap_or_default();
             let known = link.left_by_relay.take();
             let about = link.subject_of(tag, body, link.syntax_in_pipeline(), known);
+
+            // `needs_translation`: the server does not have the message's statement under the client's name.
             let is_for_proxy = (has_sql || names_statement) && needs_translation(link, &about, body)
                 || has_sql
                     && !admit_to_relay(
@@ -293,7 +297,8 @@ fn admit_to_relay(
     about: &Subject,
     Arrival { tag, body, rest }: Arrival<'_>,
 ) -> bool {
-    // A transaction's advisory lock may have to wait for its undecided holders.
+    // A transaction's advisory lock may have to wait for its undecided holders. `checks_guards`: this session's locks are
+    // compared with those of global transactions.
     if about.statements().iter().any(|statement| statement.plan.traits.takes_transaction_locks)
         && checks_guards(link, txn)
     {
@@ -312,7 +317,8 @@ fn admit_to_relay(
         return false;
     }
 
-    // A write passes only if it needs no lock check.
+    // A write passes only if it needs no lock check. `checks_writes`: the session's local writes are checked for global locks.
+    // `Passage::Write` admits a write whose tables no global transaction has used lately.
     let passage = match link.settings.checks_writes {
         true if link.statements.may_write(about, body) => {
             passage_of(link, txn, reads, about, tag, body, rest)
@@ -337,6 +343,9 @@ fn admit_to_relay(
     let Relaying::Pass(xid) = relaying(link, txn, relay, about, body) else { return false };
     xid.into_iter().for_each(|xid| txn.binding.record_tag(xid));
     about.carried().into_iter().for_each(|carried| txn.binding.tag_history.text_arrived(carried));
+
+    // A transaction with an unchecked write can no longer join a global one. `readies` is the number of ReadyForQuery messages
+    // that precede the write's own.
     if admitted.is_some() || writes_unchecked(link, txn, relay, about) {
         txn.unchecked.sent(admitted, relay.pending.readies());
     }

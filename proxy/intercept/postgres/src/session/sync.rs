@@ -4,6 +4,10 @@
 //! A *batch* is the messages up to a Sync. A *block* is a transaction between BEGIN and COMMIT. The proxy opens an *internal* one
 //! where the client has none. The *row counters* are the server's counts of changed rows for each table
 //! (`transaction::counters`).
+//!
+//! After an error, `link.skips()` is true: the client has that error, and nothing commits. The transaction is *poisoned* if the
+//! proxy has made it fail on the server, which then waits for a Sync. An error is *deferred* if the client gets it only with
+//! its next message.
 
 use super::Session;
 use crate::{
@@ -81,6 +85,8 @@ impl Session {
         let complete = link.reply.complete;
         let results = link.reply.take();
         let committed = commit_writes(link, txn, branch, None).await?;
+
+        // A failed commit cannot be repeated if the database connection is `lost`, or if its error is deferred.
         let may_retry = matches!(committed, Committed::No(FailedCommit { lost: false, .. }))
             && !link.recovery.has_deferred();
         if may_retry && self.replay(Some(IDLE)).await? {
@@ -95,6 +101,8 @@ impl Session {
             Committed::No(_) if link.recovery.has_deferred() => link.reply.bytes.extend(during),
             Committed::No(FailedCommit { response, lost, by_database }) => {
                 let error = [during, response].concat();
+
+                // `by_database`: the error is the server's own. `is_bound`: the session is in a global transaction.
                 if by_database && !self.txn.binding.is_bound() {
                     // The server's own error takes its usual place.
                     link.reply

@@ -6,6 +6,11 @@
 //!
 //! A *control statement* is a call of an `atone` function, or a SET of the xid. *Hidden* side effects are writes or row locks
 //! that come from a view or function, and that the text does not show.
+//!
+//! A statement's `Class` is its effect on transactions. `Locking(None)` is a locking read whose rows cannot be identified.
+//! `Counted` may write rows that its text does not show, and only the *row counters*, the server's counts of changed rows for
+//! each table, reveal them. `Counted::Plain` is mainly a MERGE, a write within WITH, or a read that calls a function which may
+//! write. `Unsupported` is anything that cannot be undone, such as DDL.
 
 use super::plan::{Plan, Plans, Strings, names_followed_setting};
 use atone_protocol::activity::truncate;
@@ -378,6 +383,7 @@ impl Statement {
     pub(crate) fn locks_within(&self) -> bool {
         let writes = match self.plan.class {
             Class::Write(_) | Class::Counted(Counted::Plain | Counted::Procedure) => true,
+            // `is_counted`: by its first words the statement may write rows, as `CREATE TABLE … AS` may.
             Class::Unsupported(_) => self.plan.traits.is_counted,
             _ => false,
         };

@@ -85,6 +85,8 @@ pub(crate) struct Transaction {
 impl Transaction {
     /// Whether the session's writes belong to a global transaction, are checked for global locks, or neither.
     pub(crate) fn scope(&self, link: &Link) -> Scope {
+        // `is_bound`: the session or its local transaction is in a global transaction. `checks_writes`: the configuration has
+        // the session's local writes checked.
         match (self.binding.is_bound(), link.settings.checks_writes) {
             (true, _) => Scope::Global,
             (false, true) => Scope::Local,
@@ -282,6 +284,8 @@ impl Transaction {
     /// The client's Sync has been answered.
     pub(crate) fn synchronized(&mut self, link: &mut Link) {
         self.unchecked.synchronized();
+
+        // The reservations are left as they are while a failed batch waits to run again.
         if !link.replay.is_pending() {
             self.keep_locked(link);
         }

@@ -299,6 +299,7 @@ impl Targets {
         statement: &Statement,
         parameters: &Parameters,
     ) {
+        // `chooses_names`: the statement reaches stored code that may change what names mean.
         let chooses_names =
             || statement.plan.effects(&backend_of(resource).side_effects()).reached.chooses_names;
         let changes = match statement.class() {
@@ -308,6 +309,8 @@ impl Targets {
                 return self.change_context(NameContext::end_sent);
             }
             Class::RollbackTo(_) => return self.failed(),
+            // An EXECUTE may run a statement that changes the context, if the session has prepared one. A PREPARE changes
+            // nothing itself.
             Class::Counted(Counted::Execute(_)) if self.has_prepared_change => unknown_changes(),
             _ if statement.starts_with(&["PREPARE"]) => {
                 self.has_prepared_change |= statement.changes_names() || chooses_names();

@@ -8,6 +8,9 @@
 //!
 //! The proxy may *predict* a statement's table from the session's last use of its name. A *stamp* in the statement's rows, or a
 //! small *probe* query, then confirms that (`results::prediction`).
+//!
+//! The word *mark* has two meanings here. The field `mark` is a `Moment`, a point in the order in which this proxy has learned
+//! of registrations and undos. `Marks` are the advisory locks by which a prepared XA branch shows which tables it has written.
 
 use super::{
     branch::{Branch, may_need_search},
@@ -31,7 +34,9 @@ use std::sync::Arc;
 /// A queued write or locking read whose rows have not been captured yet.
 pub(crate) struct Running {
     pub execution: Execution,
-    /// The tables for which only keys are returned.
+    /// For a local statement, one element for each of its tables, in the order of `Statement::tables`. `Some` has the catalog
+    /// entry of a table for which only keys are returned. `None` means that the table's whole rows are returned. In a global
+    /// transaction the list is empty, since all rows are returned whole.
     pub entries: Vec<Option<Arc<Entry>>>,
     /// Set if its table was predicted.
     pub confirmation: Option<Confirmation>,
@@ -71,10 +76,13 @@ pub(crate) struct PendingCheck {
 }
 
 /// The rows that a statement may have missed. `results::missed_rows` has the checks.
+///
+/// `Named` and `Unconfirmed` are not about missed rows. They are here because they too are handled after the statement has run
+/// and before the client gets its result.
 pub(crate) enum MissedRows {
     /// Rows that an INSERT has skipped as duplicates, as with `ON CONFLICT DO NOTHING`, although the other row may be undecided.
     SkippedInserts {
-        /// The moment before it ran, in the order in which this proxy has learned of registrations and undos.
+        /// The moment before the INSERT ran. It shows whether a branch has been undone since.
         mark: Moment,
         /// The statement's rows, if a query computes them and that query has just run without an error.
         selected: Option<Arc<ProposedRows>>,
@@ -85,21 +93,27 @@ pub(crate) enum MissedRows {
     IndirectReads,
     /// Rows that met its condition until an undecided change.
     Hidden(Box<MissCheck>),
-    /// The statement is a local write that does not return the keys which it names.
+    /// The statement is a local write that names its rows by key, but cannot return them. Once its row count is known, its keys
+    /// are added to `WriteSet::named`.
     Named(Box<NamedRows>, Verb),
-    /// The statement has returned no row, and so has not confirmed the predicted table with this OID.
+    /// The write has returned no row, and therefore no stamp. A probe must still confirm the predicted table with this OID.
     Unconfirmed(u32),
 }
 
+/// The writes of one local transaction.
+///
+/// `running`, `to_check` and `before_queue` describe the queue, and `results` empties them after each round trip. The other
+/// fields collect what the transaction has done so far.
 #[derive(Default)]
 pub(crate) struct WriteSet {
     /// The queued statements that will return rows, in order.
     pub running: Vec<Running>,
     /// The queued statements that are checked once they have run.
     pub to_check: Vec<PendingCheck>,
-    /// If a statement in the queue may store rows: the moment before the first, for the check of a duplicate-key error.
+    /// The moment before the first queued statement that may store rows, if there is one. If a statement fails with a duplicate
+    /// key, this shows whether a branch has been undone meanwhile.
     pub before_queue: Option<Moment>,
-    /// What the branch marks if it is prepared for XA. A *mark* is an advisory lock that shows later statements of the same
+    /// What the branch needs to take its advisory locks if it is prepared for XA. Those show later statements of the same
     /// global transaction which tables the branch has written.
     pub marks: Marks,
     /// The captured rows. Outside a global transaction only their keys are kept.
@@ -111,6 +125,7 @@ pub(crate) struct WriteSet {
     mentioned: MentionedValues,
     /// The local writes that name their rows by key, but cannot return them.
     pub named: NamedWrites,
+    /// What the transaction has done to PostgreSQL's large objects, whose changes no statement returns as rows.
     pub large_objects: LargeObjectWrites,
     /// The COMMIT that is about to run has AND CHAIN.
     pub commit_chains: bool,
@@ -152,8 +167,10 @@ impl WriteSet {
         self.branch.as_ref().is_some_and(|branch| !branch.is_empty())
     }
 
-    /// Like [`Self::may_have_written`], but locking reads do not count.
+    /// Whether any statement so far may have changed a row or a large object. Unlike in [`Self::may_have_written`], locking
+    /// reads do not count.
     pub(crate) fn may_have_changed_rows(&self) -> bool {
+        // `relied_on`: a statement has run whose writes only the row counters can reveal, such as a `CALL`.
         self.counters.relied_on()
             || self.large_objects.any()
             || self
@@ -163,13 +180,16 @@ impl WriteSet {
             || self.branch.as_ref().is_some_and(Branch::has_writes)
     }
 
-    /// Whether any statement so far has written or may have.
+    /// Whether any statement so far may have written or locked rows: its rows were captured, only the row counters can reveal
+    /// them, or it is still queued.
     pub(crate) fn may_have_written(&self) -> bool {
         self.branch.is_some() || self.counters.relied_on() || !self.running.is_empty()
     }
 
     /// Fails if `more` rows would exceed `max_rows`.
     pub(crate) fn check_row_limit(&self, resource: &Resource, more: usize) -> Result<(), ClientError> {
+        // `rows` are the captured rows. `specific.counted` adds those that the row counters have counted in tables with
+        // uncaptured changes.
         let rows = self.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.specific.counted));
         let limit = resource.max_rows;
         if rows.saturating_add(more) <= limit {
@@ -196,7 +216,11 @@ impl WriteSet {
         self.named = NamedWrites::default();
     }
 
-    /// Forgets the writes of a transaction that has ended.
+    /// Forgets the writes of a transaction that has ended. Four fields need no reset here:
+    ///
+    /// * `to_check` and `before_queue` belong to the queue. The next round trip or the client's Sync clears them.
+    /// * `marks` is taken by the commit of a branch, or else is reset by the first Sync that leaves no block open.
+    /// * `reserved` has the id of the old branch, so `newly_locked` ignores it for the next one.
     pub(crate) fn discard(&mut self) {
         self.branch = None;
         self.running.clear();

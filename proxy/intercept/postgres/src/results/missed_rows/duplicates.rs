@@ -32,6 +32,9 @@ pub(crate) async fn check_key_error(
     }
     let entry = backend_of(&resource).entry_named(&fault.schema, &fault.table).await;
     let entry = entry.map_err(|error| ClientError::backend(&error))?;
+
+    // An unprotected table, such as an excluded one, has no undecided rows and so no undecided duplicate. The parent of its row
+    // may still be undecided.
     let Some(entry) = entry.filter(|entry| lacks_parent || !entry.is_unprotected(&resource.rules)) else {
         return Ok(());
     };
@@ -49,6 +52,8 @@ pub(crate) async fn check_key_error(
     };
     let wait = link.lock_wait();
     let Err(error) = Box::pin(txn.lock_check(link).await_writers(finding, wait)).await else { return Ok(()) };
+
+    // An autocommit statement runs again, unless the session must not wait.
     if !wait.is_zero() {
         txn.binding.retry.note_miss(&error);
     }

@@ -47,7 +47,8 @@ const SOURCES: &str = "WITH RECURSIVE used AS (SELECT relation, mode = 'RowExclu
 pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &Statement) -> Result<(), Stop> {
     let Some(xid) = txn.binding.xid() else { return Ok(()) };
 
-    // A write that reaches only its own table, and whose table has no code, has searched no other table.
+    // A write that reaches only its own table, and whose table has no code, has searched no other table. `contained` is set if
+    // its text reaches no other table. `known` is the OID that the name had at the last write.
     let write = if let Class::Write(write) = statement.class() { Some(write) } else { None };
     let name = write.map_or("", |_| &statement.tables()[0]);
     let known = txn.targets.written.get(name).copied();

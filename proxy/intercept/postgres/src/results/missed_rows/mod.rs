@@ -46,11 +46,17 @@ pub(crate) async fn note(
         _ => (false, false),
     };
     let mut checks = Vec::new();
+
+    // After an error (`skips`) or in a failed block, the statement will not run. `captures`: the session is in a global
+    // transaction, or its local writes are checked for global locks.
     if link.skips() {
         return;
     } else if (matches_rows || may_insert) && !link.block.has_failed() && txn.captures(link) {
         // The check of a duplicate-key error needs the moment before the statement.
         txn.writes.before_queue.get_or_insert_with(|| link.resource.undecided.mark());
+
+        // In a global transaction whose branches can be XA (`may_prepare`), earlier branches may be prepared and invisible. A
+        // prepared branch has *marks*, advisory locks that show which tables it has written.
         if txn.binding.is_bound() && link.resource.backend.mode().may_prepare() {
             txn.writes.marks.note_statement(statement.class());
 

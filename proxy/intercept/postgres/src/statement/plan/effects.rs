@@ -88,6 +88,7 @@ impl Plan {
 
     /// Whether the statement is a SELECT whose user functions only compute values, so that it counts as a plain read.
     pub(crate) async fn only_computes(&self, backend: &Postgres) -> bool {
+        // A read that calls a function which may write has the class `Counted::Plain`.
         if self.class != Class::Counted(Counted::Plain) || !self.starts_with(&["SELECT", "WITH"]) {
             return false;
         }

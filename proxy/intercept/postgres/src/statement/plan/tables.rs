@@ -166,6 +166,7 @@ fn key_parts(entry: &Entry, written: bool) -> KeyParts<'_> {
 /// Whether RETURNING shows all that this write changes: its table has no triggers or cascades, no key changes, and each name in
 /// its text is a column of the table rather than, say, a function.
 fn returns_all_changes(write: &Write, entry: &Entry) -> bool {
+    // `contained` is set if the write reaches only its own table, provided that these names are columns of it.
     let (Ok(table), Some(names)) = (entry.restorable(), &write.contained) else { return false };
     // The row that a write replaces is found by its key, so the key must stay.
     let may_move_rows = if table.is_keyless() {
@@ -174,6 +175,8 @@ fn returns_all_changes(write: &Write, entry: &Entry) -> bool {
         let mut keys = table.key.parts.iter().map(|part| part.column).chain(table.auto_increment);
         keys.any(|column| write.assigned.contains(&table.columns[column].name))
     };
+
+    // `self_contained`: the table has no triggers, cascades or user functions.
     entry.as_postgres().self_contained
         && !may_move_rows
         && names.iter().all(|name| table.insert_order.contains(name))

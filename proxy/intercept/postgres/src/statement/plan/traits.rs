@@ -1,10 +1,23 @@
-//! The plain yes-or-no answers that a plan gives about its statement.
+//! The simple facts that a plan knows about its statement. Most are yes-or-no answers. The others are the statement's role in a
+//! transaction block, and the names of a write's table and returned column.
 //!
-//! Several rest on words that occur anywhere in the template. A false yes only makes the proxy more careful.
+//! Several answers rest on words that occur anywhere in the template. A false yes only makes the proxy more careful.
 //!
-//! `says("A B")`, `starts_with(text, "A B")` and `is(token, "A B")` accept any one of the words. `says` searches for bytes, so it
-//! also finds a part of a word: `ANALY` matches both `ANALYZE` and `ANALYSE`. A statement is *unparsed* here if its class is
-//! `Counted` or `Unsupported`, so that its tables are not known.
+//! The statement's `Class` comes from the parser. These classes matter here:
+//!
+//! * `Write` is an INSERT, UPDATE or DELETE whose table is known.
+//! * `Locking` is a read with a clause such as `FOR UPDATE`. It has `Some` if the locked rows can be identified, and else
+//!   `None`.
+//! * `Counted` may write rows that its text does not show. Only the *row counters*, the server's counts of changed rows for
+//!   each table, reveal them. `Counted::Plain` is a MERGE, a write within WITH or of unusual form, or a read that calls a
+//!   function which may write. The other variants are COPY, CALL or DO, and EXECUTE.
+//! * `Unsupported` may make changes that cannot be undone, as DDL does.
+//!
+//! A statement is *unparsed* here if its class is `Counted` or `Unsupported`, so that its tables are not known. The *relay* is
+//! the mode in which a session forwards messages as bytes, without intercepting them.
+//!
+//! `says("A B")`, `starts_with(text, "A B")` and `is(token, "A B")` accept any one of the words. `says` searches for bytes, so
+//! it also finds a part of a word: `ANALY` matches both `ANALYZE` and `ANALYSE`.
 
 use super::reads::returns_table_rows;
 use crate::statement::first_word::{moves_block, skip_comments, starts_with};
@@ -19,7 +32,7 @@ use atone_sql::{
 const READS: &str = "SELECT SHOW VALUES TABLE BEGIN START COMMIT END ROLLBACK ABORT SAVEPOINT RELEASE SET RESET FETCH MOVE \
     CLOSE DEALLOCATE LISTEN UNLISTEN NOTIFY DISCARD VACUUM CHECKPOINT";
 
-/// First words of unparsed statements whose writes the counters reveal.
+/// First words of statements that may write rows, themselves or through a function. See `is_counted`.
 const WRITES: &str = "WITH INSERT UPDATE DELETE MERGE SELECT VALUES EXPLAIN DECLARE CALL DO EXECUTE REFRESH";
 
 /// What a statement means for the start of a transaction block.
@@ -65,7 +78,9 @@ pub(crate) struct Traits {
     pub(crate) calls: bool,
     /// The statement has more than one opening parenthesis. The arguments of an EXECUTE take one, so another may be a call.
     pub(crate) has_second_parenthesis: bool,
-    /// The statement is of a kind that may write rows. If it is not a plain write, the server's row counters reveal them.
+    /// By its first words, the statement is of a kind that may write rows. If it is not a plain write, the row counters reveal
+    /// them. This is another test than `Class::Counted`: it also holds for any `SELECT`, and for `CREATE TABLE … AS`. Callers
+    /// use it to tell which `Unsupported` statements may write rows.
     pub(crate) is_counted: bool,
     /// The statement may update or delete rows. This matters for a statement whose tables are not known.
     pub(crate) may_change_existing_rows: bool,
@@ -94,6 +109,8 @@ pub(crate) struct Traits {
 }
 
 impl Traits {
+    /// Works out the traits of the template `sql`. `outline` is its parsed structure, or `None` if it cannot be lexed.
+    /// `names_atone`: the word `atone` occurs outside its comments.
     pub(super) fn of(sql: &str, outline: Option<&Outline<'_>>, class: &Class, names_atone: bool) -> Self {
         let text = sql.as_bytes();
         let says = |words: &str| words.split(' ').any(|word| mentions(text, word.as_bytes()));
@@ -102,9 +119,13 @@ impl Traits {
         let is_write = matches!(class, Class::Write(_));
         let is_unparsed = matches!(class, Class::Counted(_) | Class::Unsupported(_));
 
-        // What the statement may do: write, begin a block, or call functions.
+        // A function call needs a parenthesis. The parser gives a read that may write through a function the class
+        // `Counted::Plain`, and has ruled nothing out for an `Unsupported` statement.
         let may_call =
             text.contains(&b'(') && matches!(class, Class::Counted(Counted::Plain) | Class::Unsupported(_));
+
+        // A statement that starts like a read is harmless, unless another statement follows it, it locks rows or it calls a
+        // function. Any other statement may write, unless it is empty.
         let may_write = if starts_with(text, READS) {
             is_several || may_lock || may_call
         } else {
@@ -119,32 +140,46 @@ impl Traits {
         } else {
             BlockRole::Other
         };
+
+        // The parser has looked for calls in a write and in an identified locking read. A `Counted` statement may run any code.
+        // For the other classes, any parenthesis counts as a call.
         let calls = match class {
             Class::Write(write) => write.calls,
             Class::Locking(Some(locking)) => locking.calls,
             Class::Counted(_) => true,
             _ => text.contains(&b'('),
         };
+
+        // For a write, `write` has the outline and the block of the INSERT, UPDATE or DELETE itself.
         let write =
             outline.filter(|_| is_write).and_then(|outline| Some((outline, outline.main_block().ok()??)));
         let plain_target = write.filter(|_| !calls).and_then(|(outline, block)| target(outline, block));
 
-        // What the statement reads.
+        // What the statement reads. A plain read is a query without a locking clause that may name a table, and whose rows go
+        // to the client or to a cursor. It may call functions, which is why `Counted::Plain` counts as a query.
         let returns_table_rows = !is_write && returns_table_rows(text, outline);
         let is_query = matches!(class, Class::Read | Class::Counted(Counted::Plain));
         let names_table = says("FROM TABLE") || starts_with(text, "COPY");
         let is_plain_read = is_query && (returns_table_rows || starts_with(text, "DECLARE")) && names_table;
         let is_only_planned = starts_with(text, "EXPLAIN") && !says("ANALY");
 
-        // `runs`: the statement may execute a query or write. `has_second_table`: it may use another table than a write's own.
+        // `runs`: the statement may execute a query or write. `is_counted` leaves out two such forms: `TABLE t`, and a COPY of
+        // a query, as in `COPY (SELECT …) TO STDOUT`.
         let is_counted = is_counted(sql);
         let runs =
             is_counted || starts_with(text, "TABLE") || starts_with(text, "COPY") && says("SELECT RETURNING");
+
+        // `has_second_table`: the statement may use another table than a write's own, as in a subquery, `DELETE … USING`,
+        // `INSERT … TABLE` or `UPDATE … FROM`. `FROM` alone does not show that, since every DELETE has it.
         let has_second_table = says("SELECT USING TABLE") || says("UPDATE") && says("FROM");
         Self {
             is_plain_read,
             may_run_query: runs && !is_only_planned && has_second_table,
+            // An UPDATE, an upsert and a MERGE all assign with the word `UPDATE`. The test of the class excludes `SELECT … FOR
+            // UPDATE`.
             may_assign: (is_write || is_unparsed) && runs && !is_only_planned && says("UPDATE"),
+            // A write that stands alone is assumed not to set the level, even if it has one of these words, as in the name of a
+            // column. In a text with several statements, any of them may set it.
             may_set_level: says("isolation set_config") && (is_several || !is_write),
             may_write,
             may_lock,
@@ -224,7 +259,8 @@ fn may_lock(text: &[u8]) -> bool {
     places(text, b"FOR").any(|at| follows(&text[at + 3..]))
 }
 
-/// Whether an unparsed statement may write rows, which the counters then reveal.
+/// Whether the statement may write rows, judged by its first word after any opening parentheses. A CREATE counts only if it
+/// runs a query or a function.
 fn is_counted(text: &str) -> bool {
     let mut rest = skip_comments(text.as_bytes());
     while let Some(inside) = rest.strip_prefix(b"(") {
@@ -236,6 +272,8 @@ fn is_counted(text: &str) -> bool {
 /// Whether the statement is CREATE TABLE or MATERIALIZED VIEW … AS, whose query may write, or creates a partition whose bounds
 /// call a function.
 fn fills_table(sql: &[u8]) -> bool {
+    // The text is lexed with `standard_conforming_strings` on, or else off. A text that is only too large to analyse may do
+    // anything. The server does not run a malformed one.
     let all = match tokens(sql, true).or_else(|_| tokens(sql, false)) {
         Ok(all) => all,
         Err(error) => return error.is_limit(),
@@ -245,13 +283,20 @@ fn fills_table(sql: &[u8]) -> bool {
     // A query starts with one of these words, except in a partition's `FOR VALUES`.
     let runs = |two: &[Token]| is(&two[1], "SELECT RETURNING EXECUTE TABLE VALUES") && !is(&two[0], "FOR");
 
-    // The kind of object is among the first four words, as in `CREATE GLOBAL TEMPORARY TABLE`.
+    // `made` is the index of the word `TABLE` or `MATERIALIZED`, which is among the first four, as in `CREATE GLOBAL TEMPORARY
+    // TABLE`. It is `None` if the statement creates another kind of object.
     let made = all.iter().take(4).position(|token| is(token, "TABLE MATERIALIZED"));
+
+    // `bounds` are the tokens of a partition's bounds: from `VALUES` up to any `PARTITION BY`.
     let bounds =
         all.iter().skip_while(|token| !is(token, "VALUES")).take_while(|token| !is(token, "PARTITION"));
+
+    // A name before `(` is a call, as in `FOR VALUES IN (f())`. The keywords of the bounds stand before `(` too, and are not.
     let calls = |(name, next): (&Token, &Token)| {
         name.kind != Kind::Punct && next.is_punct(sql, b'(') && !is(name, "FROM TO IN WITH")
     };
+
+    // Both tests look at each pair of neighbouring tokens: for the start of a query, and for a call within the bounds.
     made.is_some_and(|at| all[at..].windows(2).any(runs) || bounds.clone().zip(bounds.skip(1)).any(calls))
 }
 
