@@ -4,6 +4,9 @@
 //! that the leader has chosen for a database's background work, so the others can probe less often. An unused database is
 //! *dormant*: its background tasks pause, and only a rare *heartbeat* checks it. The leader asks all proxies for a probe by
 //! starting a new *round*.
+//!
+//! Each `watch…` function is one background task of a database. `watch` itself checks the database once a second. A check is a probe if
+//! there is any doubt, and otherwise a query on a pooled connection, or nothing while a maintainer does the work.
 
 use atone_protocol::primaries::{Maintainer, Standing};
 use atone_proxy_coordinator_client::Client;
@@ -57,7 +60,7 @@ pub(crate) async fn watch_progress(backend: Arc<Backend>, coordinator: Client) {
     }
 }
 
-/// Finds out whether this proxy alone has lost the leader, forever.
+/// Finds out whether this proxy alone has lost the leader, forever. Such a proxy tells its load balancer that it does not serve.
 pub(crate) async fn watch_peers(backend: Arc<Backend>, coordinator: Client) {
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
@@ -99,7 +102,10 @@ async fn stay_dormant(backend: &Backend, coordinator: &Client, round: u64, claim
 
 /// Probes the primary every second, after a broken connection and at the coordinator's request. A probe opens a connection, so most
 /// are skipped while the database is idle or another proxy maintains it. `sessions` tells whether any session is in a global
-/// transaction. `claims`: the proxy holds the embedded coordinator's lock in the database.
+/// transaction.
+///
+/// `claims` is true if the coordinator runs inside this proxy. The proxy then holds a lock in the database, which keeps a second such
+/// proxy out.
 pub(crate) async fn watch(
     backend: Arc<Backend>,
     coordinator: Client,
@@ -117,7 +123,8 @@ pub(crate) async fn watch(
             last_activity = Instant::now();
         }
 
-        // Wait for the next check.
+        // Wait for the next check. It comes early if a connection has broken, if the leader starts a round after `round`, or if the
+        // maintainer is no longer the last known one.
         let requested = async {
             tokio::select! {
                 () = backend.probe_requested() => {}
@@ -126,6 +133,8 @@ pub(crate) async fn watch(
             }
         };
         let is_requested = tokio::time::timeout(PROBE_INTERVAL, requested).await.is_ok();
+
+        // The leader learns of every check and of its answer, also of one without a login. It prefers other proxies while one is unanswered.
         coordinator.probe_begins(name, &address);
         if is_requested {
             tokio::time::sleep(DEBOUNCE).await;
@@ -141,6 +150,8 @@ pub(crate) async fn watch(
             || maintainer.calls_for_probe(before)
             || matches!(coordinator.standing(name), Some(Standing::Undecided(_)))
             || backend.probe_failure().is_some();
+
+        // The database is *in order* if nothing calls for a probe, and either the maintainer or a pooled connection vouches for it.
         let is_in_order = !has_reason
             && match maintainer {
                 Maintainer::Other(_) => backend.rely_on_maintainer().await,
@@ -173,7 +184,7 @@ pub(crate) async fn watch(
             }
         }
 
-        // Start the work that follows, unless the server is a replica or refused.
+        // Start the work that follows, unless the server is a replica, or is *refused* because it cannot be this database's primary.
         let is_needed = backend.is_used() || sessions.has_bound_sessions();
         if (is_needed || !is_in_order) && !backend.is_read_only() && backend.primary_info().refused.is_none()
         {
@@ -200,8 +211,11 @@ async fn probe(backend: &Backend, coordinator: &Client) -> bool {
     backend.probe_failure().is_none()
 }
 
-/// Tells the leader what the server has kept, if the leader has yet to accept it as the primary. If the database `is_needed`, it
-/// also keeps a connection open for undos. It runs beside the probes, because pooled connections may hang with their server.
+/// If the leader has yet to accept the server as the primary, this sends it the server's contents. From those the leader can tell
+/// whether a failover or a restore has lost commits.
+///
+/// If the database `is_needed`, it also keeps a connection open for undos. It runs beside the probes, because pooled connections may
+/// hang with their server.
 async fn after_probe(backend: Arc<Backend>, coordinator: Client, is_needed: bool) {
     let work = async {
         if coordinator.connected()

@@ -140,7 +140,7 @@ impl Kafka {
         Arc::clone(&lookup)
     }
 
-    /// Starts a new lookup, unless another call has done so.
+    /// Makes the next call start a new lookup, unless another call has done so.
     fn forget(&self, stale: &Arc<Lookup>) {
         let mut lookup = lock(&self.leaders);
         if Arc::ptr_eq(&lookup, stale) {

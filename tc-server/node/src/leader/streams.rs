@@ -3,6 +3,10 @@
 //! An *open branch* is a local transaction that has written under an xid and has not ended. A *reservation* is a session's place
 //! in the queue for global locks. A *view* is a proxy's copy of those locks, which the *feed* of events updates. A *fence* is a
 //! lock on a whole table, as for DDL. A database is being *repaired* while undos that it has lost in a failover are repeated.
+//!
+//! A *stream* is one proxy's connection to the leader, and a `SessionId` names it. A plain `session` is something else: the id of one
+//! client's connection to a database. A transaction is *foreign* if it belongs to another tenant than the proxy, which may then not
+//! use it.
 
 use super::{Leader, SessionId};
 use atone_protocol::messages::{Answer, Request};
@@ -46,6 +50,7 @@ impl Leader {
     ) -> Response {
         match &*request {
             Request::Open(branch) => {
+                // Under steady traffic the leader can confirm an open branch from its memory. Otherwise the request goes the slow way below.
                 let is_confirmed = self.open_branch(stream, branch);
                 if is_confirmed {
                     return Response::Now(Answer::Done);
@@ -71,25 +76,32 @@ impl Leader {
         )))
     }
 
-    /// Answers a request that may wait. A registration is checked against the proxy's server first, and is answered only when the
-    /// other proxies' views have it.
+    /// Answers a request that may wait.
+    ///
+    /// Most of this concerns a *registration*, which adds a branch to a transaction. The leader first checks that the proxy's server is the
+    /// primary. It answers only when the other proxies' views have the branch, unless that locks nothing but fences.
     async fn answer_later(self: Arc<Self>, stream: SessionId, tenant: Arc<str>, request: Request) -> Answer {
         if let Request::Feed(request) = request {
             return self.answer_feed(stream, request).await;
         }
 
-        // A branch may register only on the primary, and nothing is checked or registered while its database is being repaired. A
-        // fence need not wait for the check of a restore, because that check waits for the restore's DDL.
+        // Classify the request. `branch` describes any registration, and `fed` is set if the views must have it. A registration without
+        // an undo record and without any row's lock is a fence.
         let fed = fed_branch(&request);
         let branch = registration(&request);
         let is_fence =
             matches!(&request, Request::Register(register) if register.undo_key.is_none() && fed.is_none());
+
+        // A branch may register only on the primary. After a restore, the leader accepts the server only when it has seen its contents,
+        // which can be read only after the restore's own DDL. That DDL needs fences, so those do not wait.
         if let Some(Registration { resource, .. }) = &branch
             && !(is_fence && self.awaits_end_of_restore(stream, resource))
             && let Err(refusal) = self.require_primary(stream, resource).await
         {
             return refusal;
         }
+
+        // No lock is checked or taken while the database is being repaired.
         let written = match &request {
             Request::Check(check) => Some(&check.resource),
             _ => branch.as_ref().map(|branch| &branch.resource),
@@ -105,9 +117,13 @@ impl Leader {
         let committing = phase_one_of(&request).filter(|(xid, _)| !self.is_foreign(&tenant, Some(*xid)));
         committing.into_iter().for_each(|branch| self.memory().proxies.begin_phase_one(stream, branch));
         let answer = self.answer_for(&tenant, request).await;
+
+        // If the registration has failed, no report of a local commit will follow. So a global commit must not wait for one.
         if let Some((xid, branch)) = committing.filter(|_| !matches!(answer, Answer::Registered(_))) {
             self.report_unconfirmed(xid, branch);
         }
+
+        // Otherwise mark the session's open branch as registered, and wait until the views have it.
         if let (Answer::Registered(_), Some(Registration { xid, resource, session })) = (&answer, branch) {
             if let Some(session) = session {
                 self.memory().open.set_registered(xid, &resource, session);

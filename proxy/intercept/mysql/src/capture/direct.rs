@@ -63,7 +63,8 @@ pub(crate) async fn capture_directly(
         return Ok(ran);
     }
 
-    // Read the before images, or for an INSERT resolve its keys.
+    // Read the before images into `captured`. If an UPDATE changes the key, the same query gives each row's new key, in `computed`.
+    // For an INSERT, find the `keys` of its rows instead.
     let queries = Vec::from_iter(plan.key_queries().into_iter().chain(plan.image.clone()));
     let mut results = first_queries_with_image(link, &[&plan.entry], job, queries).await?;
     let mut captured = Vec::new();
@@ -75,10 +76,13 @@ pub(crate) async fn capture_directly(
         Some(QueryResult::Error(error)) if error.code == WRONG_VALUE => image_error = Some(error.message()),
         Some(result) => (captured, computed) = before_images(plan, description, rows_of(result)?)?,
     }
+
+    // The image query has taken the table's metadata lock, so no DDL can change the table from this moment on.
     branch.specific.last_statement.locked =
         (plan.image.is_some() && image_error.is_none()).then(Instant::now);
 
-    // Refuse what could not be undone, while nothing has changed yet.
+    // Refuse what could not be undone, while nothing has changed yet: the loss of a JSON value that its text does not restore
+    // exactly, and a branch that would grow too large.
     let written = |column: usize| {
         let mut assigned = write.assigned.iter().chain(plan.entry.columns_set_by_triggers());
         write.verb == Verb::Delete || assigned.any(|name| description.column(name) == Some(column))
@@ -95,19 +99,25 @@ pub(crate) async fn capture_directly(
     let unstable = !write.stable && plan.image.is_some() && image_error.is_none();
     let rewritten = unstable
         .then(|| mysql_images::on_captured_rows(description, job.sql(), write, &plan.params, &captured));
+
+    // The last argument says whether the server will generate AUTO_INCREMENT keys.
     let mut ran = send_write(link, job, rewritten.flatten(), auto_increment::generated(&keys) > 0).await?;
 
     // Without before images, the write is acceptable only if it has changed nothing.
     if let (Some(why), 1..) = (image_error, ran.ok.affected) {
         return Err(WriteError::Aborted(error::no_before_image(&plan.entry.name, &why)));
     }
+
+    // The write must have found as many rows as were captured. Other rows come from a race with another session, which a retry
+    // cures, or from a parameter that the server has converted. The captured rows are locked, so no race can have taken one away.
     if let Err(mismatch) = verify_count(&link.server, plan, captured.len() + plan.inserted.len(), &ran.ok) {
         let has_fewer = rows_matched(&link.server, write.verb, &ran.ok) < captured.len() as u64;
         refuse_converted(link, job, has_fewer).await?;
         return Err(mismatch);
     }
 
-    // In these cases further queries follow at once, which would clear the write's warnings and ROW_COUNT().
+    // Further queries follow at once if keys have moved, if they are expressions, or if only some of them were generated. Those
+    // queries would clear the write's warnings and ROW_COUNT().
     if moving.is_some() || !plan.key_expressions.is_empty() || auto_increment::mixes(&keys) {
         ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
     }
@@ -133,7 +143,11 @@ pub(crate) async fn capture_directly(
             if !plan.has_proven_values || ran.ok.warnings > 0 && !is_numeric() {
                 branch.specific.has_unproven_keys = true;
             }
+
+            // `step` is the `auto_increment_increment` from which the generated keys were derived.
             branch.specific.steps.extend(ran.step);
+
+            // Rows whose keys are expressions are read at once, into `there`. The others are read at the commit.
             let there = match plan.key_expressions.is_empty() {
                 true => None,
                 false => Some(read_inserted(&mut link.server, description, &keys, occupied).await?),

@@ -8,6 +8,10 @@
 //! After an error, `link.skips()` is true: the client has that error, and nothing commits. The transaction is *poisoned* if the
 //! proxy has made it fail on the server, which then waits for a Sync. An error is *deferred* if the client gets it only with
 //! its next message.
+//!
+//! Outside a block, the statements of one batch form an *implicit* transaction. A *baseline* is a reading of the row counters from
+//! before the transaction's writes, with which later readings are compared. *Deferred triggers* are PostgreSQL's own, and fire at the
+//! commit. A *prediction* is a guess at a write's table, which a query under a savepoint confirms (`transaction::targets`).
 
 use super::Session;
 use crate::{
@@ -34,6 +38,8 @@ impl Session {
         if let Some(status) = link.batch.sync_received().filter(|_| !link.recovery.is_poisoned()) {
             return self.ready(Some(status)).await;
         }
+
+        // The client has an open block, and the batch has not left it for an implicit transaction.
         if link.block.is_explicit() && !link.skips() && !link.batch.is_implicit() {
             // In a block it commits nothing, so it goes with the queued messages.
             release_prediction(link, txn);
@@ -52,7 +58,8 @@ impl Session {
             if queue_proof(link, txn) {
                 return self.sync().await;
             }
-            // Outside a block, some server versions log a warning for SET CONSTRAINTS.
+            // The triggers are fired by SET CONSTRAINTS, for which some server versions log a warning outside a block. So local
+            // writes and XA branches send it only if the catalog shows deferred triggers. The last argument is true for all others.
             fire_deferred(
                 link,
                 txn,
@@ -81,7 +88,8 @@ impl Session {
     async fn commit_at_sync(&mut self, branch: Branch) -> Result<(), End> {
         let Self { link, txn, .. } = self;
 
-        // Hold the results back during the commit. After a lock conflict the batch may run again.
+        // Hold the results back during the commit. After a lock conflict the batch may run again. `complete` is the offset of the last
+        // statement's CommandComplete in those results.
         let complete = link.reply.complete;
         let results = link.reply.take();
         let committed = commit_writes(link, txn, branch, None).await?;
@@ -104,7 +112,7 @@ impl Session {
 
                 // `by_database`: the error is the server's own. `is_bound`: the session is in a global transaction.
                 if by_database && !self.txn.binding.is_bound() {
-                    // The server's own error takes its usual place.
+                    // As on a direct connection, the error replaces a Query's last CommandComplete, and follows an Execute's.
                     link.reply
                         .bytes
                         .truncate(complete.filter(|_| link.batch.is_query()).unwrap_or(usize::MAX));
@@ -144,6 +152,8 @@ impl Session {
             true => link.observe(&mut ran),
             false => drop(record_results(link, txn, ran).await?),
         }
+
+        // A write whose table was mispredicted is queued again. The argument says that a Sync has followed it.
         if link.block.is_explicit() && self.retry_if_mispredicted(true).await? {
             return Box::pin(self.on_sync()).await;
         }
@@ -206,6 +216,7 @@ impl Session {
                 txn.binding.xid(),
                 locks,
                 begun,
+                // The wait may take the session's whole lock wait timeout.
                 |timeout| timeout,
                 Place::Idle,
             ))
@@ -233,7 +244,8 @@ fn retract_results(link: &mut Link, error: &[u8]) {
     let kept = before.map(|(_, frame)| frame.len()).sum();
     let parses = |bytes: &[u8]| messages(bytes).filter(|(tag, _)| *tag == b'1').count();
     let dropped = parses(&link.reply.bytes.split_off(kept));
-    // The client does not learn that these were prepared, and will prepare them again.
+    // The client does not learn that the statements of the dropped ParseCompletes were prepared, and will prepare them again. So
+    // close them. The list has the latest first, and starts with those whose ParseComplete the `error` still carries.
     for name in
         link.statements.take_parsed_late().skip(parses(error)).take(dropped).filter(|name| !name.is_empty())
     {
