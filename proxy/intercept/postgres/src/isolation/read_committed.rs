@@ -133,8 +133,7 @@ impl Reads {
         let Some(oid) = call.body().first_chunk().map(|oid| u32::from_be_bytes(*oid).to_string()) else {
             return Ok(true);
         };
-        match side_query(link, txn, Place::before_statement(link), IS_IMMUTABLE, &[Param::text(&oid)], 1)
-            .await
+        match side_query(link, txn, Place::before_message(link), IS_IMMUTABLE, &[Param::text(&oid)], 1).await
         {
             Ok(rows) => Ok(rows.is_empty()),
             Err(Stop::End(end)) => Err(end),
