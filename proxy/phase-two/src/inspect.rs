@@ -1,7 +1,7 @@
 //! Inspection of a branch for an operator: each row's before image, after image and current value, as text.
 //! It locks no rows.
 //!
-//! A row is *dirty* if somebody has changed it outside the global transaction, so that it blocks the undo. A *resolution* is an
+//! A row is *dirty* if another session has changed it outside the global transaction, so that it blocks the undo. A *resolution* is an
 //! operator's way to finish such a branch.
 
 use super::{

@@ -1,6 +1,6 @@
 //! Answers an operator's [`Request`]: the preview of a resolution, the resolution itself, and the lasting record.
 //!
-//! An undo is blocked if somebody has changed its rows meanwhile. A *resolution* finishes such a transaction with a *remedy* that
+//! An undo is blocked if another session has changed its rows meanwhile. A *resolution* finishes such a transaction with a *remedy* that
 //! the operator chooses, such as to overwrite the rows or to keep them. The preview shows what each branch's rows would become,
 //! and gives a *digest* of the rows as they are. The resolution applies only while that digest still matches.
 //!

@@ -23,7 +23,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Why a rollback is blocked if somebody else has committed the prepared branch.
+/// Why a rollback is blocked if another session has committed the prepared branch.
 const HEURISTIC: &str = "the prepared transaction was committed outside Atone, and has no undo record. Correct its rows \
     by hand, then use --give-up";
 
@@ -90,7 +90,7 @@ pub(crate) async fn roll_back(
         let primary = tx.primary().clone();
         let outcome = match guard::place(backend, &mut tx, xid, branch).await? {
             Probe::Guarded => TaskOutcome::Done,
-            // The branch's own row is there, so somebody has committed the prepared transaction.
+            // The branch's own row is there, so another session has committed the prepared transaction.
             Probe::Committed | Probe::Undone => {
                 // This lets the sweep delete the row once the operator has given the branch up.
                 tx.mark_undone(xid, branch).await?;

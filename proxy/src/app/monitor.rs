@@ -144,7 +144,7 @@ pub(crate) async fn watch(
             backend.note_use();
         }
 
-        // There is a reason to probe if somebody has asked for it, the maintainer has changed, the leader has not decided whether
+        // There is a reason to probe if one was requested, the maintainer has changed, the leader has not decided whether
         // this server is the primary, or the last probe has failed. Otherwise a check on a pooled connection is often enough.
         let has_reason = is_requested
             || maintainer.calls_for_probe(before)

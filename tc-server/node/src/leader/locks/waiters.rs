@@ -139,7 +139,7 @@ impl Waiters {
         self.by_id.insert(id, Waiter { xid, wants, connection, wakeup: Arc::clone(&wakeup) });
         self.by_xid.entry(xid).or_default().insert(id);
 
-        // A transaction that holds nothing and is last in every queue cannot be in a cycle, unless somebody waits for its row
+        // A transaction that holds nothing and is last in every queue cannot be in a cycle, unless another session waits for its row
         // locks in a database.
         let only_wait = self.by_xid.get(&xid).is_some_and(|places| places.len() == 1);
         if holds_locks || !only_wait || self.graph.has_row_lock_waits() {

@@ -286,7 +286,7 @@ impl Leader {
         loop {
             self.with(|state, memory| {
                 if memory.waiters.graph.is_awaited(&guard.connection) {
-                    // Somebody waits for this session's row locks, and it may be the undo of a parent row that the reservation
+                    // Another session waits for this one's row locks, and it may be the undo of a parent row that the reservation
                     // waits for.
                     memory.waiters.reservations.overtake_undo_of_parent(position, state);
                 }
