@@ -1,6 +1,6 @@
 //! Two global transactions that write the same row.
 
-use super::case::{both, impatient_schema, inside};
+use super::case::{both, impatient_schema, inside, schema};
 use atone_tests::fixture::Fixture;
 use atone_tests::servers::Kind;
 use atone_tests::{sql, wait};
@@ -56,7 +56,7 @@ async fn the_row_is_free_after_a_rollback_too() {
 
 #[tokio::test]
 async fn a_wait_that_ends_in_time_succeeds() {
-    let schema = impatient_schema("conflict_wait", TABLES).await;
+    let schema = schema("conflict_wait", TABLES).await;
     for kind in Kind::mysql_servers() {
         let mut first = schema.tagging(kind).await;
         let mut second = schema.app(kind).await;

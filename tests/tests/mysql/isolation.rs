@@ -161,10 +161,12 @@ async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
             let mut readers = Vec::new();
             for sql in READS {
                 for how in [How::Text, How::Prepared, How::Block] {
-                    readers.push((sql, how, strict(&proxy, &schema, kind).await));
+                    // The first reader must still wait when the last one has arrived.
+                    let mut conn = strict(&proxy, &schema, kind).await;
+                    run(&mut conn, "SET @atone_lock_wait_ms = 600000").await;
+                    readers.push((sql, how, conn));
                 }
             }
-            // Started only now, because no read waits longer than three seconds.
             let start = |(sql, how, mut conn)| {
                 (sql, how, tokio::spawn(async move { read(&mut conn, sql, how).await }))
             };

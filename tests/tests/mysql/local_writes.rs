@@ -1,7 +1,7 @@
 //! Writes outside global transactions wait or fail on a globally locked row, as on a row lock. They never
 //! overwrite a row that may be undone.
 
-use crate::case::{error_of, impatient_schema};
+use crate::case::{error_of, impatient_schema, schema};
 use crate::differential::connect;
 use atone_tests::fixture::Fixture;
 use atone_tests::fixture::Schema;
@@ -206,17 +206,11 @@ async fn a_commit_that_meets_a_lock_rolls_back() {
 async fn a_writer_waits_for_a_commit_and_gives_way_to_a_rollback() {
     for kind in Kind::mysql_servers() {
         for rolls_back in [false, true] {
-            let schema = impatient_schema("local_waits", TABLES).await;
+            let schema = schema("local_waits", TABLES).await;
             let mut holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
             let mut writer = schema.app(kind).await;
             let waiting = tokio::spawn(async move {
-                let mut reported = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
-                // The default lock wait is half a second, so a busy machine may need several attempts.
-                for _ in 0..20 {
-                    if reported.0 == 1205 {
-                        reported = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
-                    }
-                }
+                let reported = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
                 (writer, reported)
             });
             wait::until("the writer waits", async || {

@@ -1,6 +1,6 @@
 //! Two global transactions that write the same row.
 
-use super::case::{TABLE, error_in, error_of, impatient_schema};
+use super::case::{TABLE, error_in, error_of, impatient_schema, schema};
 use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::Raw;
 use atone_tests::servers::Kind;
@@ -68,19 +68,13 @@ async fn it_rolls_the_local_transaction_back() {
 #[tokio::test]
 async fn a_wait_that_ends_in_time_succeeds() {
     for kind in Kind::postgres_versions() {
-        let schema = impatient_schema(kind, "conflict_wait", TABLE).await;
+        let schema = schema(kind, "conflict_wait", TABLE).await;
         let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         first.begin_global().await.unwrap();
         first.query("UPDATE t SET v = v + 1 WHERE id = 1").await.unwrap();
         second.one("SELECT atone_begin()").await.unwrap();
         let waiting = tokio::spawn(async move {
-            // The default lock wait is half a second, so a busy machine may need several attempts.
-            let mut reported = error_of(&mut second, "UPDATE t SET v = v + 1 WHERE id = 1").await;
-            for _ in 0..20 {
-                if reported.0 == "55P03" {
-                    reported = error_of(&mut second, "UPDATE t SET v = v + 1 WHERE id = 1").await;
-                }
-            }
+            let reported = error_of(&mut second, "UPDATE t SET v = v + 1 WHERE id = 1").await;
             (second, reported)
         });
         assert_eq!(first.commit_global().await.unwrap(), "committed");

@@ -1,7 +1,7 @@
 //! Reads and writes outside global transactions that are easy to miss: later statements of a message,
 //! triggers of writes that return no row, and client state after a refusal.
 
-use crate::case::{TABLE, error_of, impatient_schema};
+use crate::case::{TABLE, error_of, impatient_schema, schema};
 use crate::local_writes::holding;
 use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::message::{bind, execute, line, message, parse, texts};
@@ -94,7 +94,7 @@ async fn the_proxys_statements_are_deallocated_with_the_clients() {
 #[tokio::test]
 async fn a_set_local_lock_wait_ends_with_its_local_transaction() {
     for kind in Kind::postgres_versions() {
-        let schema = impatient_schema(kind, "corner_wait", TABLE).await;
+        let schema = schema(kind, "corner_wait", TABLE).await;
         for said in ["BEGIN; SET LOCAL atone.lock_wait = 0; COMMIT", "SET atone.lock_wait = 0; DISCARD ALL"] {
             let mut holder = holding(&schema, HELD).await;
             let mut reader = schema.raw(true).await.unwrap();

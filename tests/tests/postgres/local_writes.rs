@@ -1,7 +1,7 @@
 //! Writes outside global transactions wait or fail on a globally locked row, as on a row lock. They never
 //! overwrite a row that may be undone.
 
-use crate::case::{TABLE, error_in, error_of, impatient_schema};
+use crate::case::{TABLE, error_in, error_of, impatient_schema, schema};
 use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::{PgSchema, Raw, message};
 use atone_tests::servers::binaries::Profile;
@@ -192,17 +192,11 @@ async fn a_commit_that_meets_a_lock_rolls_back() {
 async fn a_writer_waits_for_a_commit_and_gives_way_to_a_rollback() {
     for kind in Kind::postgres_versions() {
         for rolls_back in [false, true] {
-            let schema = impatient_schema(kind, "local_waits", TABLE).await;
+            let schema = schema(kind, "local_waits", TABLE).await;
             let mut holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
             let mut writer = schema.raw(true).await.unwrap();
             let waiting = tokio::spawn(async move {
-                let mut reported = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
-                // The default lock wait is half a second, so a busy machine may need several attempts.
-                for _ in 0..20 {
-                    if reported.0 == "55P03" {
-                        reported = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
-                    }
-                }
+                let reported = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
                 (writer, reported)
             });
             atone_tests::wait::until("the writer waits", async || {
