@@ -178,9 +178,8 @@ impl Traits {
             // An UPDATE, an upsert and a MERGE all assign with the word `UPDATE`. The test of the class excludes `SELECT … FOR
             // UPDATE`.
             may_assign: (is_write || is_unparsed) && runs && !is_only_planned && says("UPDATE"),
-            // A write that stands alone is assumed not to set the level, even if it has one of these words, as in the name of a
-            // column. In a text with several statements, any of them may set it.
-            may_set_level: says("isolation set_config") && (is_several || !is_write),
+            // A write that stands alone can set the level only through `set_config`. Its word `isolation` is a name or a value.
+            may_set_level: says("set_config") || says("isolation") && (is_several || !is_write),
             may_write,
             may_lock,
             moves_block: moves_block(text),
