@@ -12,7 +12,7 @@
 
 use crate::ClientError;
 use atone_protocol::reservations::MAX_WAIT;
-use atone_protocol::{LockKey, Xid, dependencies::NextStep};
+use atone_protocol::{LockKey, Xid};
 use atone_proxy_database::Entry;
 use atone_proxy_isolation::{
     lock_check::{CheckError, LockCheck},
@@ -98,7 +98,7 @@ pub async fn await_holders(
     limit: Duration,
 ) -> Result<Option<ClientError>, CheckError> {
     let begun = Instant::now();
-    let before = if locks == RowLocks::Held { NextStep::ReadWithRowLocks } else { NextStep::Read };
+    let before = locks.next_step();
     let decisions = check.await_decisions(Vec::from_iter(holders), before, begun, limit).await?;
     // The leader ends a wait early only in a cycle.
     let is_deadlock = begun.elapsed() < limit.min(MAX_WAIT);

@@ -63,16 +63,33 @@ pub(crate) enum Purpose {
     Holders,
 }
 
-/// Whether a session holds row locks. An undo may need them, so such a session does not wait for one.
+/// Whether a session holds row locks. An undo may need them, so this decides how long the session waits for one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum RowLocks {
-    Held,
+    /// It holds none, and waits for an undo like for a decision.
     None,
+    /// It holds some, and an undo fails its statement. So it fails as soon as a rollback is decided.
+    Held,
+    /// It holds some, but its read can run again after an undo. So it waits briefly for one.
+    HeldByRepeatingRead,
 }
 
 impl RowLocks {
     pub fn held_if(are_held: bool) -> Self {
         if are_held { Self::Held } else { Self::None }
+    }
+
+    /// The locks of a read that runs again after an undo if it `can_repeat`.
+    pub fn of_read(are_held: bool, can_repeat: bool) -> Self {
+        if are_held && can_repeat { Self::HeldByRepeatingRead } else { Self::held_if(are_held) }
+    }
+
+    /// What the leader must know of a read with these locks, while that waits for decisions.
+    pub fn next_step(self) -> NextStep {
+        match self {
+            Self::None => NextStep::Read,
+            Self::Held | Self::HeldByRepeatingRead => NextStep::ReadWithRowLocks,
+        }
     }
 }
 
@@ -95,6 +112,19 @@ impl MissError {
                     if *holder_status == TxStatus::RollingBack || !deadlock.is_empty()
             ),
             Self::Lock(CheckError::Unskippable(_) | CheckError::Stopped(_)) => false,
+        }
+    }
+
+    /// The writer whose running rollback has ended the wait, unless the wait has ended in a deadlock.
+    fn rolling_back_writer(&self) -> Option<Xid> {
+        let Self::Lock(CheckError::Call(error)) = self else { return None };
+        match &**error {
+            CallError::Refused(Refusal::Conflict { holder, holder_status, deadlock, .. })
+                if *holder_status == TxStatus::RollingBack && deadlock.is_empty() =>
+            {
+                Some(*holder)
+            }
+            _ => None,
         }
     }
 }
@@ -190,7 +220,20 @@ impl LockCheck<'_> {
         if matches!((&finding.met, finding.purpose), (Met::Writers(_), Purpose::Read(..))) {
             self.waiter.backend.metrics().reads_without_images.inc();
         }
-        let waited = self.follow_writers(&mut finding, wait).await;
+        let begun = Instant::now();
+        let mut waited = self.follow_writers(&mut finding, wait).await;
+
+        // The leader ends the wait of a session with row locks as soon as a rollback is decided. But the undo rarely needs those
+        // locks, and the read can run again after it. The leader keeps this second wait short, and ends it in a cycle.
+        if let Purpose::Read(_, locks @ RowLocks::HeldByRepeatingRead) = finding.purpose
+            && let Some(writer) = waited.as_ref().err().and_then(MissError::rolling_back_writer)
+        {
+            let left = wait.saturating_sub(begun.elapsed());
+            let decisions = self.await_decisions(vec![writer], locks.next_step(), begun, left).await;
+            if decisions.map_err(MissError::Lock)?.undone.contains(&writer) {
+                waited = Err(MissError::Undone);
+            }
+        }
 
         // Count the failure towards a turn. A check without a wait only probes, and an undo is harmless to a check for holders,
         // so neither counts.
@@ -322,9 +365,10 @@ impl LockCheck<'_> {
         let (young, old): (Vec<Xid>, Vec<Xid>) =
             writers.into_iter().partition(|writer| !left(writer).is_zero());
         let Some(wait) = young.iter().map(left).max() else { return Err(MissError::Undone) };
-        let before = if locks == RowLocks::Held { NextStep::ReadWithRowLocks } else { NextStep::Read };
-        let decisions =
-            self.await_decisions(young, before, Instant::now(), wait).await.map_err(MissError::Lock)?;
+        let decisions = self
+            .await_decisions(young, locks.next_step(), Instant::now(), wait)
+            .await
+            .map_err(MissError::Lock)?;
 
         // The default means that all of them have committed.
         if old.is_empty() && decisions == Default::default() {

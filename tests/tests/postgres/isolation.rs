@@ -1,7 +1,7 @@
 //! With `atone.isolation = 'read_committed'`, plain reads never see undecided writes, or writes that were
 //! undone during the read.
 
-use crate::case::{error_in, error_of, impatient_schema};
+use crate::case::{error_in, error_of, impatient_schema, schema};
 use atone_tests::postgres::message::{self, Message, line, message};
 use atone_tests::postgres::{PgSchema, Raw, script::play};
 use atone_tests::servers::binaries::Profile;
@@ -235,7 +235,7 @@ async fn through(proxy: &Proxy, schema: &PgSchema<'_>, more: &str) -> Raw {
 #[tokio::test]
 async fn a_read_repeats_after_an_undo_just_before_its_check() {
     for kind in Kind::postgres_versions() {
-        let schema = impatient_schema(kind, "isolation_undone", TABLES).await;
+        let schema = schema(kind, "isolation_undone", TABLES).await;
         let mut proxy = pausing(&schema);
         // The setting may be a startup parameter.
         let option = "-c atone.isolation=read_committed";
@@ -321,9 +321,9 @@ async fn the_setting_is_the_servers_and_has_two_values() {
 }
 
 #[tokio::test]
-async fn no_read_is_refused_and_a_transaction_that_wrote_fails_with_the_rollback() {
+async fn no_read_is_refused_and_a_transaction_that_wrote_outlasts_a_rollback() {
     for kind in Kind::postgres_versions() {
-        let schema = impatient_schema(kind, "isolation_refused", TABLES).await;
+        let schema = schema(kind, "isolation_refused", TABLES).await;
         let mut raw = strict(&schema).await;
         assert_eq!(raw.one("SELECT * FROM kept").await.unwrap(), "1", "{kind:?}");
         let streamed =
@@ -343,14 +343,11 @@ async fn no_read_is_refused_and_a_transaction_that_wrote_fails_with_the_rollback
         let (mut writer, xid) = writer(&schema, &WRITES).await;
         run(&mut raw, "BEGIN").await;
         run(&mut raw, "UPDATE other SET t_id = 9 WHERE id = 4").await;
-        let waiting = tokio::spawn(async move {
-            let reported = error_of(&mut raw, "TABLE further").await;
-            (reported, raw)
-        });
+        let waiting = tokio::spawn(async move { (raw.one("TABLE further").await.unwrap(), raw) });
         schema.fixture.api().await_waiters(&xid, 1).await;
         assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
-        let ((state, message), mut raw) = waiting.await.unwrap();
-        assert_eq!(state, "40001", "{kind:?}: {message}");
+        let (sum, mut raw) = waiting.await.unwrap();
+        assert_eq!(sum, "120", "{kind:?}");
         run(&mut raw, "ROLLBACK").await;
         schema.wait_until_idle(&xid).await;
         assert_eq!(raw.one("SELECT sum(v) FROM t").await.unwrap(), "60", "{kind:?}");
@@ -398,7 +395,7 @@ async fn it_does_not_need_local_writes_to_be_guarded() {
 #[tokio::test]
 async fn portals_and_pipelines_of_drivers_are_held_back_too() {
     for kind in Kind::postgres_versions() {
-        let schema = impatient_schema(kind, "isolation_portals", TABLES).await;
+        let schema = schema(kind, "isolation_portals", TABLES).await;
         let mut raw = strict(&schema).await;
         let sync = message(b'S', b"");
         let flush = message(b'H', b"");
@@ -448,9 +445,8 @@ async fn portals_and_pipelines_of_drivers_are_held_back_too() {
 #[tokio::test]
 async fn a_reader_can_be_a_deadlock_victim_and_stops_waiting_on_disconnect() {
     for kind in Kind::postgres_versions() {
-        let schema = impatient_schema(kind, "isolation_cycle", TABLES).await;
+        let schema = schema(kind, "isolation_cycle", TABLES).await;
         let (mut writer, xid) = writer(&schema, &WRITES[..1]).await;
-        run(&mut writer, "SET atone.lock_wait = '3s'").await;
         let mut reader = strict(&schema).await;
         reader.one("SELECT atone_begin('reader', 60000, 'strict=false')").await.unwrap();
         run(&mut reader, "UPDATE other SET t_id = 9 WHERE id = 4").await;

@@ -94,14 +94,71 @@ pub(crate) async fn other_rows_and_columns_cause_no_wait(kind: Kind) {
     failures.assert_none();
 }
 
+/// Before images cannot answer these reads, so they wait for the decision while their transaction holds a row lock.
+pub(crate) async fn a_read_after_a_write_is_repeated_after_an_undo(kind: Kind) {
+    let tables = [
+        "CREATE TABLE item (id INT PRIMARY KEY, price INT, taxed INT GENERATED ALWAYS AS (price * 2) STORED)",
+        "CREATE TABLE visit (page INT)",
+        "CREATE TABLE report (id INT PRIMARY KEY, total INT)",
+        "INSERT INTO item (id, price) VALUES (1, 10)",
+        "INSERT INTO visit VALUES (20)",
+    ];
+    let cases = [
+        ("UPDATE item SET price = 11 WHERE id = 1", "SELECT taxed FROM item WHERE id = {1}"),
+        ("DELETE FROM item WHERE id = 1", "SELECT taxed FROM item WHERE taxed > {1}"),
+        ("INSERT INTO visit VALUES (21)", "SELECT page FROM visit WHERE page > {1}"),
+    ];
+    let (cluster, mut direct) = Cluster::start_with(kind, &tables, "").await;
+    let mut failures = Failures::default();
+    for (number, (write, read)) in cases.into_iter().enumerate() {
+        for variant in Variant::of_case(number) {
+            direct.must("DELETE FROM report").await;
+            let holder = cluster.holding(write).await;
+            let mut reader = cluster.client(variant).await;
+            reader.set_level("READ COMMITTED").await;
+            let case = async {
+                reader.run(&format!("BEGIN | {STORE}")).await?;
+                let (answer, _) = cluster.beside(holder, false, reader.run(read)).await?;
+                commit(&mut reader).await?;
+                same("its rows", answer.rows.concat().concat(), "20".to_owned())?;
+                same("its write", direct.must("SELECT id FROM report").await.len(), 1)
+            };
+            failures.record(format!("{write}; {read}; {variant:?}"), case.await);
+        }
+    }
+    failures.assert_none();
+
+    // The reader gives way to an undo that needs one of its locks.
+    if kind.is_postgres() {
+        let (write, read) = cases[0];
+        let holder = cluster.holding(write).await;
+        let mut reader = cluster.client(Variant::default()).await;
+        reader.run("BEGIN | DELETE FROM report | LOCK TABLE item IN SHARE MODE").await.unwrap();
+        let error = cluster.beside(holder, false, reader.run(read)).await.unwrap_err();
+        assert!(error.starts_with("error 40001"), "{error}");
+        assert_eq!(direct.must("SELECT price FROM item").await, [["10"]]);
+    }
+}
+
 /// The snapshot dates from the first read, and still has the change after its undo. MySQL can hide it, and PostgreSQL cannot.
 pub(crate) async fn an_old_snapshot_does_not_show_an_undone_change(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
-    for prepared in [false, true] {
+
+    // On PostgreSQL, a write can set the level too.
+    let level = "length(set_config('default_transaction_isolation', {'repeatable read'}, false))";
+    let mut ways_to_set = vec![None];
+    if kind.is_postgres() {
+        ways_to_set.push(Some(format!("INSERT INTO report VALUES (1, {level})")));
+        ways_to_set.push(Some(format!("UPDATE sale SET note = {level} WHERE id = 2")));
+    }
+    for (setting_write, prepared) in ways_to_set.iter().flat_map(|way| [(way, false), (way, true)]) {
         reset(&mut direct).await;
         let mut holder = cluster.holding(PAY).await;
         let mut reader = cluster.client(Variant { prepared, ..Variant::default() }).await;
-        reader.set_level("REPEATABLE READ").await;
+        match setting_write {
+            Some(write) => drop(reader.run(write).await.unwrap()),
+            None => reader.set_level("REPEATABLE READ").await,
+        }
         reader.run("BEGIN | SELECT note FROM sale WHERE id = {2}").await.unwrap();
         holder.decide(false).await.unwrap();
         if kind.is_postgres() {

@@ -24,6 +24,7 @@ use crate::{
 use atone_proxy_branch::ClientError;
 use atone_proxy_coordinator_client::view::Window;
 use atone_proxy_io::net::Packet;
+use atone_proxy_isolation::writer_wait::RowLocks;
 use atone_proxy_isolation::{
     BUFFER_LIMIT,
     lock_check::CheckError,
@@ -116,7 +117,7 @@ pub(crate) async fn checked_autocommit_read(
     let mut checked = if failed && reading.locks {
         ReadVerdict::Stands
     } else {
-        check_read(link, reading, window, true).await?
+        check_read(link, reading, window, RowLocks::Held).await?
     };
     if let ReadVerdict::Stands = checked {
         let calls = link.resource.checks_writes && reading.calls;
@@ -129,7 +130,7 @@ pub(crate) async fn checked_autocommit_read(
     // The check did not wait for an undo while the read held row locks. The ROLLBACK has released those, so it can wait now. In
     // any case the result is gone, so the read must run again or fail.
     if matches!(&checked, ReadVerdict::Failed(error) if is_being_undone(error)) {
-        checked = check_read(link, reading, window, false).await?;
+        checked = check_read(link, reading, window, RowLocks::None).await?;
     }
     let failure = match checked {
         ReadVerdict::Stands | ReadVerdict::Undone(_) if reading.repeats && rerun.spend() => {

@@ -36,6 +36,7 @@ use atone_proxy_io::{
 use atone_proxy_isolation::kept_snapshot::KeptSnapshot;
 use atone_proxy_isolation::{
     BUFFER_LIMIT, before_images::NoImages, read_errors::may_depend_on_rows, stale_rows::Reader,
+    writer_wait::RowLocks,
 };
 use std::sync::Arc;
 
@@ -211,7 +212,8 @@ impl Session {
         let Err(no_images) = images else {
             // It waits only briefly, since before images can answer it.
             if !meets_hidden {
-                match reading.rows.await_writers_briefly(link, reading.xid, window, read.holds_rows).await? {
+                let locks = RowLocks::held_if(read.holds_rows);
+                match reading.rows.await_writers_briefly(link, reading.xid, window, locks).await? {
                     ReadVerdict::Stands if reply.held.is_ok() => return self.pass(read, reply).await,
                     ReadVerdict::Stands | ReadVerdict::Undone(_) => {}
                     ReadVerdict::Failed(error) => {
@@ -241,10 +243,14 @@ impl Session {
         }
 
         // Wait for the decision. A result that may show a hidden change is invalid, as if that change had been undone.
+        let may_repeat =
+            reading.repeats && !reading.calls && !reply.has_begun && !statement.plan().has_lasting_effect();
         let verdict = if meets_hidden {
             ReadVerdict::Undone(window.since)
         } else {
-            check_read(link, reading, window, read.holds_rows).await?
+            let locks =
+                RowLocks::of_read(read.holds_rows, may_repeat && read.snapshot == Snapshot::PerStatement);
+            check_read(link, reading, window, locks).await?
         };
         let failure = match (verdict, &reply.held) {
             (ReadVerdict::Stands, Ok(_)) => return self.pass(read, reply).await,
@@ -254,10 +260,6 @@ impl Session {
             }
             // A row was undone, or the reply has overflowed and may stream next time. The read runs again if that is harmless.
             (ReadVerdict::Stands | ReadVerdict::Undone(_), _) => {
-                let may_repeat = reading.repeats
-                    && !reading.calls
-                    && !reply.has_begun
-                    && !statement.plan().has_lasting_effect();
                 if may_repeat && Box::pin(self.take_back(read, rerun)).await? {
                     return Ok(Attempt::Repeat);
                 }

@@ -149,17 +149,16 @@ impl RowsRead {
     }
 
     /// Waits until the writers of these rows are decided, and reports whether one was undone since the `window` of the snapshot began.
-    /// A session that `holds_rows` does not wait for an undo, which may need its row locks.
+    /// An undo may need the session's row `locks`, so those limit its wait for one.
     pub(crate) async fn await_writers(
         &self,
         link: &mut Link,
         xid: Option<Xid>,
         window: Window,
-        holds_rows: bool,
+        locks: RowLocks,
         wait: Duration,
     ) -> Result<ReadVerdict, End> {
-        let finding =
-            self.finding(&link.resource.undecided, xid, window, RowLocks::held_if(holds_rows)).await;
+        let finding = self.finding(&link.resource.undecided, xid, window, locks).await;
         let waited = link.lock_check(xid).await_writers(finding, wait).await;
         ReadVerdict::of(link, waited)
     }
@@ -170,10 +169,9 @@ impl RowsRead {
         link: &mut Link,
         xid: Option<Xid>,
         window: Window,
-        holds_rows: bool,
+        locks: RowLocks,
     ) -> Result<ReadVerdict, End> {
-        let finding =
-            self.finding(&link.resource.undecided, xid, window, RowLocks::held_if(holds_rows)).await;
+        let finding = self.finding(&link.resource.undecided, xid, window, locks).await;
         let (read_wait, lock_wait) = (link.resource.rules.read_wait, link.lock_wait());
         let waited = link.lock_check(xid).await_writers_briefly(finding, read_wait, lock_wait).await;
         ReadVerdict::of(link, waited)
@@ -298,10 +296,10 @@ pub(crate) async fn check_read(
     link: &mut Link,
     reading: &Reading,
     window: Window,
-    holds_rows: bool,
+    locks: RowLocks,
 ) -> Result<ReadVerdict, End> {
     let wait = reading.lock_wait(link);
-    reading.rows.await_writers(link, reading.xid, window, holds_rows, wait).await
+    reading.rows.await_writers(link, reading.xid, window, locks, wait).await
 }
 
 /// What the running write reads. If it autocommits, that is checked before its commit.

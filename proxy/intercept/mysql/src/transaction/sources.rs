@@ -13,6 +13,7 @@ use crate::{
 };
 use atone_proxy_branch::ClientError;
 use atone_proxy_coordinator_client::view::Window;
+use atone_proxy_isolation::writer_wait::RowLocks;
 
 /// Waits for the writers of the rows that the next write will read, and notes the mark for the check after it.
 pub(crate) async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Result<ReadVerdict, End> {
@@ -25,7 +26,7 @@ pub(crate) async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Resu
 
     // A check that reports an earlier undo has not waited for anybody. So it is made once more, from a new mark.
     for _ in 0..2 {
-        match rows.await_writers(link, xid, Window::since(since), false, link.lock_wait()).await? {
+        match rows.await_writers(link, xid, Window::since(since), RowLocks::None, link.lock_wait()).await? {
             ReadVerdict::Undone(mark) => since = mark,
             other => {
                 waited = other;
@@ -44,7 +45,9 @@ pub(crate) async fn check_sources(link: &mut Link, tx: &mut Transaction) -> Resu
     let Some(Sources::Unchecked(rows, since) | Sources::Passed(rows, since)) = tx.sources.take() else {
         return Ok(Check::Passed);
     };
-    match Box::pin(rows.await_writers(link, xid, Window::since(since), true, link.lock_wait())).await? {
+    match Box::pin(rows.await_writers(link, xid, Window::since(since), RowLocks::Held, link.lock_wait()))
+        .await?
+    {
         ReadVerdict::Stands => {
             tx.sources = Some(Sources::Passed(rows, since));
             Ok(Check::Passed)

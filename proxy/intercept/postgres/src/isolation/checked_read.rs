@@ -60,6 +60,7 @@ use atone_proxy_isolation::{
     read_errors::may_depend_on_rows,
     stale_rows::Reader,
     table_uses::{TableUses, any_table},
+    writer_wait::RowLocks,
 };
 use atone_sql::postgres::{Class, Counted};
 use std::{sync::Arc, time::Duration};
@@ -374,7 +375,7 @@ impl CheckedRead {
         let is_certain =
             |rows: &&TableUses| self.are_names_confirmed || !may_be_mistaken(link, statement, rows, since);
         let rows = self.uses.as_deref().filter(is_certain).unwrap_or(&any_row);
-        let check = RowsRead { rows, execution: Some(execution), since, holds_rows: true };
+        let check = RowsRead { rows, execution: Some(execution), since, locks: RowLocks::Held };
         let failure = match check.await_writers(link, txn).await {
             Ok(None) => return Ok(()),
             Ok(Some(_)) => ClientError::undone(ISOLATION, false),
@@ -417,8 +418,10 @@ impl CheckedRead {
             return true;
         }
         let Some(rows) = &self.uses else { return false };
-        Box::pin(RowsRead { rows, execution: Some(execution), since, holds_rows: false }.is_clear(link, txn))
-            .await
+        Box::pin(
+            RowsRead { rows, execution: Some(execution), since, locks: RowLocks::None }.is_clear(link, txn),
+        )
+        .await
             && (self.are_names_confirmed || !may_be_mistaken(link, statement, rows, since))
     }
 
@@ -550,13 +553,14 @@ impl CheckedRead {
         // `is_fresh`: each statement takes its own snapshot, so only undos since this read's start matter.
         let is_fresh = text_at(settings, 2).is_some_and(has_snapshot_per_statement);
         let since = if is_fresh && !is_cursor { self.since } else { since };
-        let check = RowsRead { rows: &rows, execution: text, since, holds_rows: touched.has_written };
         // Some functions have effects although they write no rows.
         let has_effects =
             traits.is_some_and(|traits| traits.takes_advisory_locks || traits.changes_session_state);
         let only_reads = execution.is_some_and(|execution| *execution.statement.class() == Class::Read);
         let can_run_again =
             (only_reads || !touched.has_written) && !is_cursor && !has_effects && !held.has_begun;
+        let locks = RowLocks::of_read(touched.has_written, can_run_again && is_fresh);
+        let check = RowsRead { rows: &rows, execution: text, since, locks };
 
         // A read waits only briefly, if before images can answer it. That answer streams, so it also serves a result of any size.
         let no_images = match self.for_images(link, execution, is_fresh, has_effects).await {

@@ -27,8 +27,8 @@ pub(crate) struct RowsRead<'a> {
     pub execution: Option<&'a Execution>,
     /// The moment before its snapshot.
     pub since: Moment,
-    /// The session holds row locks, so it must not wait for an undo.
-    pub holds_rows: bool,
+    /// Whether the session holds row locks, which limits its wait for an undo.
+    pub locks: RowLocks,
 }
 
 impl RowsRead<'_> {
@@ -73,14 +73,13 @@ impl RowsRead<'_> {
 
     async fn finding(&self, link: &mut Link, txn: &mut Transaction) -> Finding {
         // `reads_as` is the session's own global transaction, whose undecided changes its reads may see.
-        let locks = RowLocks::held_if(self.holds_rows);
         Finding::of_read(
             &link.resource.undecided,
             self.rows,
             self.constants(),
             txn.binding.reads_as(),
             Window::since(self.since),
-            locks,
+            self.locks,
         )
         .await
     }

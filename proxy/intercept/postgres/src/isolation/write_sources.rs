@@ -25,6 +25,7 @@ use atone_proxy_config::Isolation;
 use atone_proxy_coordinator_client::view::Moment;
 use atone_proxy_io::wire::postgres::text_at;
 use atone_proxy_isolation::table_uses::{Namesakes, TableUses, any_table};
+use atone_proxy_isolation::writer_wait::RowLocks;
 use atone_sql::postgres::Class;
 use atone_sql::stored_code::{RowUse, Searches};
 
@@ -105,7 +106,7 @@ pub(crate) async fn await_sources(
         rows: &rows,
         execution: Some(execution),
         since: link.resource.undecided.mark(),
-        holds_rows: false,
+        locks: RowLocks::None,
     };
 
     // A check that reports an earlier undo has not waited for anybody, so it is repeated once with a new mark.
@@ -183,7 +184,8 @@ impl Sources {
                 Box::pin(source_rows(link, txn, execution, self.since)).await?
             }
         };
-        let check = RowsRead { rows: &rows, execution: Some(execution), since: self.since, holds_rows: true };
+        let check =
+            RowsRead { rows: &rows, execution: Some(execution), since: self.since, locks: RowLocks::Held };
         match check.await_writers(link, txn).await? {
             Some(_) => Err(ClientError::undone(ISOLATION, false).into()),
             None => Ok(()),
