@@ -29,6 +29,13 @@ pub(super) struct Findings {
     pub rollbacks: usize,
 }
 
+impl Findings {
+    /// Whether the run has completed an audit, an edit, a commit and a rollback.
+    pub(super) fn has_each_outcome(&self) -> bool {
+        [self.audits, self.entries.len(), self.commits, self.rollbacks].iter().all(|count| *count > 0)
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Shared {
     pub is_over: AtomicBool,

@@ -28,6 +28,8 @@ const KEYS: &str = "read_wait_ms = 20";
 const CALM: Duration = Duration::from_secs(2);
 /// Longer than reads wait for a new leader.
 const OUTAGE: Duration = Duration::from_secs(7);
+/// A round lasts a fixed time, in which a slow machine may complete no edit. The workload then goes on for further rounds.
+const MAX_EXTRA_ROUNDS: usize = 4;
 
 async fn create_tables(database: &Database) -> Session {
     let (kind, port) = (database.kind(), database.port());
@@ -81,10 +83,12 @@ async fn run(kind: Kind, profile: Profile, rounds: usize) -> Findings {
             _ => tokio::spawn(client.edit()),
         }
     }));
-    for round in 0..rounds {
-        if shared.findings().wrong.is_empty() {
-            cause_faults(&mut coordinator, &mut proxies, round).await;
+    for round in 0..rounds + MAX_EXTRA_ROUNDS {
+        let has_enough = round >= rounds && shared.findings().has_each_outcome();
+        if has_enough || !shared.findings().wrong.is_empty() {
+            break;
         }
+        cause_faults(&mut coordinator, &mut proxies, round).await;
     }
     shared.is_over.store(true, Ordering::Relaxed);
     join_all(clients).await.into_iter().for_each(|ended| ended.expect("no client panics"));
@@ -103,16 +107,13 @@ async fn run(kind: Kind, profile: Profile, rounds: usize) -> Findings {
 }
 
 async fn is_clean(kind: Kind) {
-    let Findings { wrong, entries, audits, commits, rollbacks } =
-        run(kind, Profile::Debug, tier::pick(1, 12)).await;
+    let findings = run(kind, Profile::Debug, tier::pick(1, 12)).await;
+    let Findings { wrong, entries, audits, commits, rollbacks } = &findings;
     let counts =
         format!("{audits} audits, {} entries, {commits} commits, {rollbacks} rollbacks", entries.len());
     println!("{kind:?}: {counts}");
     assert!(wrong.is_empty(), "{kind:?}:\n{}", wrong.join("\n"));
-    assert!(
-        audits.min(entries.len()).min(commits).min(rollbacks) > 0,
-        "too few for a meaningful check: {counts}"
-    );
+    assert!(findings.has_each_outcome(), "too few for a meaningful check: {counts}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
