@@ -1,4 +1,7 @@
 //! `[[database.counter]]`: a column that global transactions add to without waiting for each other.
+//!
+//! A write usually takes its row's global lock exclusively. Updates such as `SET stock = stock - 1` on a counter share the lock.
+//! An undo of such an update adds the amount back, and does not restore the before image, so the other updates survive it.
 
 use crate::names::{is_name, may_be_same_table};
 use serde::Deserialize;
@@ -12,7 +15,7 @@ pub struct Counter {
     pub table: String,
     pub column: String,
     pub shared: Direction,
-    /// Columns that the same UPDATE may set.
+    /// Columns that the same UPDATE may set, such as `updated_at`. No undo restores them.
     #[serde(default)]
     pub ignore_columns: Vec<String>,
     /// The number or time that the application's optimistic locks compare. It is ignored too, and an undo advances it.
@@ -29,7 +32,7 @@ pub enum Direction {
 }
 
 impl Direction {
-    /// Whether it covers an update whose new value compares so with the old.
+    /// Whether an update may share the lock. `change` compares the new value with the old, so `Less` is a decrease.
     pub fn covers(self, change: Ordering) -> bool {
         !matches!((self, change), (Self::Decrease, Ordering::Greater) | (Self::Increase, Ordering::Less))
     }

@@ -1,4 +1,10 @@
 //! A `[[database]]` section, and the server and service account that it names.
+//!
+//! `Database` is the section as it is written. The rest of the proxy uses three views of it: `Account` says how the proxy
+//! connects to the server, `Access` says which clients may connect, and `WriteRules` says how their statements are checked.
+//!
+//! The *service account* is the proxy's own database account. In an *AT* branch, the local transaction commits at once with an
+//! undo record. In an *XA* branch, the database keeps it prepared until the decision.
 
 use super::{
     Counter, Networks, ServerTls, SslMode, WriteRules, address,
@@ -52,10 +58,11 @@ pub struct Database {
     pub read_only: bool,
     /// Whether writes outside global transactions are checked. The default is `guard`.
     pub local_writes: Option<LocalWrites>,
-    /// What becomes of a write whose trace names a committed transaction.
+    /// What becomes of a write whose trace context names a global transaction that has already committed, as in background work.
     #[serde(default)]
     late_writes: LateWrites,
-    /// What becomes of global transactions while a loss of commits is not acknowledged.
+    /// Whether sessions may join global transactions after a failover or restore has lost committed branches, until an operator
+    /// acknowledges the loss.
     #[serde(default)]
     after_lost_commits: AfterLostCommits,
     /// Accounts and tables whose writes outside global transactions are refused.
@@ -73,7 +80,8 @@ pub struct Database {
     isolation: super::Isolation,
     /// How long after its first branch a transaction delays reads at `read_committed`, before they use its before images.
     read_wait_ms: Option<u32>,
-    /// Whether a global transaction that has not chosen for itself is strict. It is by default.
+    /// Whether a global transaction that has not chosen for itself is strict. It is by default. A strict transaction cannot
+    /// commit after Atone has failed one of its writes.
     strict: Option<bool>,
     #[serde(default, rename = "counter")]
     counters: Vec<Counter>,
@@ -93,7 +101,8 @@ pub struct Database {
     /// PostgreSQL: roles whose tables' code may run with the rights of the service account.
     #[serde(default)]
     pub trusted_owners: Vec<String>,
-    /// PostgreSQL: this key is only checked. Statements on the tables of other owners always run as those.
+    /// PostgreSQL: this key accepts only `true`, and has no effect. The service account's statements on another role's table
+    /// always run as that role, unless it is in `trusted_owners`.
     always_run_as_owner: Option<AlwaysRunAsOwner>,
     /// PostgreSQL: create the schema `atone` although a publication FOR ALL TABLES would publish it.
     #[serde(default)]
@@ -311,6 +320,7 @@ pub(crate) fn is_local(host: &str) -> bool {
 }
 
 impl Database {
+    /// Rejects keys that do not apply to the dialect, values out of range, and keys that contradict each other.
     pub(crate) fn check(&self) -> Result<(), String> {
         let wrong = |what: &str| Err(format!("database '{}': {what}", self.name));
         if !self.trusted_owners.is_empty() && self.account()?.dialect != Dialect::Postgres {
@@ -362,7 +372,8 @@ impl Database {
         self.write_rules().check().or_else(|what| wrong(&what))
     }
 
-    /// Whether `new` differs from this section only in its URL, password and connection limits.
+    /// Whether `new` differs from this section only in its URL, password and connection limits. A reload can keep the open
+    /// sessions only if that is so.
     pub fn has_the_rules_of(&self, new: &Self) -> bool {
         *new == Self {
             url: new.url.clone(),
@@ -406,7 +417,8 @@ impl Database {
         self.local_writes != Some(LocalWrites::Pass)
     }
 
-    /// The tenant, checked against the proxy's certificate.
+    /// The tenant: the one in the proxy's certificate, or else the key `tenant`. It is empty if neither names one. Fails if they
+    /// name different ones.
     pub fn tenant(&self, certificate: Option<&Certificate>) -> Result<String, String> {
         let peer = certificate.map_or(Peer::Anonymous, Certificate::peer);
         let named = self.tenant.as_deref().unwrap_or_default();
@@ -471,7 +483,7 @@ impl Database {
         match (in_url, &self.password_file, &self.password_env) {
             (password, None, None) => Ok(password.unwrap_or_default().to_owned()),
             (None, Some(file), None) => read_password(file),
-            // The name is not quoted, because people put the password there.
+            // The error does not show the variable's name, because people put the password itself there by mistake.
             (None, None, Some(name)) => environment(name.trim_matches(['$', '{', '}']))
                 .ok_or_else(|| "password_env: the environment variable that it names is not set".into()),
             _ => {

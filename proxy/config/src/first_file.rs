@@ -107,7 +107,7 @@ impl FirstFile {
             section.insert("url".into(), url.text().into());
         }
 
-        // Limit the service account.
+        // Limit the service account to the given schemas, or else to those that the URL names.
         let schemas = match parsed.dialect {
             _ if !schemas.is_empty() => schemas.to_vec(),
             Dialect::MySql => Vec::from_iter(parsed.get(Key::Database).map(str::to_owned)),

@@ -36,8 +36,7 @@ pub struct Flags {
 }
 
 impl Flags {
-    /// The `[[database]]` sections.
-    /// `adapt` may change each URL.
+    /// Builds a `[[database]]` section for each `--database`. `adapt` may change each URL before it is parsed.
     pub(crate) fn sections(&self, mut adapt: impl FnMut(&str) -> String) -> Result<Vec<Table>, String> {
         if !self.listen.is_empty() && self.listen.len() != self.database.len() {
             return Err("give --listen once for each --database, or not at all".into());

@@ -133,6 +133,7 @@ pub struct Success {
 }
 
 impl Success {
+    /// What is wrong with this condition, if anything.
     fn problem(&self) -> Option<&'static str> {
         if !self.pointer.starts_with('/') {
             return Some("pointer must start with /, as in \"/code\"");
@@ -208,7 +209,9 @@ impl Route {
         if self.method.as_ref().is_some_and(|own| !own.as_str().eq_ignore_ascii_case(method.as_str())) {
             return false;
         }
-        // Frameworks differ in whether %2F separates segments, and in whether they resolve `..`.
+
+        // Frameworks differ in whether %2F separates segments, and in whether they resolve `..`. So the path is read in two ways.
+        // `literal` splits it before decoding and keeps `..`. `resolved` decodes it first and applies `.` and `..`.
         let decoded = decode(path);
         let literal: Vec<String> = path.split('/').map(decode).filter_map(|part| segment(&part)).collect();
         let mut resolved = Vec::new();

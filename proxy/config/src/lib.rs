@@ -233,7 +233,7 @@ impl Config {
         files.map(Certificate::of_proxy).transpose().map_err(|error| format!("[coordinator_tls] {error}"))
     }
 
-    /// The keys that differ in `new` and take effect only after a restart.
+    /// The keys that differ in `new` and take effect only after a restart. A reload warns about them.
     pub fn fixed(&self, new: &Self) -> Vec<&'static str> {
         // These are paths, addresses and numbers, so their debug output is complete and holds no secret.
         let differ = |old: &dyn Debug, new: &dyn Debug| format!("{old:?}") != format!("{new:?}");
@@ -336,7 +336,9 @@ impl Config {
             if listen.port() != 0 && !addresses.insert(listen) {
                 return Err(format!("gateway {listen}: listen is taken by a database or another gateway"));
             }
-            // Only here is it known that no other proxy serves the tenant.
+
+            // With an embedded coordinator there is no other proxy, so a database of this file must belong to the gateway's
+            // tenant.
             if self.coordinators.is_empty() && self.databases.iter().all(|one| one.tenant != gateway.tenant) {
                 return Err(format!("gateway {listen}: tenant: must be that of a [[database]]"));
             }

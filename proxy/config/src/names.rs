@@ -5,7 +5,7 @@ pub(crate) fn is_name(name: &str) -> bool {
     !name.is_empty() && name.trim() == name && !name.contains(['*', '%', '`', '"'])
 }
 
-/// Whether a listed table means `schema.table`.
+/// Whether `listed`, which is `table` or `schema.table` in the file, means `table`, which may include its schema.
 pub(crate) fn names_table(listed: &str, table: &str) -> bool {
     listed == table || table.split_once('.').is_some_and(|(_, name)| name == listed)
 }

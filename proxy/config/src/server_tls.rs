@@ -101,8 +101,11 @@ fn mode(url: &Url) -> Result<SslMode, String> {
         // The switch is no boolean, so it must name a mode, as in `tls=skip-verify`.
         (Err(_), ..) => Some(named(url.get(Key::Encrypt).unwrap_or_default())?),
         (Ok(Some(false)), ..) => Some(SslMode::Disable),
+        // A check of the host name implies TLS and a check of the CA.
         (_, _, Some(true)) => Some(SslMode::VerifyFull),
+        // TLS is on, and the check of the CA is off.
         (Ok(Some(true)), Some(false), _) => Some(SslMode::Require),
+        // Only the check of the host name is off, or only the check of the CA is asked for.
         (Ok(Some(true)), _, Some(false)) | (Ok(None), Some(true), _) => Some(SslMode::VerifyCa),
         (Ok(Some(true)), ..) => Some(SslMode::VerifyFull),
         (Ok(None), ..) => None,
@@ -167,6 +170,8 @@ fn file_roots(file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
 }
 
 impl Identity {
+    /// Reads a certificate chain and its private key from two PEM files, which may be the same, and checks
+    /// that they belong together.
     fn read(certificate: &str, key: &str, dialect: Dialect) -> Result<Self, String> {
         let in_certificate =
             |what: &dyn std::fmt::Display| format!("client certificate {certificate}: {what}");

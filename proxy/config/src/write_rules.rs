@@ -1,4 +1,9 @@
 //! Which writes need a global transaction, and which tables stay outside all of them.
+//!
+//! `WriteRules` has the keys of one `[[database]]` that decide how statements are checked, with their defaults applied. A *local
+//! write* is a write outside any global transaction. An *excluded* table is never locked or undone. A *sequence table* is one
+//! from which a library such as Hibernate takes blocks of ids. It is excluded by default, because an undo would hand out those
+//! ids twice.
 
 use super::counter::{self, Counter};
 use crate::names::is_name;
@@ -9,15 +14,16 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The rules of one database.
 #[derive(Debug, Clone, Default)]
 pub struct WriteRules {
-    /// `local_writes = "refuse"`.
+    /// `local_writes = "refuse"`: every local write fails.
     pub(crate) refuse_all: bool,
-    /// `local_writes = "pass"`.
+    /// `local_writes = "pass"`: local writes are not checked for global locks.
     pub(crate) passes_all: bool,
-    /// `late_writes = "refuse"`.
+    /// `late_writes = "refuse"`: a write fails if its trace context names a global transaction that has already committed.
     pub refuses_late_writes: bool,
-    /// `after_lost_commits = "refuse"`.
+    /// `after_lost_commits = "refuse"`: no session joins a global transaction until an operator has acknowledged a loss of
+    /// commits.
     pub refuses_after_loss: bool,
-    /// `require_xid`.
+    /// `require_xid`: the accounts and tables whose local writes fail.
     pub(crate) required: Vec<Required>,
     /// `exclude_tables`.
     pub(crate) excluded: Vec<String>,
@@ -25,11 +31,11 @@ pub struct WriteRules {
     pub excludes_sequence_tables: bool,
     /// Whether the database is PostgreSQL, where `exclude_sequence_tables` goes by a table's name.
     pub(crate) is_postgres: bool,
-    /// `check_own_writes`.
+    /// `check_own_writes`: a statement fails if it may miss a prepared XA branch of its own global transaction.
     pub checks_own_writes: bool,
     /// The default isolation of plain reads.
     pub isolation: super::Isolation,
-    /// `read_wait_ms`.
+    /// `read_wait_ms`: how long after its first branch an undecided transaction delays reads, before they use its before images.
     pub read_wait: std::time::Duration,
     /// `strict`: whether a global transaction that has not chosen for itself is strict.
     pub is_strict_by_default: bool,
@@ -147,7 +153,7 @@ impl WriteRules {
         self.required.iter().filter_map(Required::account)
     }
 
-    /// The listed tables that concern this account.
+    /// The tables, as `require_xid` lists them, that this account may write only with an xid.
     pub fn tables_required_of<'a>(&'a self, account: &'a str) -> impl Iterator<Item = &'a str> {
         let own =
             self.required.iter().filter(move |one| one.account().is_none_or(|listed| listed == account));
@@ -159,7 +165,7 @@ impl WriteRules {
         self.required_tables().any(|listed| Self::names(listed, table))
     }
 
-    /// The tables as the configuration lists them.
+    /// The tables of `exclude_tables`, as it lists them.
     pub fn excluded(&self) -> &[String] {
         &self.excluded
     }
@@ -174,8 +180,9 @@ impl WriteRules {
             || self.excludes_as_sequence_table(table)
     }
 
-    /// PostgreSQL: whether `exclude_sequence_tables` covers `schema.table`. Hibernate has real sequences there, so another table of
-    /// the same form may well hold numbers that must have no gaps.
+    /// PostgreSQL: whether `exclude_sequence_tables` covers `schema.table`. Only the name `hibernate_sequences` counts here.
+    /// Hibernate otherwise uses real sequences on PostgreSQL, so another table with the same columns may hold numbers that must
+    /// have no gaps.
     pub fn excludes_as_sequence_table(&self, table: &str) -> bool {
         self.is_postgres && self.excludes_sequence_tables && Self::names("hibernate_sequences", table)
     }
