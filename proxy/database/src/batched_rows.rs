@@ -11,7 +11,8 @@ pub struct KeyedRows<'a> {
     pub entry: &'a Entry,
     pub table: &'a Table,
     pub keys: Vec<Vec<Datum>>,
-    /// The rows are locked so that others may go on adding children to them. See [`Tx::rows`](crate::Tx::rows).
+    /// The undo only updates these rows, and changes no value that a foreign key references. So they are locked in a mode that
+    /// lets others go on adding children to them. See [`Tx::rows`](crate::Tx::rows).
     pub keeps_keys: bool,
 }
 
@@ -39,7 +40,8 @@ pub enum Locked {
 
 /// The rows before and after the steps of an undo have been taken.
 pub struct Taken {
-    /// The rows as they were locked just before the steps. `None` also if they were not read then.
+    /// The rows as they were locked just before the steps. `None` if a table no longer matches its entry, or if they were not
+    /// read at that moment.
     pub before: Found,
     pub after: Found,
 }

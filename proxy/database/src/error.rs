@@ -61,6 +61,8 @@ pub enum BackendError {
         "a write to table {0}, whose unique indexes the service account cannot compute ({1}; it \
              needs EXECUTE on their functions, and those need their own search_path),"
     )]
+    /// The service account cannot compute the unique index values of some rows, so it could not restore them either. Holds the
+    /// table and the reason.
     Uncomputed(String, String),
     /// PostgreSQL: the code of a table's owner cannot be run safely, or has misbehaved. Holds the table and the reason.
     #[error("the proxy cannot access the table {0}: {1}")]
@@ -187,7 +189,7 @@ impl BackendError {
         self.is_server_error() && self.refusal().is_some()
     }
 
-    /// Attributes a missing privilege to a table's owner.
+    /// PostgreSQL: turns a missing privilege into an error that names the table's owner, as whom the statement has run.
     pub(crate) fn denied_to(self, owner: &str) -> Self {
         match &self {
             Self::Database { source: source @ Cause::Postgres(error), .. }

@@ -58,8 +58,8 @@ impl Hold {
         taken.map_or(Ok(false), |taken| taken.map(|shared| self.shared.extend(shared)).map(|()| true))
     }
 
-    /// Adds rows with shared locks, which the holds of other sessions can have too. Returns whether it certainly has them
-    /// all. A failure releases all rows.
+    /// Adds rows with shared locks, which the holds of other sessions can have too. Returns whether it has certainly locked all
+    /// of the rows, which is never known on MySQL. A failure releases all rows.
     #[dyn_future]
     pub async fn share(&mut self, entry: &Entry, keys: &[Vec<Datum>]) -> bool {
         let Some(tx) = &mut self.tx else { return false };

@@ -77,7 +77,7 @@ pub(crate) struct Syntax {
     pub by_index: &'static str,
     /// The outbox, to be searched by the index with this name.
     pub outbox_by: fn(&str) -> String,
-    /// What precedes that in a DELETE.
+    /// What stands before the result of `outbox_by` in a DELETE.
     pub delete_from: &'static str,
     /// Repeats a query with `{key}` and `{limit}` for each key and limit.
     pub for_each_key: fn(&str, &[(String, usize)]) -> String,

@@ -39,7 +39,8 @@ impl PoolLimits {
             limits.finishers = (limits.holds / 2).max(1);
             limits.holds = (limits.holds - limits.finishers).max(1);
         }
-        // One connection keeps the user-level locks for which clients' sessions wait (`service::wait_locks`). It comes out of that share too.
+        // One connection keeps the user-level locks for which clients' sessions wait (`service::wait_locks`). It also comes out
+        // of the holds' share.
         limits.holds = (limits.holds - 1).max(1);
         limits
     }

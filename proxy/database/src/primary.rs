@@ -43,6 +43,7 @@ impl<P: Clone> Primary<P> {
         self.coordinator.get().is_some_and(|(coordinator, _)| coordinator.connected())
     }
 
+    /// Has the result of each further probe of this address reported to the coordinator.
     pub(crate) fn announce_to(&self, coordinator: Client, address: String) {
         // Set once, at startup.
         let _ = self.coordinator.set((coordinator, address));
@@ -86,7 +87,8 @@ pub(crate) trait Server: Sync {
         before: &PrimaryInfo,
     ) -> impl Future<Output = Result<PrimaryInfo, BackendError>> + Send;
 
-    /// Whether a pooled connection finds this server writable. It stands in for a probe at `max_connections`.
+    /// Whether a pooled connection finds this server writable. It stands in for a probe when the server is at `max_connections`,
+    /// and so refuses the probe's new connection.
     fn is_still_primary(&self, known: &PrimaryInfo) -> impl Future<Output = bool> + Send;
 
     /// Creates empty pools for this server.

@@ -84,7 +84,8 @@ impl ColumnLimits {
         Self { is_nullable, range, full_type: full_type.to_owned(), charset: charset.map(str::to_owned) }
     }
 
-    /// The value that the column stores for this literal outside strict mode, as SQL. A string's literal is in hexadecimal.
+    /// The value that the column stores for this literal outside strict mode, as SQL. The server cuts a string that is too long,
+    /// and clamps an integer to the column's range. A string's literal must be in hexadecimal.
     pub fn cut(&self, literal: String) -> String {
         // In `x'6162'`, the digits are between the quotes, two for each byte.
         let bytes = literal.split('\'').nth(1).map_or(0, |digits| digits.len() / 2);
@@ -147,7 +148,7 @@ impl ColumnLimits {
         }
     }
 
-    /// Whether it holds any text of this length that is made of the values of these columns.
+    /// Whether this column can hold any text of `length` characters that is made of the values of the columns `sources`.
     pub(crate) fn holds_text<'c>(&self, length: u64, mut sources: impl Iterator<Item = &'c Self>) -> bool {
         let Range::Length(own) = self.range else { return false };
         // TEXT and binary strings count bytes, of which a character has up to four.
@@ -156,7 +157,7 @@ impl ColumnLimits {
         is_long_enough && sources.all(|source| self.has_characters_of(source))
     }
 
-    /// Whether it has every character, or every byte, that the other column may have.
+    /// Whether this column's character set has every character, or every byte, that the other column may have.
     fn has_characters_of(&self, other: &Self) -> bool {
         let is_bytes = other.charset.is_none() && matches!(other.range, Range::Length(_));
         match (self.charset.as_deref(), other.charset.as_deref()) {
@@ -178,6 +179,7 @@ impl ColumnLimits {
         match (self.range, other.range) {
             _ if self.full_type == other.full_type && self.charset == other.charset => true,
             (Range::Integers(least, most), Range::Integers(low, high)) => least <= low && high <= most,
+            // A DECIMAL needs as many digits before its point as the largest integer has.
             (Range::Decimal(digits), Range::Integers(_, high)) => {
                 is_signed && high.to_string().len() <= digits as usize
             }
@@ -198,6 +200,7 @@ impl ColumnLimits {
             (Range::Scalar, Range::Scalar) if self.full_type.starts_with("datetime") => {
                 ["date", "timestamp"].iter().any(|name| other.full_type.starts_with(name))
             }
+            // A DOUBLE accepts any integer, DECIMAL or FLOAT.
             (Range::Scalar, _) => {
                 self.full_type == "double"
                     && (other.is_exact_number() || other.full_type.starts_with("float"))
@@ -206,13 +209,14 @@ impl ColumnLimits {
         }
     }
 
-    /// Whether it holds the negative of every difference between two values of the other column, if it holds that difference. A
+    /// Whether this column, if it has accepted a difference between two values of the other column, also accepts its negative. A
     /// trigger that logs `NEW.n - OLD.n` logs the negative in the undo.
     pub(crate) fn holds_differences_of(&self, other: &Self) -> bool {
         // The smallest integer of a type has no negative, so no difference may reach it. For example, the differences of a
         // TINYINT go down to -128 - 127 = -255, which a SMALLINT can negate.
         let is_symmetric = match (self.range, other.range) {
             (Range::Integers(least, _), Range::Integers(low, high)) => least < low - high,
+            // A DECIMAL's range is symmetric, but the subtraction of two BIGINTs may itself overflow.
             (Range::Decimal(_), Range::Integers(low, _)) => low > i64::MIN.into(),
             (Range::Decimal(_), Range::Decimal(_)) => true,
             _ => false,

@@ -43,6 +43,7 @@ impl DeclaredCounters {
         Self { counters: rules.counters.into(), version_columns: rules.version_columns.into() }
     }
 
+    /// Whether no counter is declared. Version columns do not count.
     pub fn is_empty(&self) -> bool {
         self.counters.is_empty()
     }
@@ -73,13 +74,16 @@ impl DeclaredCounters {
             Vec::from_iter(declared.filter_map(|version| version_column(entry, &version.column).ok()));
         ignored.extend(row_versions.iter().cloned());
         versions.extend(row_versions.iter().cloned());
-        // The undo of a later branch fires a MySQL table's triggers, which advance these.
+        // On MySQL, triggers may advance a column with every UPDATE, as with `SET NEW.changed = NOW()`. The undo of a later
+        // branch fires them too, so such a column cannot be compared with an image.
         if let Ok(table) = &entry.table {
             ignored.extend(
                 entry.columns_advanced_by_triggers().into_iter().map(|at| table.columns[at].name.clone()),
             );
         }
         DeclaredColumns {
+            // `shared` has every column that another transaction may have changed since the branch. `row_versions` are advanced
+            // by the undo of any update, and the other `versions` only by that of a counter update.
             shared: counters.into_iter().map(|(name, _)| name).chain(ignored.iter().cloned()).collect(),
             ignored,
             versions,
@@ -87,7 +91,8 @@ impl DeclaredCounters {
         }
     }
 
-    /// Whether an UPDATE with this SET list takes counter locks. So does one that sets only ignored columns, as an ORM's touch does.
+    /// Whether an UPDATE with this SET list may share its rows' global locks. Each assignment must add to a counter in its
+    /// declared direction, or set an ignored column. An UPDATE that sets only ignored columns counts too, as an ORM's touch does.
     pub fn is_counter_update(
         &self,
         entry: &Entry,
@@ -110,7 +115,7 @@ impl DeclaredCounters {
 }
 
 impl CounterColumns {
-    /// An error says why the column cannot be a counter.
+    /// Checks one declaration against the table, and returns its columns. An error says why the column cannot be a counter.
     pub fn resolve(counter: &Counter, entry: &Entry) -> Result<Self, String> {
         let table = entry.table.as_ref().map_err(Clone::clone)?;
         if entry.has_triggers() {
@@ -136,7 +141,8 @@ impl CounterColumns {
         ignored.extend(versions.iter().cloned());
 
         // Neither the counter nor an ignored column may be part of a key. On PostgreSQL it is not known which columns an index
-        // expression or condition reads, so any such unique index rules the table out.
+        // expression or condition reads, so any such unique index rules the table out. `table.derived` has the keys on
+        // expressions and generated columns, and a part of one that is no stored column is such an expression.
         if !entry.knows_index_inputs()
             && table.derived.iter().flat_map(|index| index.names()).any(|part| table.column(part).is_none())
         {
@@ -187,7 +193,8 @@ pub fn automatic_columns(entry: &Entry) -> BTreeSet<usize> {
     columns.filter(|(_, column)| is_automatic(column)).map(|(at, _)| at).collect()
 }
 
-/// The indexes of the integer and decimal columns that are in no key. A difference of ids would mean nothing.
+/// The indexes of the columns that hold quantities: integers and decimals that are in no key. Keys are left out because a
+/// difference of ids would mean nothing.
 pub fn quantity_columns(entry: &Entry) -> BTreeSet<usize> {
     let Ok(table) = &entry.table else { return BTreeSet::new() };
     let is_quantity = |name: &str| has_type(entry, table, name, &COUNTER_TYPES) && !table.is_in_a_key(name);

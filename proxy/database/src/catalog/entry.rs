@@ -7,7 +7,8 @@
 //! Anything else is *unlisted*. A write to such a table is refused, or its commit must first *prove* that the server would accept
 //! the undo.
 //!
-//! The *enlisted name* of a table is the name under which the coordinator records that global transactions use it.
+//! The *enlisted name* of a table is the name under which the coordinator records that global transactions use it. It is in lower
+//! case and has no schema.
 //!
 //! To *capture* a table is to read the before and after images of its written rows. *Stored* columns are those that are not
 //! generated. On PostgreSQL an undo normally *suppresses* triggers, so that they do not fire. On MySQL it cannot.
@@ -56,7 +57,8 @@ pub struct Entry {
     pub related_by_check: Vec<String>,
     /// The schema version at which this entry was last known to be accurate.
     pub confirmed: Confirmed,
-    /// What undo records store of `table`. The first one that needs it fills this in, and all share it.
+    /// The part of `table` that undo records store: its name, its columns and its key. The first record that needs it fills this
+    /// in, and all share it.
     pub shape: OnceLock<Arc<Shape>>,
     pub specific: DialectEntry,
 }
@@ -70,7 +72,8 @@ pub enum DialectEntry {
 }
 
 impl Entry {
-    /// Marks the table as one that cannot be captured if its schema is not among these. The service account could not undo a write.
+    /// Marks the table as one that cannot be captured if the key `schemas` does not list its schema. The service account could
+    /// not undo a write there.
     pub(crate) fn limit_to(&mut self, schemas: &atone_proxy_config::WritableSchemas) {
         if let Ok(table) = &self.table
             && let Some(why) = schemas.refusal(&table.schema)
@@ -209,14 +212,15 @@ impl Unlisted {
 }
 
 impl PostgresEntry {
-    /// Whether the service account's statements on the table run as its owner, although its expressions call no function that may
-    /// run SQL.
+    /// Whether the service account's statements on the table run as its owner, and its expressions call no function that may run
+    /// SQL. `Dependence::Code` is the level of such functions.
     pub(crate) fn is_read_as_owner(&self) -> bool {
         self.runs_as_owner.is_some() && self.dependence < Dependence::Code
     }
 
-    /// Whether the service account can read the table as itself, and with its usual settings. Otherwise it needs a `Runner`,
-    /// which chooses the role and the settings for the statements.
+    /// Whether the service account can read the table as itself, and with its usual settings. That needs a trusted owner, and
+    /// expressions that depend only on the row. Otherwise it needs a `Runner`, which chooses the role and the settings for the
+    /// statements.
     pub(crate) fn needs_no_runner(&self) -> bool {
         self.trusted && self.dependence == Dependence::Row
     }
@@ -291,7 +295,7 @@ impl Entry {
         std::iter::once(&self.name).chain(&self.parents).chain(children).map(|name| enlisted_name(name))
     }
 
-    /// The entry with only these columns. See [`Table::project`].
+    /// The entry with only the stored columns that have these indexes. See [`Table::project`].
     pub fn project(&self, used: &[usize]) -> Self {
         Self {
             name: self.name.clone(),
@@ -358,7 +362,8 @@ impl Entry {
         (is_hibernates || self.is_known_id_table()) && self.triggers.is_empty()
     }
 
-    /// Whether it is never locked or undone. Unlike `is_excluded`, this includes the proxy's outbox and barrier tables.
+    /// Whether it is never locked or undone, because the configuration excludes it or because it is a table of ids without
+    /// cascades. Unlike `is_excluded`, this includes the proxy's outbox and barrier tables.
     pub fn is_unprotected(&self, rules: &atone_proxy_config::WriteRules) -> bool {
         rules.excludes(&self.name)
             || rules.excludes_sequence_tables && self.is_sequence_table() && self.cascades.is_empty()
@@ -369,13 +374,13 @@ impl Entry {
         self.is_unprotected(rules) && !self.name.starts_with("atone.")
     }
 
-    /// The tables that reference it, as lock keys name them.
+    /// The tables that reference it, as lock keys name them. They are known only if `suppressible_foreign_keys` is set.
     pub fn children(&self) -> impl Iterator<Item = String> {
         let children = self.suppressible_foreign_keys.iter().flat_map(|keys| &keys.children);
         children.map(|Reference { child: (schema, name), .. }| format!("{schema}.{name}"))
     }
 
-    /// Whether the definition and the side effects of a write are the same.
+    /// Whether the two entries have the same description, triggers and foreign keys, so that a write has the same effects.
     pub fn acts_like(&self, other: &Self) -> bool {
         (&self.table, &self.triggers, self.has_suppressed_triggers())
             == (&other.table, &other.triggers, other.has_suppressed_triggers())
@@ -419,12 +424,12 @@ impl Reference {
     }
 }
 
-/// Tables to check as a whole, as lock keys name them.
+/// Tables whose global locks are checked as a whole, and not row by row. They are named as lock keys name them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tables {
     /// Tables that are written.
     pub written: BTreeSet<String>,
-    /// Tables whose rows may have gained references.
+    /// The parents of written tables, whose rows may have gained references through foreign keys.
     pub referred: BTreeSet<String>,
 }
 
@@ -434,7 +439,7 @@ impl Tables {
         Self { written, referred: BTreeSet::new() }
     }
 
-    /// Treats every row of this table as written.
+    /// Treats every row of this table as written, and every row of its parents as newly referenced.
     pub fn whole(&mut self, entry: &Entry) {
         self.written.insert(entry.name.clone());
         self.referred.extend(entry.parents.iter().cloned());

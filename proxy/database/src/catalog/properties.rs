@@ -66,7 +66,8 @@ impl Entry {
         }
     }
 
-    /// The expressions that are known to depend on the time zone. PostgreSQL's are not told apart.
+    /// MySQL: the expressions whose results may depend on the session, mostly on its time zone. A PostgreSQL entry does not list
+    /// its expressions one by one, so the result is empty there.
     pub fn zoned_expressions(&self) -> &[ZonedExpression] {
         match &self.specific {
             DialectEntry::MySql(mysql) => &mysql.zoned,
@@ -106,6 +107,9 @@ impl Entry {
                 reasons.extend(mysql.zoned.iter().map(|one| format!("the expression of {}", one.name)));
                 let json = mysql.limits.iter().filter(|(_, limits)| limits.is_json());
                 reasons.extend(json.map(|(name, _)| format!("the JSON column {name}")));
+
+                // The server must confirm that a trigger such as `SET NEW.total = NEW.price * NEW.qty` leaves the old rows as
+                // they are.
                 let computing = mysql.triggers.iter().filter(|trigger| self.needs_confirmation(trigger));
                 reasons.extend(
                     computing.map(|trigger| format!("the trigger {}, which computes a column", trigger.name)),
@@ -126,6 +130,8 @@ impl Entry {
                         .map(|name| format!("the column {name}, of a type that is not listed")),
                 );
                 reasons.extend(unlisted.statements.iter().chain(&unlisted.storage).cloned());
+
+                // An UPDATE cannot assign an identity column, so the undo could not take back a trigger's change of it.
                 let is_in_key = |name: &str| self.table.as_ref().is_ok_and(|table| table.is_in_a_key(name));
                 let counters =
                     postgres.identities.iter().filter(|name| self.has_triggers() && !is_in_key(name));
@@ -138,7 +144,7 @@ impl Entry {
     }
 
     /// MySQL: the first column that the undo must write, and in which it could not store this before image. `result` is the row
-    /// afterwards, if it has kept its key.
+    /// after an UPDATE that has kept its key. It is `None` if the undo writes the whole row.
     pub fn unstorable_column(&self, before: &Row, result: Option<&Row>) -> Option<&str> {
         let columns = self.table.as_ref().ok()?.columns.iter().enumerate();
 
@@ -245,7 +251,8 @@ impl Entry {
         }
     }
 
-    /// These columns, and those that decide which of its rows a session sees. `None` stands for all.
+    /// These columns, and those by which row-level security decides which rows a session sees. `None` if a policy may read any
+    /// column.
     pub fn with_policy_columns(&self, mut columns: Vec<String>) -> Option<Vec<String>> {
         if let DialectEntry::Postgres(postgres) = &self.specific
             && postgres.row_security.is_some()
@@ -272,7 +279,8 @@ impl Entry {
         }
     }
 
-    /// The canonical key of a row that has values in its key columns, if it can be computed without the server.
+    /// The key of a row in the canonical form that global locks use, if it can be computed without the server. On MySQL a string
+    /// cannot, because only the server knows its collation weight. The row must have values in its key columns.
     pub fn key_of(&self, table: &Table, row: &Row) -> Option<Canonical> {
         match &self.specific {
             DialectEntry::MySql(_) => key_without_weights(table, row),

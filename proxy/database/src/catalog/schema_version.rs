@@ -20,7 +20,7 @@ pub(crate) const MAX_AGE: Duration = Duration::from_secs(60);
 pub struct Version(u64);
 
 impl Version {
-    /// For a list of words whose order depends on the query plan.
+    /// A digest that ignores the order of the answer's words. It is for a list whose order depends on the query plan.
     pub(crate) fn of_words(answer: &str) -> Self {
         let words = answer.as_bytes().split(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric());
         // A sum does not depend on the order.
@@ -39,9 +39,9 @@ impl Version {
 #[derive(Debug, Default)]
 pub struct Confirmed {
     version: AtomicU64,
-    /// MySQL: the server's count of opened tables, which changes at least as often.
+    /// MySQL: the server's count of opened tables at that time. It changes whenever the version does, and also at other times.
     opened: AtomicU64,
-    /// PostgreSQL: the query for its table's version.
+    /// PostgreSQL: lets concurrent branches share one query for this table's version.
     pub(crate) query: SharedVersion,
 }
 
@@ -74,7 +74,7 @@ impl Confirmed {
 pub(crate) struct SharedVersion(Mutex<Option<(Instant, Version)>>);
 
 impl SharedVersion {
-    /// The result of a query that began after `since`. None if it failed.
+    /// The result of a query that began after `since`. It runs `read` only if the last query is older. `None` if that failed.
     pub(crate) async fn get(
         &self,
         since: Instant,

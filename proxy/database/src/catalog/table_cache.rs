@@ -41,7 +41,8 @@ impl<K: Eq + Hash, V: Clone> TableCache<K, V> {
         self.0.get(table).filter(|known| known.renewed.elapsed() < TTL).map(|known| known.value)
     }
 
-    /// The description, if it is young enough to be renewed, and the time since it last was.
+    /// The description, if its definition was read less than `MAX_AGE` ago, so that it may be renewed. The second value is the
+    /// time since it was last read or renewed.
     pub(crate) fn renewable(&self, table: &K) -> Option<(V, Duration)> {
         let known = self.0.get(table).filter(|known| known.loaded.elapsed() < MAX_AGE)?;
         Some((known.value, known.renewed.elapsed()))

@@ -81,7 +81,7 @@ impl Firing {
     pub fn of(verb: Verb, entry: &Entry) -> Self {
         let by_undo = match verb {
             Verb::Insert => vec![Verb::Delete],
-            // An UPDATE corrects what a trigger sets in a row that the undo inserts again.
+            // The undo inserts the row again. If an INSERT trigger may then set a column, an UPDATE gives that its old value.
             Verb::Delete if !entry.columns_set_in_undo(Verb::Insert).is_empty() => {
                 vec![Verb::Insert, Verb::Update]
             }
@@ -114,8 +114,9 @@ struct Fired<'a> {
 impl Fired<'_> {
     /// What the trigger does that cannot be protected, and the way out.
     fn obstacle(&self) -> Option<String> {
-        // Some rules hold for every trigger. One that skips the undo must then maintain no copy. One that the undo fires must not
-        // spoil it. Last, unless there is no undo, the undo must restore each copy.
+        // The rules of `obstacle_to_capture` hold for every trigger. If the write has an undo, two cases follow. A trigger that
+        // skips the undo must maintain no copy. Any other trigger must let the undo restore the row, if the undo fires it, and
+        // the undo must restore each of its copies.
         let is_local = self.firing.by_undo.is_empty();
         if let Some(obstacle) = self.obstacle_to_capture() {
             Some(obstacle)
@@ -149,7 +150,7 @@ impl Fired<'_> {
             .or_else(|| own_row::changed_key(self.trigger, self.table, self.firing))
     }
 
-    /// Why the undo must not leave the trigger out.
+    /// Why the trigger must not skip the undo: it maintains a copy, which would keep the undone values.
     fn obstacle_to_skipping(&self) -> Option<String> {
         let copy = other_tables::maintained_copies(self.entry, self.table, self.trigger).next()?;
         Some(format!(
@@ -160,6 +161,7 @@ impl Fired<'_> {
 
     /// Why the undo must not fire the trigger.
     fn obstacle_to_undo(&self) -> Option<String> {
+        // `effects` says what the body may do at all, and `form` has its statements one by one. The rules need both.
         let (Ok(effects), Some(_)) = (&self.trigger.effects, self.trigger.form()) else {
             return Some("has statements whose effect on an undo is not known".to_owned());
         };
@@ -246,17 +248,23 @@ impl Entry {
             if refuses(&plain) {
                 continue;
             }
+
+            // The trigger computes a column from `NEW`, and the undo could not restore a row whose old value differs from that.
             if self.needs_confirmation(trigger) && !context.rules.excludes(&self.name) {
                 found.push((
                     trigger,
                     "a write to a row whose old values it would change. atone check --sql lifts that limit",
                 ));
             }
+
+            // The trigger finds its row of a copy by only `OLD` or `NEW`, so after a change the undo would reach another row.
             if self.locating_columns().iter().any(|(name, _)| *name == trigger.name)
                 && !context.rules.excludes(&self.name)
             {
                 found.push((trigger, "a change of a column by which it finds its row of another table. Let it handle both OLD and NEW"));
             }
+
+            // The trigger fills in a missing key, or sets a unique column. The proxy then cannot take those values from the text.
             if self.has_key_filled_by(trigger) {
                 found.push((trigger, "an INSERT that does not give the key, an upsert and INSERT IGNORE"));
             } else if refuses(&upsert) {
@@ -274,12 +282,14 @@ impl Entry {
         for trigger in self.analyzed_triggers() {
             let fired = Fired { trigger, entry: self, table, firing, context };
             let maintains_copy = fired.obstacle_to_skipping().is_some();
+
+            // Skipping the undo helps a trigger that the undo must not fire, or that computes a column which the server must
+            // confirm. A trigger that maintains a copy must not skip it. If that one fires before its row is final, it can become
+            // an AFTER trigger, but only if it sets no columns, which an AFTER trigger cannot do.
             if fired.can_be_converted()
                 && (fired.obstacle_to_undo().is_some() || self.needs_confirmation(trigger))
             {
                 triggers.push((trigger, Conversion::SkipUndo));
-
-            // An AFTER trigger cannot set columns, so only a trigger that sets none can become one.
             } else if maintains_copy
                 && copies::fires_too_early(trigger, firing)
                 && trigger.set_columns().is_empty()

@@ -47,9 +47,9 @@ impl<T> TtlCache<T> {
         self.known().map(|(_, _, all)| all)
     }
 
-    /// Compares the cached value with `now`, which the caller has begun to read at `asked`. If they differ, the cached value
-    /// expires. If they are equal, it lasts for two more times to live. The caller renews it once in each, so the second leaves
-    /// the next read time to finish.
+    /// Compares the cached value with `now`, a newer one that the caller has begun to read at `asked`. If they differ, the cached
+    /// value expires. If they are equal, it lasts until twice the minimum time to live after `asked`. The caller renews it once
+    /// in each time to live, so the second one leaves the next read time to finish.
     pub(crate) fn renew(&self, asked: Instant, now: &T)
     where
         T: PartialEq,
@@ -113,6 +113,7 @@ impl<T> TtlCache<T> {
         Ok(all)
     }
 
+    /// The cached value, after the start of its load and its time to live.
     fn known(&self) -> Option<(Instant, Duration, Arc<T>)> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         known.as_ref().map(|known| (known.asked, known.fresh, known.all.clone()))

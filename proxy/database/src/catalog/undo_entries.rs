@@ -51,7 +51,8 @@ impl<K: Eq + Hash + Clone> Default for UndoEntries<K> {
 }
 
 impl<K: Eq + Hash + Clone> UndoEntries<K> {
-    /// The table's entry at this version, which the caller has read under the table's lock.
+    /// The table's entry at this version, which the caller has read under the table's lock. It runs `read` unless the cache has a
+    /// recent entry of that version. `None` if `read` finds no table.
     pub(crate) async fn get<E>(
         &self,
         (table, version): (K, Option<Version>),

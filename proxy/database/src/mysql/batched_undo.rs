@@ -2,6 +2,9 @@
 //!
 //! The first locks and reads the rows. The second runs the reverse statements, marks the undo record as undone, and reads the
 //! rows again, so that the caller can verify them before it commits.
+//!
+//! `KeyedRows` has the keys of the undo's rows in one table, and that table's *entry*, the catalog's cached description of it.
+//! `Found` has the rows that exist, table by table. It is `None` if the undo cannot be batched.
 
 use super::{reads::bytes, tx::Tx, version};
 use crate::{

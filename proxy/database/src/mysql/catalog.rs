@@ -200,7 +200,8 @@ pub(super) async fn read(
         Some(_) | None => String::new(),
     };
 
-    // Read the columns, the unique keys, the triggers and the foreign keys.
+    // Read the columns, the unique keys, the triggers and the foreign keys. `keys_across` has the foreign keys from and to the
+    // table.
     let described: Vec<(_, _, _, _, _, _, _, _, Option<String>)> = conn
         .query(with_values(
             "SELECT COLUMN_NAME, DATA_TYPE, CHARACTER_SET_NAME, EXTRA, IS_NULLABLE, COLUMN_DEFAULT, COLUMN_TYPE, \
@@ -247,6 +248,8 @@ pub(super) async fn read(
         }
         (other, _) => Err(format!("it is a {}, not a base table", other.to_lowercase())),
     };
+
+    // Add the foreign keys. A cascade from a generated column rules the table out, because images do not contain that column.
     if let Ok(described) = &mut table {
         link(described, &keys_across);
         described.derived.extend(derived::links(described, &keys_across, &columns));
@@ -255,7 +258,8 @@ pub(super) async fn read(
         }
     }
 
-    // Analyse its generated columns, index expressions and CHECKs.
+    // Analyse its generated columns, index expressions and CHECKs. `zoned` gets those whose results may depend on the session,
+    // mostly on its time zone.
     let mut related_by_check = Vec::new();
     let mut zoned = Vec::new();
     let table = table.and_then(|table| {
@@ -298,12 +302,14 @@ pub(super) async fn read(
             collations,
         }),
     };
+
+    // A trigger that copies a time to another table may depend on the time zone too. Finding those needs the finished entry.
     let zoned_triggers = entry.zoned_triggers();
     entry.as_mysql_mut().zoned.extend(zoned_triggers);
     Ok(Some(entry))
 }
 
-/// The foreign keys that cascade to other tables.
+/// The foreign keys of other tables to which a DELETE or UPDATE of this table cascades.
 fn cascades(keys: &ForeignKeys) -> Vec<Reference> {
     keys.children.iter().filter(|r| r.on_delete || r.on_update).cloned().collect()
 }
@@ -403,7 +409,7 @@ fn describe(
     let derived = unusable.into_iter().map(|index| derived::index(index, keys, rows)).collect();
 
     // Choose the key that identifies a row: the first whose columns are NOT NULL and comparable. The primary key is listed first.
-    // `zoned` allows TIMESTAMP columns.
+    // `names_rows` tests a key, and accepts TIMESTAMP columns in it only if `zoned` is set.
     let names_rows = |key: &Key, zoned: bool| {
         key.parts.iter().all(|p| {
             let kind = &columns[p.column].kind;
@@ -435,6 +441,7 @@ fn describe(
     })
 }
 
+/// Which of the functions that only some releases have are built into this server. Elsewhere their names mean stored functions.
 fn builtins_of(conn: &Conn, mariadb: bool) -> Builtins {
     match conn.server_version() {
         _ if mariadb => Builtins::MariaDb,

@@ -32,8 +32,9 @@ const SETUP: [&str; 3] = [
 /// The idle time before TCP keepalive probes start.
 const DEAD_AFTER: Duration = Duration::from_secs(10);
 
-/// For `verify-ca`, mysql_async ignores the errors whose text contains this word. rustls no longer prints it by itself,
-/// but it prints the expected name, and checks the name after the chain.
+/// The host name that is expected under `verify-ca`, where any name must pass. mysql_async then ignores the TLS errors whose text
+/// contains this word. rustls does not print the word by itself, but it prints the expected name. It checks the name after the
+/// chain, so an error about the name means that the chain is valid.
 const ANY_NAME: &str = "NotValidForName";
 
 /// Opens service connections to one address.
@@ -43,9 +44,10 @@ pub(super) struct Connector {
     account: Arc<Account>,
     plain: OptsBuilder,
     encrypted: OptsBuilder,
-    /// The driver has no `prefer`, so the result of trying is kept here.
+    /// Whether connections use TLS. The driver has no `sslmode=prefer`, so `connect` tries both ways and keeps the result here.
     uses_tls: Arc<AtomicBool>,
-    /// One login at a time may read its rules on a connection outside the pools.
+    /// When the pools are unavailable, a client's login reads its account's rules on an extra connection. This allows one at a
+    /// time.
     pub(super) unpooled_lookups: Arc<Semaphore>,
 }
 
@@ -74,7 +76,8 @@ impl Connector {
             return connected(|| Conn::new(self.options()), &self.name).await;
         }
         let prefer = || async {
-            // The server logs each abandoned handshake, so one without TLS is asked again only after a failure.
+            // The server logs each abandoned handshake. So one that had no TLS is asked for it again only if a plain connection
+            // fails.
             if !self.uses_tls.load(Relaxed)
                 && let Ok(conn) = Conn::new(self.with_password(&self.plain)).await
             {

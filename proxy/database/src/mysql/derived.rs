@@ -33,7 +33,8 @@ pub(super) fn index(name: &str, keys: &[KeyRow], rows: &[ColumnRow]) -> Derived 
         return of_parts(name.to_owned(), Locked::WithRow, parts, rows);
     }
 
-    // A query cannot compute this index. Hashes of the columns that it mentions show whether a row's values have changed.
+    // A query cannot compute this index. Hashes of the columns that it mentions show whether a row's values have changed. The
+    // suffix `ANY_VALUE` in its name marks a key whose values all share one lock.
     let texts = keys().filter_map(|key| key.3.clone().or(key.1.as_deref().map(identifier)));
     let hash = |row: &ColumnRow| DerivedPart {
         value: format!("IFNULL(SHA2(CAST({} AS BINARY), 256), '-')", identifier(&row.0)),

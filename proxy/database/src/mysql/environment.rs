@@ -99,7 +99,8 @@ async fn find_environment(
     writer_zone: &str,
     mariadb: bool,
 ) -> Result<Result<Environment, (String, String)>, Error> {
-    // DDL may be queued, and wait for the caller. So the queries must not wait long for that DDL.
+    // DDL may be waiting for the caller's transaction, and these queries would queue behind it. So they wait for at most a
+    // second.
     conn.query_drop(time_zone::setting(Some(writer_zone)) + ", lock_wait_timeout = 1").await?;
     for table in tables.iter().filter(|_| mariadb && writer_zone != "SYSTEM") {
         if !is_indexed_as_by_purge(conn, table).await? {
@@ -171,13 +172,16 @@ async fn switch_to_zone_of_undo(
     tables: &[WrittenTable<'_>],
     writer_zone: &str,
 ) -> Result<Option<String>, Error> {
+    // The writer's zone will do if it is a fixed offset, or if every TIMESTAMP in the images survives a conversion to local time
+    // and back. A result of 0 shows one that does not, which is in the repeated hour.
     let restored = BTreeSet::from_iter(tables.iter().flat_map(|table| table.instants(|_| true)));
     let can_be_named = |instant| format!("UNIX_TIMESTAMP(FROM_UNIXTIME({instant})) <=> {instant}");
     if writer_zone.starts_with(['+', '-']) || !results_for(conn, restored, can_be_named).await?.contains(&0) {
         return Ok(Some(writer_zone.to_owned()));
     }
 
-    // Collect the times that must keep their local value. A trigger may read the clock and every column.
+    // Otherwise find a fixed offset. Collect the times that must keep their local value. A trigger that the undo fires may read
+    // the clock and every column. If an expression may convert any time at all, no offset is known to fit.
     let mut converted = BTreeSet::new();
     for table in tables {
         let zoned = &table.entry.as_mysql().zoned;
@@ -248,6 +252,9 @@ async fn evaluate(
         inputs.push(hex(format!("{} {sql}", entry.name).as_bytes()));
         let read = table.columns.iter().filter(|column| columns.contains(&column.name));
         inputs.extend(read.map(|column| column.kind.expression(&column.name)));
+
+        // A stored column must equal its expression, and a CHECK must not be false. An index or a copy has no stored result to
+        // compare.
         let (result, fails) = match role {
             Role::Stored(column_type) => {
                 (name, format!("NOT ({})", is_stored_result(name, column_type, sql)))

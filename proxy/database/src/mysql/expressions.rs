@@ -161,10 +161,10 @@ impl<'a> Expressions<'a> {
         tokens.first().zip(tokens.last()).map_or("", |(first, last)| &self.created[first.start..last.end])
     }
 
-    /// The tokens of an expression, and of all generated columns that it reads, with their types.
+    /// The tokens of an expression, and of all generated columns that it reads, directly or not, with their types.
     fn expanded(&self, expression: &Expression) -> Vec<Token> {
         let mut all = [&expression.column_type[..], &expression.tokens].concat();
-        // A generated column reads only earlier generated columns.
+        // A generated column reads only earlier generated columns, so one pass from the last to the first finds them all.
         for column in self.all.iter().rev().filter(|other| !other.column_type.is_empty()) {
             if self.names(&all).contains(&column.name.to_lowercase()) {
                 all.extend_from_slice(&column.column_type);

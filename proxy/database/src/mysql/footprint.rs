@@ -56,7 +56,9 @@ impl Footprint {
     /// The tables that a statement with these names may write. `schema` is the session's default, in lower
     /// case. If it only `deletes`, new references can come only from triggers and routines.
     pub(crate) fn reach(&self, names: &Names, schema: Option<&str>, deletes: bool) -> Reach {
-        // Walk the graph. The flag of each object says whether its rows may gain foreign-key references.
+        // Walk the graph. `open` has the objects still to visit. The flag of each says whether its rows may gain foreign-key
+        // references. If so, its parents go into `found.referred`. A body may insert or update, so its objects always have the
+        // flag.
         let mut found = Tables::default();
         let mut seen: BTreeSet<(Named, bool)> = BTreeSet::new();
         let mut open: Vec<(Named, bool)> = Vec::new();
@@ -109,7 +111,7 @@ impl Footprint {
         )
     }
 
-    /// Like [`Self::searches_reached`], for the rows that are read.
+    /// Like [`Self::searches_reached`], for the rows that the statement and its code may return or copy.
     pub(crate) fn reads_reached(&self, names: &Names, schema: Option<&str>, statement: &Code) -> Searches {
         let Some(reached) = self.bodies_reached(names, schema) else { return Searches::Everywhere };
         let may_mean = |schema: &str, name: &str| reached.contains(&(schema.to_owned(), name.to_owned()));
@@ -131,7 +133,7 @@ impl Footprint {
 
     /// Whether a statement with these names may call a procedure that commits.
     pub(crate) fn commits(&self, names: &Names) -> bool {
-        // The only procedure in `sys` that runs arbitrary SQL.
+        // `execute_prepared_stmt` is the only procedure in `sys` that runs arbitrary SQL.
         names.all.iter().any(|name| self.committing.contains(name) || name == "execute_prepared_stmt")
     }
 
@@ -189,7 +191,7 @@ fn drops_schema(words: &[String]) -> bool {
     matches!((words[0].as_str(), words[1].as_str()), ("drop" | "replace", "database" | "schema"))
 }
 
-/// The condition for a schema of applications.
+/// The SQL condition that a schema belongs to an application, and not to the server.
 const OURS: &str = "NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
 
 /// Reads the whole graph from the catalog.
@@ -229,7 +231,7 @@ pub(super) async fn read(
         ))
         .await?;
 
-    // Analyse each body. Note the procedures that may commit by themselves, and keep the others for the steps below.
+    // Analyse each body. `declared` has what a body does not show: a routine's parameters, and the columns of a trigger's table.
     let declared = Declarations::read(conn).await?;
 
     // `procedures` are those that do not commit by themselves. `readers` are all views and routines, which may have locking

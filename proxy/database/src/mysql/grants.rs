@@ -1,5 +1,8 @@
 //! Grants application accounts INSERT on the undo table, the outbox and the barrier. They need it because those rows are part of
-//! their own local transaction. An account whose snapshot must be examined also gets to read which branches have an undo record.
+//! their own local transaction.
+//!
+//! An account may also get the right to read which branches have an undo record. The proxy runs that query in the account's own
+//! transaction, to learn which branches its snapshot sees.
 
 use atone_protocol::dyn_future;
 use dashmap::DashSet;

@@ -11,7 +11,8 @@ use mysql_async::{Row, Value, prelude::Queryable};
 const VALUES_PER_QUERY: usize = 200;
 
 impl Tx {
-    /// The status of a branch's undo record, and its rows, each with the number of parts and the bytes of one part.
+    /// Reads a branch's undo record, which may be split over several rows. Returns its status and, for each row, the total number
+    /// of parts and the bytes of that part. `None` if there is no record.
     pub(crate) async fn read_record(
         &mut self,
         xid: Xid,
@@ -31,6 +32,8 @@ impl Tx {
         &mut self,
         values: &[(&ColumnKind, &[u8])],
     ) -> Result<Vec<String>, BackendError> {
+        // Format what the proxy can. A `Computed` value has an SQL expression for the server, and is shown as bytes until that
+        // has run.
         let mut words = Vec::with_capacity(values.len());
         let mut pending = Vec::new();
         for (at, (kind, value)) in values.iter().enumerate() {

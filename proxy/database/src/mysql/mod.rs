@@ -5,6 +5,9 @@
 //!
 //! Several look-ups take `Names`, the words of a statement, and find what those may lead to. `writers` knows the functions and
 //! views through which a read may write. `footprint` knows the tables that views, routines, triggers and cascades reach.
+//!
+//! An *entry* is the catalog's description of one table. A server's *identity* is a text that changes with each restart or
+//! failover. Each connection comes with the identity of the server that it leads to.
 
 mod account_rights;
 mod accounts;
@@ -96,7 +99,7 @@ pub struct MySql {
     grants: grants::Grants,
     /// The cached bodies of routines and triggers.
     definitions: definitions::Definitions,
-    /// The tables that a branch has referenced with foreign key checks off.
+    /// The tables that a branch has written with foreign key checks off, and their parents. See `orphans`.
     unchecked_parents: dashmap::DashSet<String>,
     primary: Primary<Pools>,
     /// The database's random identity, which its replicas and backups inherit.
@@ -178,8 +181,8 @@ impl MySql {
         Ok(conn)
     }
 
-    /// Takes the embedded coordinator's lock, or returns None if another proxy holds it. Closing the
-    /// connection releases it.
+    /// Takes the named lock that only one proxy with an embedded coordinator may hold on this server. Returns the connection that
+    /// holds it until it is closed, or `None` if another proxy still has it after `wait`.
     pub(crate) async fn claim(&self, wait: Duration) -> Result<Option<Conn>, BackendError> {
         let mut conn = self.dedicated_connection().await?;
         let asked =
@@ -194,7 +197,8 @@ impl MySql {
         self.connect(|pools| self.get(pools.queries)).await
     }
 
-    /// Like [`Self::query_connection`], but fails on a read-only server. The service account may be able to write there.
+    /// Like [`Self::query_connection`], but fails on a read-only server. The check is needed because the service account's
+    /// privileges may let it write there all the same.
     pub(crate) async fn write_connection(&self) -> Result<(Conn, Arc<str>), BackendError> {
         let (mut conn, primary) =
             self.connect(|pools| connected(move || pools.queries.get_conn(), &self.name)).await?;
@@ -219,7 +223,7 @@ impl MySql {
         connected(alive, &self.name).await
     }
 
-    /// Adds a timeout: all sessions wait for this, and a dead host never replies.
+    /// Runs a query with `CATALOG_TIMEOUT`. All sessions may be waiting for its result, and a dead host never replies.
     async fn in_time<T>(
         &self,
         reading: impl Future<Output = Result<T, BackendError>>,
@@ -243,7 +247,7 @@ impl MySql {
         }
     }
 
-    /// Like [`Self::table`], but loads no other definition into the cache.
+    /// Like [`Self::table`], but never reads the definition. `None` if the cache has no entry that is recent or can be renewed.
     pub(crate) async fn cached_table(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
         match self.catalog.recent(schema, table) {
             None => self.renew(schema, table).await,
@@ -266,7 +270,7 @@ impl MySql {
         rows: &[&Captured],
     ) -> Result<Vec<Captured>, BackendError> {
         let ((mut conn, _), mut found) = (self.connection().await?, Vec::new());
-        // Further DDL may be queued, and wait for the caller.
+        // DDL may be waiting for the caller's transaction, and this read would queue behind it. So it waits for at most a second.
         conn.query_drop("SET SESSION lock_wait_timeout = 1").await.map_err(|e| self.wrap(e))?;
         for query in
             mysql_images::image_without_lock(table, &mysql_images::keys_of(table, rows.iter().copied()))
@@ -334,7 +338,8 @@ impl MySql {
         Ok(words.is_none_or(|words| words.contains("select") || words.contains("update")))
     }
 
-    /// The words and user variables of the views, routines and triggers that it may reach. None if they are unknown.
+    /// The words and user variables of the views, routines and triggers that a statement with these names may reach. `None` if
+    /// they are unknown.
     pub async fn words_reached(
         &self,
         names: &Names,
@@ -371,11 +376,13 @@ impl MySql {
         self.footprint(names, schema).await.map_or(true, |known| known.commits(names))
     }
 
-    /// Whether it, or anything that it calls, may run a locking read. True if the catalog cannot be read.
+    /// Whether a statement with these names, or anything that it calls, may run a locking read. True if the catalog cannot be
+    /// read.
     pub async fn calls_lock(&self, names: &Names) -> bool {
         self.footprint(names, None).await.map_or(true, |known| known.locks(names))
     }
 
+    /// The dependency graph of the server. It is read again if it has expired, or if the statement has a name that is new to it.
     #[dyn_future]
     async fn footprint(
         &self,

@@ -60,6 +60,7 @@ impl MySql {
     pub async fn orphans(&self, rows: &[(&Entry, &Row)]) -> Result<Vec<usize>, BackendError> {
         let mut children: BTreeMap<String, Vec<usize>> = BTreeMap::new();
         for (at, (entry, row)) in rows.iter().enumerate() {
+            // `suppressible_foreign_keys` is set only if the undo can turn off the server's checks, and make them itself.
             let (Ok(table), Some(keys)) = (&entry.table, &entry.suppressible_foreign_keys) else { continue };
             for query in keys.parents.iter().filter_map(|parent| parent_query(table, parent, row)) {
                 children.entry(format!("NOT EXISTS ({query})")).or_default().push(at);

@@ -22,7 +22,7 @@ const OF_TABLES: &str = "ENGINE CHARSET ROW_FORMAT STATS_PERSISTENT STATS_AUTO_R
     ENCRYPTION ENCRYPTED ENCRYPTION_KEY_ID TABLESPACE STORAGE DISK DATA DIRECTORY AUTOEXTEND_SIZE \
     PARTITION BY RANGE LIST COLUMNS LINEAR ALGORITHM PARTITIONS SUBPARTITION SUBPARTITIONS";
 
-/// The words that a value follows, which may be a word too, as in `COLLATE latin1_bin`.
+/// The words after which a value follows. That value may be any word, as in `COLLATE latin1_bin`, and need not be listed.
 const BEFORE_VALUES: &str = "DEFAULT UPDATE SET COLLATE";
 
 fn is_among(word: &str, list: &str) -> bool {

@@ -11,7 +11,8 @@ use atone_sql::table::Datum;
 use mysql_async::Value;
 use mysql_async::prelude::Queryable;
 
-/// In seconds. An ALTER TABLE that waits for the session also blocks these reads, and the server cannot see that cycle.
+/// How many seconds a read waits for a metadata lock. An ALTER TABLE that waits for the client's session also blocks these reads,
+/// for which that session waits. The server cannot see that cycle.
 const METADATA_LOCK_WAIT: u8 = 3;
 
 /// Which version of each row a read returns.
@@ -37,7 +38,8 @@ impl MySql {
     /// `time_zone` if that is given, once for each visibility, in one round trip. Each run returns up to `max_rows` rows, and
     /// stops after a second. The result has the rows of all runs together.
     ///
-    /// Text from a client must have been written anew by `atone_undo_log`, and the client must be allowed to run it.
+    /// The query runs with the service account's rights. So a client's SQL in it must have been written anew by `atone_undo_log`,
+    /// and the client must be allowed to run it.
     #[dyn_future]
     pub async fn read_expected(
         &self,

@@ -90,11 +90,15 @@ impl MySql {
         {
             return Ok(Some(format!("finds {} by its own path (name that procedure's schema)", called.name)));
         }
+
+        // Refuse a view that locks rows, and a view or package that may write. `Routine::called_by` follows only direct calls.
         let lowercase = schema.to_lowercase();
         let locking = writers.locking(&effects.names, Some(&lowercase)).map(str::to_owned);
         if let Some(name) = locking.or_else(|| writers.writing_indirectly(&effects.names, Some(&lowercase))) {
             return Ok(Some(format!("may write or lock rows through {name}")));
         }
+
+        // Each table that it writes or locks must be excluded, and must not pass the write on to another table.
         for (verb, tables) in [("writes", &effects.written), ("locks rows of", &effects.locked)] {
             for TableName { schema: given, name } in tables {
                 let entry = self.table(given.as_deref().unwrap_or(schema), name).await?;
@@ -136,7 +140,7 @@ fn effects_of(shown: Option<Row>) -> Result<RoutineEffects, &'static str> {
     let (Some(modes), Some(definition)) = (text(1), text(2)) else {
         return Err("has a definition that the service account cannot read");
     };
-    // Such a routine calls others without CALL or parentheses.
+    // A routine in this mode calls others without CALL or parentheses, so its calls cannot be found.
     if modes.contains("ORACLE") {
         return Err("was created under sql_mode ORACLE");
     }

@@ -2,6 +2,9 @@
 //!
 //! The *identity* changes with each restart and failover. The proxy *probes* it regularly. A new server is accepted only if it is
 //! writable and has the same *lineage*, the random id that replicas and backups inherit.
+//!
+//! `PrimaryInfo` is the result of a probe: the identity, and the reason if the server is refused. `Server` is the trait through
+//! which `crate::primary` runs the probes for both dialects, and documents its methods.
 
 use super::connect::ServerChanged;
 use super::{
@@ -71,7 +74,8 @@ impl MySql {
             };
         }
 
-        // The server is new, or was refused before, so it gets the full check.
+        // The server is new, or was refused before, so it gets the full check. An error that the server itself returns is a
+        // reason to refuse it. A broken connection only fails this probe.
         let refused = match check(conn, &self.name, self.lineage, &self.catalog.schemas.0).await {
             Ok(()) => None,
             Err(BackendError::Misconfigured { what, .. }) => Some(what),
@@ -157,7 +161,7 @@ async fn check(
 /// Fails on a read-only server, such as a replica. The service account may be privileged to write there, but
 /// that would break replication.
 pub(super) async fn writable(conn: &mut Conn, name: &str) -> Result<(), BackendError> {
-    // An Aurora replica sets only the second.
+    // An Aurora replica sets only `innodb_read_only`.
     let values: Option<(String, String)> = conn
         .query_first("SELECT @@global.read_only, @@global.innodb_read_only")
         .await

@@ -34,6 +34,7 @@ pub(super) struct Declarations(HashMap<(String, String, String), Declared>);
 #[derive(Default)]
 struct Declared {
     parameters: Vec<Parameter>,
+    /// The routine has an OUT or INOUT parameter.
     has_outputs: bool,
 }
 
@@ -46,7 +47,8 @@ impl Declarations {
         let mut all = Self::default();
         for (schema, owner, kind, name, declared_type, collation, mode) in rows {
             let mode = mode.unwrap_or_default().to_lowercase();
-            // An INSERT without a column list leaves it out.
+            // An INSERT without a column list leaves an invisible column out, so it must not take a position among the
+            // parameters.
             if mode.contains("invisible") {
                 continue;
             }
@@ -58,6 +60,7 @@ impl Declarations {
                 (Some(ValueType::Integer(_, greatest)), "auto_increment") => {
                     Some(ValueType::Integer(1, greatest))
                 }
+                // An output parameter, or a column with another `EXTRA`, such as a generated one.
                 _ => None,
             };
             let declared = all.0.entry((schema, owner, kind)).or_default();
@@ -67,7 +70,7 @@ impl Declarations {
         Ok(all)
     }
 
-    /// `kind` is FUNCTION or PROCEDURE. An empty body is one that cannot be read.
+    /// Analyses a routine. `kind` is FUNCTION or PROCEDURE. An empty body is one that cannot be read.
     pub(super) fn routine(
         &self,
         schema: &str,
@@ -87,7 +90,7 @@ impl Declarations {
         })
     }
 
-    /// `fired` is its timing and its event, as in `BEFORE INSERT`.
+    /// Analyses a trigger of this table. `fired` is its timing and its event, as in `BEFORE INSERT`.
     pub(super) fn trigger(
         &self,
         schema: &str,

@@ -58,7 +58,7 @@ impl Definition {
         self.fingerprint.clone()
     }
 
-    /// One trigger for each of its events. MariaDB allows several.
+    /// Reads and analyses the body. The result has one `Trigger` for each event, since MariaDB allows a trigger to have several.
     pub(crate) async fn analyze(
         &self,
         conn: &mut Conn,
@@ -84,7 +84,7 @@ impl Definition {
         if let Some(source) = &mut source
             && settings.sql_mode.contains("ORACLE")
         {
-            // MariaDB has another grammar of statements in this mode.
+            // MariaDB has another grammar of statements in this mode. Without a `form`, the body counts as not understood.
             source.form = None;
         }
         let effects = CodeEffects::under(source.as_ref().map_or("", |source| &source.body), settings.mode());
@@ -122,6 +122,8 @@ impl MySql {
         rules: &WriteRules,
     ) -> Result<Option<String>, BackendError> {
         let Ok(table) = &entry.table else { return Ok(None) };
+
+        // Gather what the rules need: the entries of the tables that the fired triggers write, and the functions that they use.
         let mut written = Vec::new();
         let mut functions = UsedFunctions::new();
         for trigger in entry.fired(firing) {
@@ -139,9 +141,9 @@ impl MySql {
         Ok(entry.trigger_refusals(firing, &context).into_iter().next())
     }
 
-    /// The first check whose condition the committed version of one of these rows meets, so that its undo would go wrong. A check
-    /// for which no query can be built counts as failed too. `writer_zone` is the writer's time zone, or `None` for the server's
-    /// default.
+    /// Returns the first of the `checks` whose condition one of these rows meets in its committed version. The undo of that row
+    /// would go wrong. A check for which no query can be built counts as failed too. `writer_zone` is the writer's time zone, or
+    /// `None` for the server's default.
     ///
     /// The caller has written the rows and has not committed, so their committed versions are its before images.
     #[dyn_future]
@@ -160,7 +162,8 @@ impl MySql {
             let Some(queries) = any_row_meets(table, rows, &check.condition, settings.mode()) else {
                 return Ok(Some(check));
             };
-            // DDL may be queued, and wait for the caller. So the query must not wait long for that DDL.
+            // Evaluate the condition under the trigger's own settings. DDL may be waiting for the caller's transaction, and the
+            // query would queue behind it. So it waits for at most a second.
             let set = format!(
                 "SET SESSION lock_wait_timeout = 1, sql_mode = '{}', collation_connection = '{}'",
                 settings.sql_mode, settings.collation_connection

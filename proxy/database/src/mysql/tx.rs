@@ -35,13 +35,15 @@ const UNOPENABLE: [u16; 5] = [1044, 1049, 1142, 1146, 1356];
 /// An open transaction; the pool rolls back one that is not ended.
 pub struct Tx {
     pub(super) mysql: Arc<MySql>,
-    /// The record that was read with its status, if it has only one part.
+    /// The bytes of the undo record, if it has only one part. `place_guard` reads them with the status, which saves `parts` a
+    /// query.
     pub(crate) record: Option<Vec<u8>>,
     /// The undo record has a single part, so no further rows must be deleted after the undo.
     has_one_part: bool,
     /// False while `foreign_key_checks` is off, or may be. The connection must then be reset.
     checks_foreign_keys: bool,
-    /// The session has the time zone for the undo, and perhaps the variable for triggers.
+    /// The session has the time zone for the undo, and perhaps the variable by which triggers recognize an undo. The connection
+    /// must then be reset.
     has_time_zone: bool,
     /// It neither writes nor locks.
     reading: bool,
@@ -226,8 +228,9 @@ impl Tx {
         Ok(Some(found))
     }
 
-    /// Locks rows for a hold, and returns each query that took shared locks, with its number of rows. Shared locks let the holds
-    /// of several sessions overlap. An exclusive hold would skip a row that another is about to release.
+    /// Locks rows for a hold, and returns each query that took shared locks, with its number of rows. The locks are shared unless
+    /// `exclusive` is set, so that the holds of several sessions can overlap. An exclusive hold skips a row that another hold
+    /// has, although that one may be about to release it.
     pub async fn hold(
         &mut self,
         (entry, table): (&Entry, &Table),
@@ -319,7 +322,8 @@ impl Tx {
         Ok(found.is_some())
     }
 
-    /// Whether a row references one of these, be it one of themselves. It is true when in doubt.
+    /// Whether any row references one of these rows by this foreign key. The referencing row may itself be among them.
+    /// It is true when in doubt.
     pub(crate) async fn any_is_referenced(
         &mut self,
         entry: &Entry,
@@ -350,6 +354,7 @@ impl Tx {
         step: &Step<'_>,
         delete: &Statement<'_>,
     ) -> Result<bool, BackendError> {
+        // Only a step with a row before it (`from`) and none after it (`to`) is a DELETE.
         let (Ok(table), Some(row), None) = (&entry.table, step.from.as_deref(), step.to.as_deref()) else {
             return Ok(false);
         };
@@ -413,6 +418,8 @@ fn children(table: &Table, reference: &Reference, row: &Row) -> Option<String> {
     for (child, parent) in &reference.columns {
         conditions.push(is(child, table.column(parent)?)?);
     }
+
+    // With a self-reference, the row must not count as its own child.
     if is_own(table, reference) && !table.is_keyless() {
         let own = table.key.parts.iter().map(|part| is(&table.columns[part.column].name, part.column));
         let key: Option<Vec<String>> = own.collect();

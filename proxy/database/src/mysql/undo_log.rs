@@ -51,7 +51,7 @@ impl MySql {
             JOIN information_schema.innodb_trx r ON r.trx_id = w.requesting_trx_id \
             JOIN information_schema.PROCESSLIST p ON p.ID = b.trx_mysql_thread_id \
             WHERE r.trx_mysql_thread_id = ? AND (p.USER <> ? OR p.COMMAND = 'Sleep' AND p.TIME >= 10)";
-        // The transactions that wait may hold all connections of their own pool.
+        // The waiting undos may hold all connections of the pool for transactions, so this uses the pool for queries.
         let (mut conn, here) = self.query_connection().await?;
         // On a different server the connection id belongs to another session.
         if *here != *primary {
@@ -100,8 +100,9 @@ impl MySql {
         if !self.mariadb {
             let (mut conn, _) = self.query_connection().await?;
             let waits: Vec<(u64, u64)> = conn.query(MYSQL).await.map_err(|e| self.wrap(e))?;
-            // The lock of a new row is implicit. The waiter that makes it explicit is named as its thread, and only the
-            // transaction id leads to the holder. That needs the slower, cached table.
+            // The lock of a new row is implicit. When a waiter makes it explicit, `data_lock_waits` names the waiter's own thread
+            // as the holder, so the session seems to wait for itself. Only the transaction id then leads to the real holder,
+            // through the slower, cached `innodb_trx`.
             if waits.iter().all(|(waiter, holder)| waiter != holder) {
                 return Ok(waits);
             }
@@ -169,7 +170,8 @@ impl MySql {
         self.query_connection().await?.0.query(query).await.map_err(|e| self.wrap(e))
     }
 
-    /// Deletes the undo records of committed branches. Returns the identity of the server.
+    /// Deletes the undo records of committed branches. Returns the identity of the server. `writability` says whether the caller
+    /// has just seen that the server is writable, which saves another check.
     pub(crate) async fn delete_records(
         &self,
         branches: &[(Xid, BranchId)],
@@ -199,6 +201,7 @@ impl MySql {
         conn.query(with_values(query, (cursor,))).await.map_err(|e| self.wrap(e))
     }
 
+    /// Counts the rows of the undo table, up to a limit, and finds the age of the oldest.
     pub(crate) async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
         // Key order is age order: an xid starts with its begin time.
         let query = format!(

@@ -17,14 +17,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// After this long the definition is read instead, which reports any error.
+/// The longest wait for a renewal. The caller then reads the definition instead, which reports any error.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// This table needs no privilege, and works with `performance_schema=OFF`.
 const ON_MYSQL: &str = "SELECT VARIABLE_VALUE FROM performance_schema.global_status \
     WHERE VARIABLE_NAME = 'Opened_table_definitions'";
 
-/// A new foreign key does not evict its parent here, so the foreign keys are part of the version.
+/// On MariaDB a new foreign key does not evict its parent, so the foreign keys are part of the version.
 const ON_MARIADB: &str = "SELECT CONCAT_WS(' ', VARIABLE_VALUE, (SELECT SUM(CRC32(CONCAT_WS(' ', ID, FOR_NAME, REF_NAME, TYPE))) \
     FROM information_schema.INNODB_SYS_FOREIGN)) FROM information_schema.GLOBAL_STATUS \
     WHERE VARIABLE_NAME = 'OPENED_TABLE_DEFINITIONS'";
@@ -33,7 +33,7 @@ pub(super) fn query(mariadb: bool) -> &'static str {
     if mariadb { ON_MARIADB } else { ON_MYSQL }
 }
 
-/// The version in that query's result.
+/// The version in the result of `query`.
 pub(super) fn of(rows: Option<Vec<Row>>) -> Option<Version> {
     Some(Version::of(rows?.pop()?.take_opt::<Vec<u8>, _>(0)?.ok()?))
 }
@@ -53,7 +53,8 @@ impl MySql {
     #[dyn_future]
     pub(super) async fn renew(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
         let asked = self.catalog.is_renewable(schema, table).then(Instant::now)?;
-        // This loads the definition, and does not queue behind DDL.
+        // SHOW CREATE TABLE makes the server load an evicted definition, so that the version shows the change. It does not queue
+        // behind DDL.
         let statements = [
             format!("SHOW CREATE TABLE {}.{}", identifier(schema), identifier(table)),
             query(self.mariadb).into(),

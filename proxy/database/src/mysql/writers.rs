@@ -45,7 +45,8 @@ const VIEWS: &str = "SELECT LOWER(TABLE_SCHEMA), LOWER(TABLE_NAME), VIEW_DEFINIT
     WHERE TABLE_SCHEMA NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
 
 impl Writers {
-    /// Like [`Self::mentioned`], without the functions and views that only compute or read.
+    /// The first name in a statement that is or calls a stored function which may write. It is like [`Self::mentioned`], without
+    /// the functions and views that only compute or read.
     pub fn writing(&self, names: &Names, schema: Option<&str>) -> Option<String> {
         self.mentioned(names, schema)?;
         let others =
@@ -89,14 +90,15 @@ impl Writers {
         self.views.iter().chain(&self.locking)
     }
 
-    /// The unknown names: unlisted native functions, tables, columns, keywords, or objects created since the
-    /// last load. If no view calls a function, only calls are considered.
+    /// The names in a statement that this list does not know. The cache reloads the list when it first meets such a name. It may
+    /// be an unlisted native function, a table, a column, a keyword, or an object created since the last load. Only calls are
+    /// considered while no view calls a function or locks rows.
     pub(crate) fn missing(&self, names: &Names, schema: Option<&str>) -> Vec<String> {
         let called = names.called.iter().filter(|name| !self.functions.contains(*name)).cloned();
         let read = names.all.iter().filter(|name| self.has_views() && !is_number(name));
         let read = read.filter_map(|name| {
             // A word is known if it names a listed view that the statement can reach. Without a default schema, a view in any
-            // schema counts.
+            // schema counts. An unknown word gets a dot, as in `.name` or `schema.name`, which tells it from an unknown call.
             let mut known = self.all_views().filter(|(_, view)| view == name).map(|(of, _)| of).peekable();
             match (known.peek(), schema) {
                 (None, _) => Some(format!(".{name}")),
@@ -120,7 +122,8 @@ impl Writers {
         !self.views.is_empty() || !self.locking.is_empty()
     }
 
-    /// Adds views that use a known writer, transitively.
+    /// Adds the views that call a stored function or lock rows, directly or through other views. Each comes with its schema and
+    /// name, and with the names in its definition if that can be read.
     fn add_views(&mut self, views: &[((String, String), Option<Names>)]) {
         loop {
             let before = self.all_views().count();
@@ -171,7 +174,8 @@ pub(super) async fn read(
         ..Writers::default()
     };
 
-    // Collect each function and view with the names that it uses, or with `None` if it has effects of its own.
+    // Collect each function and view with the names that it uses, or with `None` if it has effects of its own. Those are writes,
+    // locks, and the use of user variables or sequences.
     let without_effects = |body: Body| {
         let effects = CodeEffects::under(&body.text, body.mode).ok()?;
         (effects.written.is_empty() && !effects.has_state).then_some(effects.names)
@@ -215,7 +219,7 @@ fn harmless(mut objects: Vec<(String, Option<Names>)>) -> BTreeSet<String> {
     }
 }
 
-/// Numbers are listed among the names, because in some positions the server reads them as names.
+/// Whether a word is a number. `Names` lists numbers too, because in some positions the server reads them as names.
 pub(super) fn is_number(name: &str) -> bool {
     let number = name.starts_with("0x") || name.starts_with("0b") || name.parse::<f64>().is_ok();
     number && name.starts_with(|c: char| c.is_ascii_digit())

@@ -84,7 +84,7 @@ impl MySql {
     /// Runs `XA COMMIT` or `XA ROLLBACK`, as `verb` says, and returns the server's identity. A transaction that is gone counts as
     /// finished.
     pub(crate) async fn finish_prepared(&self, name: &str, verb: &str) -> Result<Arc<str>, BackendError> {
-        // The transactions that wait for this one may hold all connections of their own pool.
+        // The transactions that wait for this one may hold all connections of the pool for transactions, so this uses another.
         let (mut conn, primary) = self.write_connection().await?;
         let Err(error) = conn.query_drop(format!("XA {verb} '{name}'")).await else { return Ok(primary) };
         let code = if let Error::Server(error) = &error { error.code } else { 0 };

@@ -123,8 +123,8 @@ fn temporary_objects(rows: &[Row]) -> Result<BTreeSet<String>, Error> {
 }
 
 impl Session {
-    /// Runs a query as `owner`, or as the service account. With an owner, a transaction must be open. After an error it is
-    /// as it was before the query.
+    /// Runs a query as the runner's owner, or as the service account if the runner has none. With an owner, a transaction must be
+    /// open, and after an error that transaction is as it was before the query.
     pub(crate) async fn query_as(
         &mut self,
         runner: &Runner,
@@ -144,6 +144,7 @@ impl Session {
         runner: &Runner,
         query: Query<'_>,
     ) -> Result<Vec<Row>, BackendError> {
+        // `code_of` names the table if the query may run its code. An error that is not transient would recur in the undo.
         self.query_as(runner, query).await.map_err(|error| match &runner.code_of {
             Some(table) if error.is_permanent() => {
                 let cause = error.refusal().unwrap_or_else(|| error.to_string());
@@ -156,7 +157,8 @@ impl Session {
         })
     }
 
-    /// After an error in a transaction, its rollback takes the settings back.
+    /// Runs a query as the service account, under the runner's settings, and then restores the usual ones. After an error in a
+    /// transaction, its rollback takes the settings back.
     async fn query_with_settings(
         &mut self,
         runner: &Runner,
@@ -183,7 +185,7 @@ impl Session {
         statements: &'a [Query<'a>],
         wanted: Texts,
     ) -> Result<Call<'a>, BackendError> {
-        // Find the type in which each value travels.
+        // Find the type in which each value travels. It must run no code, because the server receives it as the service account.
         let params = statements.iter().flat_map(|statement| statement.params);
         let oids = Vec::from_iter(params.map(|(_, kind)| kind.oid()));
         let types: Result<Vec<_>, _> = self.parameter_types(&oids).await?.into_iter().collect();
@@ -192,7 +194,7 @@ impl Session {
             BackendError::OwnerCode(format!("of {owner}"), why)
         })?;
 
-        // Describe the function.
+        // Describe the function. A statement without `sql` gets its text from an argument of each call.
         let described = statements.iter().map(|statement| FunctionStatement {
             sql: (wanted == Texts::InBody).then(|| statement.sql.to_owned()),
             types: types.drain(..statement.params.len()).collect(),
@@ -267,7 +269,8 @@ impl Session {
             Err(error) => error,
         };
 
-        // The rollback takes back all that the code has done to the session, except for what the check covers.
+        // The rollback takes back all that the code has done to the session, except for advisory locks and prepared statements.
+        // `CHECK_SESSION` covers these two.
         let client = self.ask();
         let roll_back =
             format!("ROLLBACK TO SAVEPOINT as_owner; RELEASE SAVEPOINT as_owner; {CHECK_SESSION}");
@@ -318,7 +321,8 @@ impl Session {
         let results = batch::run(&client, &requests).await;
         let mut results = self.finish(results)?;
 
-        // Find out what the code has done to the session.
+        // Find out what the code has done to the session. If it has changed any temporary object, all of them are dropped.
+        // Otherwise the function is kept, and the list of objects saves the next call its query `STATE_BEFORE`.
         let before = match known_objects {
             Some(objects) => objects,
             None => self.finish(temporary_objects(&results[before_at]))?,
@@ -347,8 +351,8 @@ impl Session {
         dropped
     }
 
-    /// Fires the deferred triggers and constraints that the code of `owner` may have queued, which COMMIT would run as the
-    /// service account. They could queue more only by writing, so that is refused.
+    /// Fires, as `owner`, the deferred triggers and constraints that its code may have queued. COMMIT would otherwise run them as
+    /// the service account. They could queue further ones only by writing, so this fails if they write.
     pub(crate) async fn fire_deferred_as(&mut self, owner: &str) -> Result<(), BackendError> {
         let before = self.written().await?;
         self.query_as(

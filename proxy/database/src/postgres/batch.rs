@@ -61,7 +61,8 @@ impl Connection {
         self.statements.0.clear();
     }
 
-    /// Preparing neither plans nor evaluates, so it runs no code.
+    /// The prepared form of a statement with these parameters, from the connection's cache if it is there. Preparing neither
+    /// plans nor evaluates, so it runs no code.
     async fn statement_for(&self, sql: &str, params: &[Param<'_>]) -> Result<Statement, Error> {
         let key = (sql.to_owned(), params.iter().map(|(_, kind)| kind.oid()).collect());
         if let Some(known) = self.statements.0.get(&key) {

@@ -10,6 +10,9 @@
 //! A table's statements may run code that its owner has chosen. If that owner is *trusted*, they run as the service account, and
 //! otherwise as the owner. The `assert_…` statements abort the transaction if the owner or the authors of that code are no longer
 //! as the entry says. `Locked::Mismatch`, or a result without rows, makes the caller undo step by step instead.
+//!
+//! `KeyedRows` has the keys of the undo's rows in one table. `Needed` says whether the caller must see those rows before it can
+//! plan the steps (`Rows`), or needs only the tables locked (`Tables`). `Taken` has the rows before and after the steps.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -80,6 +83,7 @@ impl<'k> Reads<'k> {
         let mut reads = Vec::new();
         let mut keys = Vec::new();
         for (number, rows) in (first_number..).zip(wanted) {
+            // If the undo changes no referenced value, the weaker lock lets others go on adding children to these rows.
             let lock = if rows.keeps_keys { "NO KEY UPDATE" } else { "UPDATE" };
             let images = images_after(params_before + keys.len(), rows.table, rows.keys.len());
             parts.push(format!("r{number} AS ({images} FOR {lock})"));
@@ -95,7 +99,8 @@ fn owner_of<'a>(rows: &KeyedRows<'a>) -> Option<&'a String> {
     rows.entry.as_postgres().runs_as_owner.as_ref()
 }
 
-/// Whether a step on this table may run a query on another. Suppressing its triggers also suppresses its foreign keys.
+/// Whether a step on this table may run a query on another, for a foreign key or a partition. A simple table with triggers does
+/// not, because suppressing its triggers also suppresses its foreign keys.
 fn may_reach_neighbors(entry: &Entry) -> bool {
     let postgres = entry.as_postgres();
     postgres.has_neighbors && !(postgres.has_triggers && postgres.is_simple)
@@ -147,7 +152,8 @@ impl Tx {
             Some(owner) => assert_owner(rows.entry, name, owner, &trusted),
             None => assert_trusted(name, &trusted),
         }));
-        // A new foreign key changes the table's version, so the steps are then not taken.
+        // Those queries may run the neighbors' code, so that must have no untrusted author either. A table without neighbors
+        // needs no check: a new foreign key changes its version, and the steps are then not taken.
         let with_neighbors = wanted.iter().zip(&names).filter(|(rows, _)| may_reach_neighbors(rows.entry));
         requests.extend(with_neighbors.map(|(_, name)| assert_no_authors(name, &trusted)));
 
@@ -192,7 +198,7 @@ impl Tx {
         let branch = signed(branch);
         let mut params = vec![text(&xid), number(&branch)];
         let mut requests = Vec::new();
-        // An earlier call as the owner has reset the setting that the transaction began with.
+        // The transaction began with sequential scans turned off (`BY_KEY`). An earlier call as the owner has reset that setting.
         if self.last_owner.is_some() {
             requests.push(Request::command(BY_KEY));
         }
@@ -204,6 +210,7 @@ impl Tx {
             return self.take_as(owner, requests, steps, wanted).await;
         }
 
+        // The service account runs the steps. The server infers the types of their parameters.
         let values = Vec::from_iter(steps.iter().map(|step| typed(step, std::iter::repeat(Type::UNKNOWN))));
         requests
             .extend(steps.iter().zip(&values).map(|(step, values)| Request::query(&step.sql, bound(values))));
@@ -263,7 +270,7 @@ impl Tx {
         if values > PARAMS_AS_OWNER {
             return Ok(None);
         }
-        // The commit then fires, as this owner, the deferred triggers that its code may have queued.
+        // Record this owner, so that the deferred triggers that its code may queue are fired as this owner before the commit.
         self.switch_to(owner).await?;
         let call = self.session.plan_call(owner, "", statements, Texts::InBody).await?;
         let called = Box::pin(self.session.call_between(first, &call, None)).await;

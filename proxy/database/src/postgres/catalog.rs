@@ -98,6 +98,9 @@ impl Catalog {
     /// The time since the entry's last renewal, if its versions may renew it. Only the entry of a table without code or index
     /// expressions follows from its versions. Any other entry is read again in full.
     fn renewable(&self, oid: u32) -> Option<Duration> {
+        // A `self_contained` table has no triggers, cascades or user functions. Its owner must be trusted, unless the table has
+        // no place for code (`is_simple`) or its statements run as the owner. An undo must be able to restore it, and it must
+        // have no `derived` key, which is one on an expression or a generated column.
         let is_plain = |entry: &Arc<Entry>| {
             entry.as_postgres().self_contained
                 && (entry.as_postgres().trusted

@@ -28,7 +28,8 @@ use atone_undo_log::{
 };
 use tokio_postgres::types::Type;
 
-/// The constraints that were added with NOT VALID to the table `$1`, its partitions or its columns' domains. It follows `TREE`.
+/// The constraints that were added with NOT VALID to the table `$1`, its partitions or its columns' domains. It follows `TREE`,
+/// the WITH query that lists the table and its partitions.
 ///
 /// Each row has the name, a condition on the row `t`, and the column if the constraint is a domain's. For a violating row, the
 /// condition of a CHECK or NOT NULL is true. That of a domain is never true, but its cast to the domain raises an error.
@@ -57,6 +58,8 @@ impl Postgres {
         let column = |(_, referenced): &(String, String)| source.column(referenced);
         let columns: Vec<(&str, usize)> =
             reference.columns.iter().filter_map(|pair| Some((pair.0.as_str(), column(pair)?))).collect();
+
+        // The parent's entry lacks a referenced column, so the two entries are from before and after a schema change.
         if columns.len() < reference.columns.len() {
             return Err(self.changed_meanwhile(parent));
         }
@@ -96,7 +99,8 @@ impl Postgres {
             let rows: Vec<&Row> = rows.iter().filter(assigned).map(|(before, _)| *before).collect();
             for rows in rows.chunks(rows_per_query(table.columns.len())) {
                 let matching = Matching::rows(table, rows);
-                // In the select list it is evaluated only for these rows.
+                // The condition is in the select list, so the server evaluates it only for these rows. In the WHERE clause it
+                // could raise an error for another row.
                 let sql = matching.select(&format!("({violates}) IS TRUE"), table);
                 let params = values(entry, &matching);
                 let query = Query { sql: &sql, params: &bound(&params), columns: &["bool"] };

@@ -139,8 +139,9 @@ impl Postgres {
             }
         }
 
-        // The table must have a primary key, and each redefined column must only become wider. The last round, with `None`,
-        // checks only the key, because there may be no redefined column.
+        // The table must pass the first test of `COLUMN`, which above all needs a primary key. Each redefined column must only
+        // become wider. `old` is empty for a column in a key, and such a column fails too. The last round, with `None`, checks
+        // only the table, because there may be no redefined column.
         for new in redefined.iter().map(Some).chain([None]) {
             let column = new.map_or("", |new| &new.column);
             for row in session.query(COLUMN, &[(&table, Type::TEXT), (&column, Type::TEXT)]).await? {

@@ -170,13 +170,14 @@ fn basic_entry(facts: &TableFacts, foreign_keys: &AllForeignKeys, may_suppress_t
         binds_owner: facts.policies_bind_owner,
         may_write_unreadable_rows: facts.may_write_unreadable_rows,
     });
-    // A policy may call functions.
+    // A policy may call functions, so a table with row-level security counts as having code outside its triggers.
     let has_code_only_in_triggers = facts.has_code_only_in_triggers && !facts.has_row_security;
 
     // Each text is a collation and a column name, with a space between them.
     let collations = facts.nondeterministic_collations.iter().filter_map(|text| text.split_once(' '));
     Entry {
         name: facts.locked_as(),
+        // `describe` replaces this with the description, or with the real reason.
         table: Err(String::new()),
         non_transactional: facts.is_non_transactional(),
         triggers,
@@ -251,7 +252,7 @@ fn with_foreign_keys(
     if let Some(why) = entry.cascades.iter().find_map(|reference| reference.unseen(&table)) {
         return Err(why);
     }
-    // Its rows are restored by DELETE and INSERT, which the referencing rows would notice.
+    // The rows of a table without a key are restored by DELETE and INSERT, which the referencing rows would notice.
     if table.is_keyless() && !foreign_keys.keys.children.is_empty() {
         return Err("foreign keys reference it, but it has no key. Add a primary key".into());
     }

@@ -25,7 +25,7 @@ use atone_undo_log::{
 use tokio_postgres::types::Type;
 
 /// Returns a row for each CHECK, index expression and stored generated column of the table `$1` and its partitions. It follows
-/// `TREE`.
+/// `TREE`, the WITH query that lists those.
 ///
 /// * `name` is the description for the error message.
 /// * `fails` is a condition that is true, or raises an error, if the undo would not restore a row. `num_nulls(…) < 0` is never
@@ -88,7 +88,8 @@ impl Session {
         layout: &Layout,
         rows: &[&Row],
     ) -> Result<Option<String>, BackendError> {
-        // Even the undo of an INSERT plans a query. For a table with a key, the read of the before images has shown that to work.
+        // Even the undo of an INSERT plans a query, and planning may run the code of the table's indexes. For a table with a key,
+        // the read of the before images has shown that to work.
         if table.is_keyless() {
             self.query_as(runner, Query { sql: &only_planned(table), params: &[], columns: &[] }).await?;
         }

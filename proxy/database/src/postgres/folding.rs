@@ -24,7 +24,7 @@ impl Session {
         }
         let fold_cache = self.fold_cache();
         fold_cache.take(&mut values, &mut folds);
-        // Invalid UTF-8 fails to decode later anyway.
+        // Ask the server for the values that were not cached. Invalid UTF-8 is left out, because it fails to decode later anyway.
         let texts: Vec<&str> = values.into_iter().filter_map(|v| std::str::from_utf8(v).ok()).collect();
         if texts.is_empty() {
             return Ok(folds);

@@ -133,8 +133,8 @@ impl Postgres {
         Ok(if dynamic { Reach::Everything } else { Reach::Tables(tables) })
     }
 
-    /// A text with the same reach as a call of this function. It reaches everything if the function is not
-    /// yet committed.
+    /// A text with the same reach as a call of the function with this OID. If the service account cannot see the function,
+    /// because it is not yet committed, the text is `EXECUTE`, which reaches everything.
     #[dyn_future]
     pub async fn call_of(&self, oid: u32) -> Result<String, BackendError> {
         let query = "SELECT concat(pronamespace::regnamespace, ' ', proname) FROM pg_proc WHERE oid = $1";
@@ -168,7 +168,7 @@ impl Postgres {
 fn follow(objects: &[CatalogObject], text: &str, path: Option<&str>) -> (WordSet, Tables) {
     let (mut seen_words, mut tables, path) = (words(text), Tables::default(), path.map(words));
 
-    // The text is in a different encoding. Any name that is not ASCII may then be in it.
+    // A replacement character shows that the text was in a different encoding. Any name that is not ASCII may then be in it.
     let garbled = text.contains(char::REPLACEMENT_CHARACTER);
     let mut left: Vec<&CatalogObject> = objects.iter().collect();
     loop {
@@ -183,6 +183,8 @@ fn follow(objects: &[CatalogObject], text: &str, path: Option<&str>) -> (WordSet
             on_path(object) || object.schema.is_subset(&seen_words) || seen_words.contains("set_config")
         };
         let says = |word: &String| seen_words.contains(word) || garbled && !word.is_ascii();
+
+        // Take out the objects whose names have been seen. Their words may reach further ones in the next round.
         let named: Vec<&CatalogObject> =
             left.extract_if(.., |object| object.name.iter().all(says) && found(object)).collect();
         if named.is_empty() {

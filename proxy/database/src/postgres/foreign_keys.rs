@@ -143,6 +143,8 @@ impl Pair {
         // The types can be compared if they are alike, or if an integer references a `numeric`.
         let meet = alike(child, parent) || INTEGERS.contains(&child) && parent == Type::NUMERIC.oid();
         let known = self.deterministic && meet && SIMPLE.contains(&own.base);
+
+        // A referenced `character(n)` ignores trailing spaces, so both sides are compared as that type.
         Type::from_oid(if self.parent.base == PADDED { PADDED } else { own.base }).filter(|_| known)
     }
 }
@@ -178,6 +180,7 @@ impl Link {
         let exact = self.pairs.iter().all(|pair| pair.compared_as(self.own(pair)).is_some());
         Derived {
             name: key.name + if exact { "" } else { ANY_VALUE },
+            // The parent locks a value when it appears or disappears. The child takes a shared lock on it in the parent's table.
             locked: self.parent.as_deref().map_or(Locked::WhenChanged, |to| Locked::InParent(to.into())),
             parts: key.parts.iter().map(|at| part(&self.pairs[at.column])).collect(),
             condition: None,
@@ -202,6 +205,8 @@ pub(super) fn read(children: &[Row], parents: &[Row]) -> Result<AllForeignKeys, 
             let oid = row.try_get("other_oid")?;
             let on_delete = row.try_get("on_delete")?;
             let on_update = row.try_get("on_update")?;
+
+            // A foreign key of a single partition does not cover all rows. It is locked, but is not listed in `keys`.
             let covers_all_rows = row.try_get("covers_all_rows")?;
             if covers_all_rows && is_own {
                 all.keys.parents.push(Parent { table: other, oid, columns });
@@ -236,7 +241,7 @@ impl AllForeignKeys {
         self.links.iter().filter_map(|link| link.parent.clone()).collect()
     }
 
-    /// Adds the referencing and referenced keys to the table.
+    /// Adds the referencing and referenced keys to the table. One that is not plain becomes a derived key.
     pub(super) fn link(&self, table: &mut Table, forms: &[Option<Form>]) {
         for link in &self.links {
             match (link.plain(&table.columns, forms), link.parent.as_deref()) {

@@ -7,6 +7,9 @@
 //!
 //! A column's *form* is the rule that gives its equal values the same bytes in a lock key. For example, the `numeric` values 1.0
 //! and 1.00 are equal, but their binary forms differ.
+//!
+//! `Form::Plain` means that the bytes are used as they are. The form of a container, such as `Form::Array`, holds the forms of
+//! its components. `Form::of_base` knows the built-in types, and `Form::of_extension` the types of citext, hstore and ltree.
 
 use atone_undo_log::images::postgres::{Field, Form};
 use std::collections::BTreeMap;
@@ -57,7 +60,8 @@ struct Type {
     kind: String,
     /// The OIDs of its component types: a domain's base type, an array's element, a range's subtype, or a composite's fields.
     parts: Vec<u32>,
-    /// See `QUERY`.
+    /// For a base type: equal values have equal bytes. For a container: it compares its components in their default way, under
+    /// deterministic collations.
     sure: bool,
     /// Set for a known extension type.
     extension: Option<Form>,

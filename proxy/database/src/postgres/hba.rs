@@ -99,7 +99,7 @@ impl Hba {
             _ if !fits => Some(false),
             (Some(network), _) => Some(network.contains(&address.to_canonical())),
             (None, "all") => Some(true),
-            // The attempt has an address only if that is not the proxy's own, so it does not count as `localhost`.
+            // An attempt has an address only if the client is not at the proxy's own, so such a client is not `localhost`.
             (None, "localhost") if attempt.address.is_some() => Some(false),
             (None, _) => None,
         }

@@ -84,7 +84,8 @@ fn names(table: &Table, layout: &Layout) -> Vec<String> {
 }
 
 impl Session {
-    /// Reads the SQL of those index expressions and predicates that the table's lock keys use.
+    /// Reads the SQL of those index expressions and predicates that the table's lock keys use. `index_value` gives each a name,
+    /// from its index and position, under which the decoder of the rows looks up its result.
     async fn expressions(&mut self, table: &Table, layout: &Layout) -> Result<IndexValues, BackendError> {
         let wanted = wanted(table);
         let rows = self.query(&format!("{TREE}{EXPRESSIONS}"), &[(&layout.oid, Type::OID)]).await?;
@@ -107,7 +108,8 @@ impl Session {
         });
         let columns: Vec<_> = columns.collect();
 
-        // Guard each expression with its index's predicate and its partition's constraint.
+        // Wrap each expression in a CASE, so that it is evaluated only for rows that meet its index's predicate and its
+        // partition's constraint. It gives NULL for other rows. A predicate itself becomes true or NULL.
         let asked = fetched.iter().filter(|fetched| fetched.1 != Some(-1)).filter_map(
             |(index, at, text, _, partition)| {
                 let name = index_value(index, at.and_then(|at| usize::try_from(at).ok()));
@@ -134,7 +136,8 @@ impl Session {
             });
         let values = IndexValues::new(&table.schema, &columns, asked).with_indexed(indexed);
 
-        // Expressions that may fail are not added to the client's writes.
+        // The proxy usually adds the expressions to the client's write. If one may fail, it would fail that write, so the service
+        // account computes them separately.
         Ok(if fetched.iter().any(|fetched| fetched.3) { values.apart_from_writes() } else { values })
     }
 
@@ -218,7 +221,7 @@ impl Session {
         }
     }
 
-    /// Returns one record per set of inputs.
+    /// Has the server evaluate the expressions. Returns one binary record with their results for each set of inputs.
     async fn compute(
         &mut self,
         runner: &Runner,

@@ -74,7 +74,7 @@ impl Tx {
             self.session.run("SAVEPOINT words").await?;
             let printed = self.session.query(&format!("SELECT {}", list.join(", ")), &params).await;
             self.session.run("ROLLBACK TO SAVEPOINT words; RELEASE SAVEPOINT words").await?;
-            // A value is invalid for its type. Show them as bytes.
+            // If a value is invalid for its type, all values of this chunk stay shown as bytes.
             let Ok(Some(row)) = printed.map(|rows| rows.into_iter().next()) else { continue };
             for (place, (at, _, _, quoted)) in pending.iter().enumerate() {
                 let printed: Option<String> = self.session.finish(row.try_get(place))?;

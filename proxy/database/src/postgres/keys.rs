@@ -106,8 +106,9 @@ pub(super) struct Index {
 struct Part {
     /// None for an expression.
     column: Option<String>,
-    /// Equality is bytewise.
+    /// Equal values have equal bytes under the index's operator class.
     image: bool,
+    /// It has no collation under which different strings may be equal.
     deterministic: bool,
     /// It is text, or contains text.
     collated: bool,
@@ -167,7 +168,8 @@ pub(super) fn deferrable(indexes: &[Index]) -> Vec<String> {
 /// are not locked by their plain values.
 pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> Vec<Derived> {
     let derived = |index: &Index| {
-        // `stored` stays true if the index is an ordinary key, which needs no derived one.
+        // `stored` stays true if the index is an ordinary key, which needs no derived one. `part` turns each part of the index
+        // into a part of the lock key, or leaves it out. `found` is its column, and `column` that column's index if it is stored.
         let mut stored = !index.partial && !index.excludes;
         let part = |(at, part): (usize, &Part)| {
             let found = match &part.column {
@@ -190,6 +192,8 @@ pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[De
                     DerivedPart { value: index_value(&index.name, Some(HASH + at)), kind, prefix: None };
                 return (part.collated && !index.excludes).then_some(hash);
             }
+
+            // Otherwise the value itself is locked: that of the column, or the server's result for the expression.
             let (value, kind) = match found {
                 Some(found) => (found.name.clone(), found.kind.clone()),
                 None => (index_value(&index.name, Some(at)), part.kind.1.clone()),
@@ -197,6 +201,9 @@ pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[De
             Some(DerivedPart { value, kind: Some(ColumnKind::Postgres(kind)), prefix: None })
         };
         let parts = index.parts.iter().enumerate().filter_map(part).collect();
+
+        // A row of a partial index takes the lock only if it meets the predicate. It is not known which columns an expression
+        // reads, so `from` is empty, and `timed` says that the value may change with any UPDATE.
         let condition = index.partial.then(|| index_value(&index.name, None));
         let index = Derived {
             name: index.name.clone(),
@@ -223,8 +230,9 @@ pub(super) fn exact(indexes: &[Index], table: &Table) -> Vec<String> {
     table.derived.iter().filter(is_exact).map(|key| key.name.clone()).collect()
 }
 
-/// Whether the forms that are known without a query leave an index on a stored column with equal values of different bytes. If
-/// so, the catalog may say how they compare.
+/// Whether the forms must be read from the catalog. `forms` are those that are known without a query. They do not suffice if an
+/// index has a stored column whose equal values they would not give equal bytes. The catalog can help only if that column's `=`
+/// is built in or belongs to its type.
 pub(super) fn unclear(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> bool {
     indexes.iter().flat_map(|index| &index.parts).any(|part| {
         let found = described.iter().find(|d| Some(&d.name) == part.column.as_ref());
@@ -246,11 +254,11 @@ pub(super) fn choose(
     let mut uniques = Vec::new();
     for index in indexes {
         match key(index, forms, described) {
-            // [`derived`] covers it.
+            // A partial index or an exclusion constraint cannot identify rows. [`derived`] locks its values.
             Ok(_) if index.partial || index.excludes => {}
             Ok((key, not_null)) if chosen.is_none() && index.whole && not_null => chosen = Some(key),
             Ok((key, _)) => uniques.push(key),
-            // [`derived`] covers it too.
+            // This index could not identify rows anyway, so it is no reason for a refusal. [`derived`] locks its values too.
             Err(_) if !index.whole || index.parts.iter().any(|part| part.column.is_none()) => {}
             Err(why) => reasons.push(format!("{}: {why}", index.name)),
         }

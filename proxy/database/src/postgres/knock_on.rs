@@ -87,7 +87,8 @@ impl Postgres {
             if visited.len() > MAX_TABLES {
                 return Ok(KnockOn::Anything);
             }
-            // Views, rules, and functions in defaults or constraints are not followed.
+            // Only triggers and cascades are followed. Any table may be written through a view, a rule, or a function in a
+            // default or constraint.
             if !self.entry(oid).await?.is_some_and(|entry| entry.as_postgres().has_code_only_in_triggers) {
                 return Ok(KnockOn::Anything);
             }
@@ -113,6 +114,7 @@ impl Postgres {
         match part.language.as_deref()? {
             "c" | "internal" if ROW_EDITORS.contains(&source) => Some(BTreeSet::new()),
             // The body's own statements show all that it writes only if it names no function or view that may write.
+            // `reached_by` looks up the body's words among those objects (`super::side_effects`).
             "plpgsql" if !self.side_effects().reached_by(source.as_bytes()).local.writes => {
                 tables_written_by(source)
             }

@@ -277,7 +277,10 @@ impl Postgres {
     async fn load_entry(&self, oid: u32) -> Result<Option<Arc<Entry>>, BackendError> {
         let (mut session, _) = self.query_connection().await?;
 
-        // Read the versions of all these tables in one query, and renew the entries whose versions are unchanged.
+        // Read the versions of this table and of others in use in one query, and renew the entries whose versions are unchanged.
+        // A *version* is a cheap digest of a table's definition, and `surroundings` is one of the other objects that its entry
+        // depends on. Each row also says whether any trigger is deferrable, and whether the table is *simple*, with no place for
+        // code.
         let (asked, oids) = (std::time::Instant::now(), self.catalog.in_use_with(oid));
         let [mut version, mut surroundings] = [None; 2];
         let mut is_simple = false;

@@ -54,7 +54,8 @@ struct Loaded {
     described: Instant,
     /// The relations of that name, if all have a version and were described at it.
     versions: Option<Vec<(u32, Option<Version>)>>,
-    /// The combined neighborhoods of those tables, as lock keys name them. `None` if a write may have side effects.
+    /// The combined neighborhoods of those tables, with names in lower case and without schemas. `None` if a write may have side
+    /// effects.
     reach: Option<Neighborhood>,
     /// The tables of that name. There are none if a write may have side effects.
     entries: Arc<[Arc<Entry>]>,
@@ -71,8 +72,8 @@ impl Neighborhoods {
 }
 
 impl Postgres {
-    /// The tables that a write to any table of this name concerns. `None`: that is not known now, or it may have side
-    /// effects.
+    /// The combined neighborhoods of all tables of this name, from the cache. It never waits, and starts a load if one is due.
+    /// `None` if no recent result is cached, or if a write may have side effects.
     pub fn neighborhood(self: &Arc<Self>, name: &str) -> Option<Neighborhood> {
         let (mut slots, now) = (self.catalog.neighborhoods.slots(), Instant::now());
         if !slots.contains_key(name) {
@@ -97,7 +98,7 @@ impl Postgres {
 
     /// The tables of this name in all schemas, if a write to any of them changes only its own rows. Otherwise there are none.
     pub async fn plain_tables(self: &Arc<Self>, name: &str) -> Result<Arc<[Arc<Entry>]>, BackendError> {
-        // This also starts the next load in time.
+        // The result is not needed. The call starts the background load before the cached result expires.
         self.neighborhood(name);
         let fresh = {
             let slots = self.catalog.neighborhoods.slots();
@@ -169,6 +170,9 @@ impl Postgres {
             }
             let entry = self.entry(*oid).await?;
             exact &= entry.as_ref().is_some_and(|entry| entry.confirmed.is_at(*version));
+
+            // A `self_contained` table has no triggers, cascades or user functions. The proxy's own tables and the system
+            // catalogs never count as plain.
             let own = |name: &str| ["atone.", "pg_catalog."].iter().any(|schema| name.starts_with(schema));
             match entry.filter(|entry| entry.as_postgres().self_contained && !own(&entry.name)) {
                 // An entry that does not match the table's version may be out of date. Without a version, there is nothing to

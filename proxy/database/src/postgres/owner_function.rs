@@ -21,8 +21,8 @@ use tokio_postgres::error::SqlState;
 
 /// How many functions with [`Texts::InArguments`] one owner and result type may have at a time. A further one replaces the oldest.
 const FUNCTIONS_PER_RESULT: usize = 32;
-/// How many functions with [`Texts::InBody`] a connection keeps. None is replaced, so many different statements cannot make it
-/// create a function for each call.
+/// How many functions with [`Texts::InBody`] a connection keeps. None of them is ever replaced, and further statements pass their
+/// texts as arguments. So many different statements cannot make the connection create a function for each call.
 const MAX_SPECIFIC: usize = 64;
 /// The most changes of functions that are repeated after a rollback. Beyond that, all functions are dropped.
 const MAX_REPEATED: usize = 8;
@@ -230,7 +230,7 @@ impl OwnerFunctions {
         self.families.is_empty() && self.specific.is_empty()
     }
 
-    /// Whether the connection has this function, or may get it.
+    /// Whether the connection has this function, or has room for it.
     pub(super) fn admits(&self, function: &Function) -> bool {
         function.texts() == Texts::InArguments
             || self.specific.len() < MAX_SPECIFIC
@@ -294,7 +294,8 @@ impl OwnerFunctions {
         self.changes = Vec::new();
     }
 
-    /// The transaction is rolled back, as that of every read is. Returns the statements that repeat its changes of functions.
+    /// Call it when the transaction is rolled back, as that of every read is. The rollback also takes back the functions that the
+    /// transaction has created or dropped. Returns the statements that repeat those changes.
     pub(super) fn rolled_back(&mut self) -> String {
         if self.changes.len() > MAX_REPEATED {
             self.clear();

@@ -265,7 +265,8 @@ impl Session {
             }
             RunAs::Refused(why) => Some(why),
         };
-        // The undo also reads cascading children, and every related table if it suppresses triggers.
+        // The undo also reads the children to which the table cascades. If it suppresses triggers, it checks all foreign keys
+        // itself, and so reads every parent and child. Each of those tables needs a role that may read it.
         let keys = entry.suppressible_foreign_keys.iter().filter(|_| entry.as_postgres().has_triggers);
         let children =
             entry.cascades.iter().chain(keys.clone().flat_map(|keys| &keys.children)).map(|key| &key.child);

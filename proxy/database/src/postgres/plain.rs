@@ -62,8 +62,8 @@ macro_rules! other_flags {
     };
 }
 
-/// The foreign keys to the tables in `tree` that let no parent be deleted. The server runs their action as the owner of the child table, who
-/// may have revoked the right for it.
+/// The foreign keys to the tables in `tree` that make every DELETE of a parent fail. The server runs their action as the owner of
+/// the child table, who may have revoked its own right for that action.
 macro_rules! powerless_children {
     () => {
         "FROM tree JOIN pg_constraint r ON r.contype = 'f' AND r.confrelid = tree.oid JOIN pg_class c ON c.oid = r.conrelid \
@@ -154,9 +154,11 @@ impl Types {
         let has_listed_parts =
             || found.parts.iter().all(|part| self.consists_of(*part, functions, depth + 1));
         match found.kind.as_str() {
+            // A base type or an enum.
             "b" | "e" => found.send.as_ref().is_some_and(is_listed),
+            // An array, a composite type or a domain.
             "a" | "c" | "d" => has_listed_parts(),
-            // The arrays in the bounds of a range are not normalized.
+            // A range or multirange. Its bounds must contain no arrays, because the proxy does not normalize arrays there.
             "r" | "m" => {
                 has_listed_parts() && found.parts.iter().all(|part| self.nesting(*part) == Nesting::None)
             }
@@ -167,7 +169,7 @@ impl Types {
     /// Where the values of a type have arrays.
     pub(super) fn nesting(&self, oid: u32) -> Nesting {
         let Some(found) = self.0.get(&oid) else { return Nesting::None };
-        // No type can contain itself.
+        // The recursion ends, because no type can contain itself.
         let mut parts = found.parts.iter().map(|part| self.nesting(*part));
         match found.kind.as_str() {
             "a" => Nesting::Array(Box::new(parts.next().unwrap_or_default())),

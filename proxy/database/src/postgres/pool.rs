@@ -253,7 +253,8 @@ impl Drop for Session {
     fn drop(&mut self) {
         let Some(mut slot) = self.slot.take() else { return };
         slot.idle_since = Instant::now();
-        // `recycle` would be too late: an open transaction would keep its locks until the next request.
+        // Close a connection that must not be reused. `Object::take` removes it from the pool. `recycle` would be too late,
+        // because an open transaction would keep its locks until the next request.
         let is_worn = self.client.owner_functions().made >= MAX_OWNER_FUNCTIONS;
         if self.busy || self.open || self.is_spoiled || is_worn || self.client.is_closed() {
             drop(Object::take(slot));
@@ -323,7 +324,7 @@ impl Session {
         self.finish(answer)
     }
 
-    /// The next batch begins a transaction.
+    /// Marks a transaction as open, because the caller's next batch begins one.
     pub(crate) fn expect_transaction(&mut self) {
         self.open = true;
     }

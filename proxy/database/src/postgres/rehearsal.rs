@@ -131,6 +131,8 @@ impl Postgres {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
             return Ok(Vec::new());
         };
+
+        // Only a table whose expressions call a function that may run SQL needs this comparison.
         if entry.as_postgres().dependence < Dependence::Code || rows.is_empty() {
             return Ok(Vec::new());
         }
@@ -195,7 +197,7 @@ impl Rehearsal<'_> {
         let create = format!(
             "CREATE TEMPORARY TABLE atone_copy (LIKE {name} INCLUDING INDEXES INCLUDING GENERATED INCLUDING CONSTRAINTS)"
         );
-        // The texts of the statements are parameters too.
+        // In a call as the owner, the texts of the three statements are parameters too. The `+ 2` leaves room for them.
         for rows in rows.chunks(rows_per_query(self.table.columns.len() + 2)) {
             let source = images(self.table, self.layout, rows.len());
             let insert = format!("INSERT INTO pg_temp.atone_copy ({columns}) SELECT {columns} FROM {source}");

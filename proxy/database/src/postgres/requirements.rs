@@ -17,6 +17,7 @@ const NEEDED: [(&str, &str); 3] = [
 /// The oldest supported version, which is 15, as `server_version_num` gives it.
 const OLDEST: i32 = 150_000;
 
+/// Fails unless the server is a supported primary with the needed settings, and the service account has the `NEEDED` roles.
 pub(super) async fn check(client: &Client, name: &str) -> Result<(), BackendError> {
     let database = |error| BackendError::database(name, error);
     let about = "SELECT current_setting('server_version_num')::int4 AS version_number, current_setting('server_version') AS version, \
@@ -119,7 +120,8 @@ pub(super) async fn missing_grants(client: &Client, account: &Account) -> Result
         found.push(if row.try_get(1)? {
             let purpose = "to undo writes as the owner of that role's tables. Do not run it while the service account logs in \
                 with a password: that role has rds_iam, whose members can log in only with IAM tokens";
-            // A line break in a role's name must not end the comment.
+            // The grant is printed as an SQL comment, so that nobody runs it by accident. A line break in a role's name must
+            // not end that comment.
             Grant::optional(format!("-- {}", grant.replace(['\r', '\n'], " ")), purpose)
         } else {
             Grant::optional(grant, "to undo writes as the owner of that role's tables")

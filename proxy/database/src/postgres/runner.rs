@@ -138,7 +138,8 @@ impl Session {
         shown: &str,
         trusted: &TrustedOwners,
     ) -> Result<Runner, BackendError> {
-        // The service account must not look into the schemas of an owner that it does not trust.
+        // Only a table with code gets a path, and only if its owner is trusted or runs the statements. The service account must
+        // not look into the schemas of an owner that it does not trust.
         let gets_path = dependence == Dependence::Code && matches!(run_as, RunAs::Trusted | RunAs::Owner(_));
         let mut runner = Runner { owner: run_as.role(shown)?, ..Runner::default() };
         if gets_path {

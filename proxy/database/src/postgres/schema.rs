@@ -10,9 +10,9 @@ use crate::lineage;
 use atone_protocol::Lineage;
 use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
-/// Applications insert undo records in their own local transactions, and may do nothing else. The proxy
-/// generates the ids, because a sequence would change the application's lastval(). Records are already
-/// compressed.
+/// Applications insert undo records in their own local transactions, and may do nothing else. The proxy generates the ids,
+/// because a sequence would change the application's lastval(). `STORAGE EXTERNAL` turns off the server's compression, because
+/// records are already compressed.
 const CREATE: &str = "CREATE SCHEMA IF NOT EXISTS atone; \
     CREATE TABLE IF NOT EXISTS atone.undo_log ( \
         xid text COLLATE \"C\" NOT NULL, \

@@ -55,8 +55,8 @@ impl Postgres {
         Ok(session.finish(number)?.map_or(0, i64::cast_unsigned))
     }
 
-    /// The ids of the open or aborted transactions that have deleted or updated rows of system catalogs, as an array literal. Each
-    /// source has the form `catalog t WHERE condition`.
+    /// The ids of the open or aborted transactions that have deleted or updated some rows of system catalogs, as an array
+    /// literal. Each of `sources` selects such rows, in the form `catalog t WHERE condition`.
     pub async fn removers(&self, sources: &[String]) -> Result<String, BackendError> {
         let queries = sources
             .iter()
@@ -105,7 +105,8 @@ impl Postgres {
         self.decode(&mut session, entry, &rows).await
     }
 
-    /// Decodes the last column of these rows, with the values of their unique indexes.
+    /// Decodes the last column of these rows, a binary record, into row images with their lock keys. It has the server compute
+    /// what those keys need: case-folded values, and the values of unique indexes on expressions.
     pub(super) async fn decode(
         &self,
         session: &mut Session,

@@ -59,6 +59,8 @@ impl Server for Postgres {
                 Some(error.to_string())
             }
         };
+
+        // Store the accepted identity in `atone.server`, so that it stays the server's name after a reset of the statistics.
         if refused.is_none() && !self.read_only {
             identity.pin(&client, &self.name).await;
         }
@@ -66,7 +68,7 @@ impl Server for Postgres {
     }
 
     async fn is_still_primary(&self, known: &PrimaryInfo) -> bool {
-        // A server cannot become a standby without a restart, which would end the connection.
+        // Any answer on a pooled connection will do. A server cannot become a standby without a restart, which would end it.
         let check = async { self.primary.connections().queries.get().await?.run("SELECT 1").await };
         known.refused.is_none()
             && matches!(tokio::time::timeout(super::CONNECT_TIMEOUT, check).await, Ok(Ok(())))

@@ -124,6 +124,8 @@ impl Postgres {
     pub async fn refresh_side_effects(&self) -> Result<(), BackendError> {
         let begun = Instant::now();
         let (mut session, _) = self.query_connection().await?;
+
+        // Read both fingerprints. That of the names is always stored, unless a check that began later has stored its own.
         let rows = session.recurring_query(&format!("{CHECKED} {VERSION}"), &[]).await?;
         let version: String = session.finish(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())?;
         for row in &rows {
@@ -141,7 +143,8 @@ impl Postgres {
         let objects: Vec<Object> = session.finish(rows.iter().map(object).collect())?;
         let mut all = SideEffects::among(&objects);
         let texts = stored_code::texts(&mut session).await;
-        // Until DDL lets go of its tables, the next load tries again.
+        // The server locks an object's tables to write its text, so DDL can make that query time out. The empty version then
+        // makes the next check load again.
         let version =
             if texts.as_ref().is_err_and(BackendError::is_lock_wait) { String::new() } else { version };
         // Without its text, a view or function may use any row of the tables that it depends on.

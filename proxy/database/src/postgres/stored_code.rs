@@ -135,6 +135,7 @@ impl Dependencies {
     }
 }
 
+/// Runs `TEXTS`. It fails after 100 ms if DDL has locked one of the objects' tables.
 pub(super) async fn texts(session: &mut Session) -> Result<Texts, BackendError> {
     let rows = session.query(TEXTS, &[]).await?;
     // An object that has just been dropped has no text.
@@ -182,6 +183,9 @@ fn routine(row: &Row, texts: &Texts) -> Result<Routine, Error> {
     let names: Vec<String> = row.try_get("names")?;
     let modes: Vec<&str> = row.try_get("modes")?;
     let source: &str = row.try_get("source")?;
+
+    // Parse a body in SQL or PL/pgSQL. One in SQL's standard form has no source, only the text that the server has written. A
+    // compiled procedure, or a routine in any other language, may do anything.
     let mut code = match row.try_get("language")? {
         "sql" if row.try_get("is_standard")? => match texts.get(&row.try_get("oid")?) {
             Some(text) => code_of_body(text, &names),
@@ -191,6 +195,8 @@ fn routine(row: &Row, texts: &Texts) -> Result<Routine, Error> {
         "c" | "internal" if !row.try_get::<_, bool>("is_procedure")? => Code::compiled(),
         _ => Code::unreadable(),
     };
+
+    // The server lets a STABLE or IMMUTABLE routine run no write.
     if !row.try_get::<_, bool>("may_write")? {
         code = code.read_only();
     }
@@ -198,6 +204,8 @@ fn routine(row: &Row, texts: &Texts) -> Result<Routine, Error> {
 
     // Keep the parameters up to the first one that is neither IN (`i`) nor INOUT (`b`). `modes` is empty if all are IN.
     parameters.truncate(modes.iter().position(|mode| !["i", "b"].contains(mode)).unwrap_or(usize::MAX));
+
+    // A routine that is SECURITY DEFINER or sets `search_path` may find other objects by a name than its caller would.
     let has_own_path = row.try_get("has_own_path")? || may_choose_names(source);
     Ok(Routine {
         code,

@@ -1,9 +1,13 @@
 //! What `pg_catalog` says about a table as a whole: its kind, triggers, policies and constraints.
+//!
+//! An undo *suppresses* triggers by setting `session_replication_role = replica`. That turns off the ordinary ones (`tgenabled`
+//! is `O`), but not those that are enabled ALWAYS (`A`) or REPLICA (`R`). A table's *heirs* are the tables that inherit from it.
 
 use atone_sql::postgres::quote;
 use tokio_postgres::{Error, Row};
 
-/// One row about the table with the OID `$1`. It needs [`super::partition_tree::TREE`] in front, which lists the table and its partitions.
+/// One row about the table with the OID `$1`. `TableFacts` explains each column, in the field of the same name. The query needs
+/// [`super::partition_tree::TREE`] in front, which lists the table and its partitions.
 pub(super) const QUERY: &str = "SELECT n.nspname AS schema, c.relname AS name, c.relkind::text AS kind, \
     c.relpersistence::text AS persistence, c.relrowsecurity AS has_row_security, \
     EXISTS (SELECT FROM tree t JOIN pg_class p ON p.oid = t.oid \
@@ -224,7 +228,8 @@ impl TableFacts {
         Some(why.to_owned())
     }
 
-    /// What an operator can do about triggers that an undo would fire.
+    /// What an operator can do about triggers that an undo would fire. `may_suppress_triggers` says whether the service account
+    /// may set `session_replication_role`.
     pub(super) fn trigger_remedy(&self, may_suppress_triggers: bool) -> &'static str {
         if !self.always_enabled_triggers.is_empty() {
             "It is enabled ALWAYS or REPLICA. Wait until the tool that has added it, such as pg_repack, has finished, or run \

@@ -254,17 +254,20 @@ impl Tx {
 
     pub(crate) async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
         let (sql, xid, branch) = (format!("WITH {MARK_UNDONE} SELECT"), xid.to_string(), signed(branch));
-        // A call as an owner resets the setting that the transaction began with.
+        // The transaction began with sequential scans turned off (`BY_KEY`), and a call as an owner resets that setting.
         let requests = [Request::command(BY_KEY), Request::query(sql, vec![text(&xid), number(&branch)])];
         self.session.batch(&requests).await.map(drop)
     }
 
+    /// The table's current catalog entry. It locks the table first. `None` if there is no such table.
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         if self.session.number(schema, table).await?.is_none() {
             return Ok(None);
         }
         // The lock comes first, so that no trigger or index is added after the description.
         self.runner((schema, table), if self.reading { "ACCESS SHARE" } else { "ROW EXCLUSIVE" }).await?;
+
+        // Look up the OID again, because the name may have passed to another table during the wait for the lock.
         match self.session.number(schema, table).await? {
             Some(oid) => {
                 let version = if self.reading { None } else { self.session.schema_version(oid).await? };
@@ -362,7 +365,8 @@ impl Tx {
         Ok(Some(found))
     }
 
-    /// Every copy of these rows of a table without a key.
+    /// For a table without a key: reads every row that equals one of these, and locks them unless the transaction only reads.
+    /// `None` if the rows no longer match the entry's layout.
     pub async fn copies(
         &mut self,
         entry: &Entry,
@@ -382,7 +386,8 @@ impl Tx {
             let query = Query { sql: &sql, params: &params, columns: &["bytea"] };
             let copies = self.query_as(&runner, query).await?;
             let Some(copies) = self.decode(entry, &copies).await? else { return Ok(None) };
-            // Values may differ although their text forms are equal, and would then be counted twice.
+            // The query compares text forms, so it may also find rows with other values. Those could be counted twice, so only
+            // the exact copies are kept.
             let wanted: HashSet<&Row> = rows.iter().copied().collect();
             found.extend(copies.into_iter().filter(|copy| wanted.contains(&copy.row)));
         }
@@ -422,7 +427,7 @@ impl Tx {
         };
         let mut locked = 0;
         for keys in keys.chunks(keys_per_query(table, runner.owner.is_some())) {
-            // A query without columns returns no rows to count if it runs as the owner.
+            // The outer query adds a column, because a call as the owner returns no rows for a query without columns.
             let sql = format!("SELECT 1 FROM ({}) held", hold_rows(table, keys.len(), strength));
             let params = parameters(entry, keys);
             let query = Query { sql: &sql, params: &bound(&params), columns: &["int4"] };
@@ -483,7 +488,7 @@ impl Tx {
         done
     }
 
-    /// Preparing neither plans nor evaluates, so it runs no code.
+    /// Prepares a step, or takes it from `prepared`. Preparing neither plans nor evaluates, so it runs no code.
     async fn prepare(&mut self, sql: &str) -> Result<Statement, BackendError> {
         if let Some(statement) = self.prepared.get(sql) {
             return Ok(statement.clone());

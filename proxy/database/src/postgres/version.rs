@@ -28,7 +28,8 @@ macro_rules! xmins {
     };
 }
 
-/// The version of `pg_class c` alone. A foreign key of another table shows as triggers.
+/// The version of `pg_class c` alone, without its partitions. A foreign key of another table counts too, through the internal
+/// triggers that it has on this one.
 macro_rules! version_of_c {
     () => {
         concat!(
@@ -147,13 +148,15 @@ impl Postgres {
             let Some(oid) = entry.as_postgres().layout.as_ref().map(|l| l.oid) else {
                 return Ok(Some(entry.name.clone()));
             };
-            // After a failure the whole definition is compared, which reports the error.
+            // If the query for the version fails, the whole definition is compared below, which reports the error.
             let version = match versions.get(&oid) {
                 Some(version) => Some(*version),
                 None => self.version_since(entry, locked).await,
             };
 
-            // `>=` lets a table lose its side effects, but not gain any.
+            // The table must have the same columns, keys, triggers and foreign keys, and need the same proofs of its undo
+            // (`unlisted`). `self_contained` means that a write has no side effects, so `>=` lets a table lose those, but not
+            // gain any.
             let same = |now: &Entry| {
                 (&now.name, &now.as_postgres().layout) == (&entry.name, &entry.as_postgres().layout)
                     && now.acts_like(entry)

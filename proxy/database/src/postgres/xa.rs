@@ -108,7 +108,7 @@ impl Postgres {
         }
         let Some(row) = session.query(OWNER, &[(&name, Type::TEXT)]).await?.pop() else { return Ok(primary) };
         let owner: String = session.finish(row.try_get(0))?;
-        // The statements on this connection run none of that role's code.
+        // SET ROLE is safe here, because the statements on this connection run none of that role's code.
         session.run(&format!("SET ROLE {}", quote(&owner))).await?;
         session.run(&finish).await.map(|()| primary)
     }

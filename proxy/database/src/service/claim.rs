@@ -6,7 +6,7 @@
 //!
 //! That lock is the *claim*. The server releases it when its connection ends. A *heartbeat* is the periodic statement for a
 //! database that is *quiet* (only local transactions use it) or *dormant* (nobody uses it). It may run on the same connection,
-//! and then also shows that this is alive.
+//! and then also shows that the connection is alive.
 
 use super::{Backend, Side};
 use crate::BackendError;
@@ -75,7 +75,7 @@ impl Backend {
         match self.try_claim(TIMEOUT).await {
             Ok(Some(claim)) => *self.claim.lock().await = Some(claim),
             Ok(None) => return Err(BackendError::misconfigured(&self.name, CONFLICT)),
-            // `keep` tries again.
+            // The start goes on without the lock, and `keep` tries again.
             Err(error) => {
                 tracing::warn!(resource = self.name, %error, "cannot check whether another proxy serves this database with an embedded coordinator");
             }
@@ -125,6 +125,8 @@ pub async fn keep(backend: Arc<Backend>) {
         backend.await_wake().await;
         let mut claim = backend.claim.lock().await;
         let primary = backend.primary_info().primary;
+
+        // The lock is still held if the server is the same, and its connection has just answered a heartbeat or answers now.
         if let Some(held) = &mut *claim
             && primary == on
             && (has_answered || held.is_alive().await)

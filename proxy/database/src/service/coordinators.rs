@@ -63,7 +63,8 @@ impl Backend {
             *self.peers.sightings() = Sightings::default();
             return;
         }
-        // The margin keeps out the date of a leaderless update that commits while this query starts.
+        // Look for a date that only a proxy with a leader can have written. The margin of half a second keeps out the date of a
+        // leaderless update that commits while this query starts.
         let age = LEADERLESS_LAG_S as f64 - 0.5;
         let query = format!(
             "SELECT cluster FROM atone.coordinators WHERE seen > CURRENT_TIMESTAMP(6) - INTERVAL '{age}' SECOND"
@@ -121,10 +122,10 @@ impl Backend {
         Ok(None)
     }
 
-    /// Records this cluster as the owner, or explains why it cannot be.
+    /// Records this cluster as the database's owner, in `atone.coordinators`. The error says why it must not be.
     #[dyn_future]
     pub async fn trust(&self, now: &LogPosition) -> Result<(), String> {
-        // A database that has just timed out is retried by the next background update.
+        // `unverified` means that the database has just failed to answer. The next background update then records the owner.
         if self.unverified.load(Ordering::Relaxed) { Ok(()) } else { self.take(now, TIMEOUT).await }
     }
 
@@ -132,6 +133,8 @@ impl Backend {
     async fn take(&self, now: &LogPosition, wait: Duration) -> Result<(), String> {
         for _ in 0..MAX_ATTEMPTS {
             let Some(known) = self.known(now, wait).await? else { return Ok(()) };
+
+            // If this cluster is the owner already, only refresh the row. Otherwise take it over.
             let before = known.map(|known| known.cluster);
             let noted = async {
                 match (&self.side, &before) {
@@ -171,6 +174,8 @@ impl Backend {
         };
         let noted = tokio::time::timeout(RECORD_TIMEOUT, noted).await;
         let noted = noted.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())))?;
+
+        // If the row is missing or names another cluster, try to take it over.
         Ok(noted || self.take(now, RECORD_TIMEOUT).await.is_ok())
     }
 }

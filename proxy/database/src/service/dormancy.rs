@@ -36,6 +36,7 @@ const RENEW: &str = "UPDATE atone.coordinators SET seen = CURRENT_TIMESTAMP(6)";
 pub(super) struct Dormancy {
     /// One of the constants above. Every statement of a client reads it.
     state: AtomicU8,
+    /// True while the background tasks must wait in `await_wake`.
     tasks_are_paused: watch::Sender<bool>,
     /// Held while the database falls dormant or wakes up.
     transition: Mutex<()>,
@@ -63,8 +64,10 @@ impl Backend {
             return false;
         }
         self.dormancy.tasks_are_paused.send_replace(true);
+
+        // No probe runs while the database is dormant, so the known primary must be probed again before it is relied on.
         self.usage.set_stale(true);
-        // The new pools open connections only when they are needed.
+        // Replacing the pools closes their connections. The new pools open connections only when they are needed.
         match &self.side {
             Side::MySql(mysql) => mysql.renew_pools(),
             Side::Postgres(postgres) => postgres.renew_pools(),
@@ -117,7 +120,8 @@ impl Backend {
         Ok(connection.change(&self.name, &statement).await? == 1)
     }
 
-    /// The heartbeat of a database that only local transactions use. It changes its row only if all is in order.
+    /// The heartbeat of a database that is not dormant, but that only local transactions use. It changes its row only if the
+    /// condition of `signs_of_order` holds.
     pub(super) fn quiet_heartbeat(&self, cluster: &str, known_progress: u64) -> String {
         format!("{RENEW} WHERE {}", self.signs_of_order(cluster, known_progress))
     }

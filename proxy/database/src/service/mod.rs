@@ -70,12 +70,13 @@ pub struct Backend {
     metrics: DatabaseMetrics,
     /// How many writes were sent inside and outside global transactions, for the coverage report.
     write_counts: WriteCounts,
-    /// `atone.coordinators` has not been read successfully yet.
+    /// The last read of `atone.coordinators` has failed, so it is not known whether this cluster may serve the database.
     unverified: AtomicBool,
     /// Whether the database's other proxies reach a leader, while this one does not.
     peers: coordinators::Peers,
     /// Set if `atone.resolutions` exists.
     has_resolutions: std::sync::OnceLock<()>,
+    /// The settings and the shared state of the outbox and the barrier.
     messaging: Messaging,
     /// The counters and version columns that the configuration declares.
     counters: DeclaredCounters,
@@ -209,7 +210,8 @@ impl Backend {
         self.probe_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Fails while the service account cannot log in. Its open connections may close before an undo needs them.
+    /// Fails while the service account cannot log in. Its open connections may still work, but may close before an undo needs
+    /// them.
     pub fn check_login(&self) -> Result<(), BackendError> {
         if !self.is_locked_out.load(Relaxed) {
             return Ok(());
@@ -352,8 +354,8 @@ impl Backend {
         probed
     }
 
-    /// The name of the server that gave this answer to [`Self::identity`]. It is the answer itself, unless
-    /// PostgreSQL's statistics were reset.
+    /// The identity under which the proxy knows the server that gave this answer to [`Self::identity`]. It is the answer itself,
+    /// unless PostgreSQL's statistics were reset. The answer is then the `alias` of the known primary.
     pub async fn name_of_server(&self, answer: &str) -> Arc<str> {
         let knows = |info: &PrimaryInfo| *info.primary == *answer || info.alias.as_deref() == Some(answer);
         let mut info = self.primary_info();
@@ -372,7 +374,7 @@ impl Backend {
         }
         self.usage.note_use();
         if self.usage.is_stale() {
-            // As after any failed probe, the known primary then stays.
+            // If this probe fails, the known primary stays, as after any failed probe.
             let _ = self.probe_unless(&|_| !self.usage.is_stale()).await;
         }
         let same =
@@ -418,7 +420,8 @@ impl Backend {
         }
     }
 
-    /// Opens or renews a connection for undos. Applications may take all others of the server meanwhile.
+    /// Opens or renews a connection for undos, so that one is there even if applications take all other connections of the
+    /// server.
     #[dyn_future]
     pub async fn keep_connections(&self) {
         let _ = match &self.side {

@@ -115,7 +115,7 @@ impl Backend {
     /// Updates the messages with these ids that meet a condition, and returns their number.
     async fn update_messages(&self, set: &str, condition: &str, ids: &[&str]) -> Result<u64, BackendError> {
         let table = (self.syntax().outbox_by)("PRIMARY");
-        // `IS TRUE` keeps the planner off the condition's index.
+        // `IS TRUE` keeps the planner from using an index for the condition, so that it finds the rows by primary key.
         self.change_by_id(&format!("UPDATE {table} SET {set} WHERE ({condition}) IS TRUE AND"), ids).await
     }
 
@@ -146,7 +146,8 @@ impl Backend {
         for (_, table, create) in tables.into_iter().filter(|(enabled, ..)| *enabled) {
             self.create_table(table, create).await?;
         }
-        // A prepared branch may lock the table until this proxy finishes it. The outbox task tries again, and logs why.
+        // The migration may fail, because a prepared branch may lock the table until this proxy finishes it. The outbox task then
+        // tries again, and logs why.
         let _ = self.migrate_outbox().await;
         Ok(())
     }
@@ -179,8 +180,8 @@ impl Backend {
         format!("{before} atone.barrier (token, created_at) VALUES ({}, {now}){after}", self.text(token))
     }
 
-    /// The statement with which a session publishes a message. A delayed one counts as created when it is due, so it holds up
-    /// no other until then.
+    /// The statement with which a session publishes a message. With an `xid`, the message waits for that transaction's decision.
+    /// A delayed message counts as created when it is due, so it holds up no other until then.
     pub fn outbox_insert(&self, message: &Message, xid: Option<Xid>, delay: Duration) -> String {
         let Message { id, target, key, payload, traceparent, .. } = message;
         let Syntax { now, insert: (before, after), .. } = self.syntax();

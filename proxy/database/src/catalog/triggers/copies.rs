@@ -44,7 +44,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) fn unrestored_copy(fired: &Fired<'_>) -> Option<String> {
     let Fired { trigger, entry, table, firing, .. } = fired;
     other_tables::maintained_copies(entry, table, trigger).find_map(|name| {
-        // Only a cascade fires nothing. Its undo would fire the trigger, and take back a change that was never made.
+        // `by_write` is empty only for a cascade, which fires no trigger. The cascade's undo would fire the trigger, and take
+        // back a change that was never made.
         if firing.by_write.is_empty() {
             return Some(format!(
                 "maintains {name}, and a cascade fires no trigger. Write these rows before their parent, or set mode = \"xa\""
@@ -125,7 +126,7 @@ impl Entry {
         let mut found = Vec::new();
         for trigger in self.fired_by_undo(Verb::Update) {
             for name in other_tables::maintained_copies(self, table, trigger) {
-                // After an error, every UPDATE is refused before it runs.
+                // If `fixed_columns` fails, every UPDATE is refused before it runs, so no column needs to be listed.
                 let columns = KeptTable { entry: self, table, name: &name }
                     .fixed_columns(Verb::Update)
                     .unwrap_or_default();
@@ -187,6 +188,9 @@ impl KeptTable<'_> {
         if event != Verb::Insert && self.copied_columns(Verb::Insert) != self.copied_columns(Verb::Update) {
             return Err("the triggers for INSERT and UPDATE do not copy the same columns".to_owned());
         }
+
+        // First compare the changes exactly. If that fails for an UPDATE, compare them as if `OLD` and `NEW` were equal in the
+        // conditions and guards. The columns in those must then not change.
         if !cancel(&done, &undone, event, Term::clone) {
             // `SET n = n - OLD.qty + NEW.qty WHERE id = NEW.parent` is taken back as long as the row keeps its parent.
             if event != Verb::Update || !cancel(&done, &undone, event, unified) {
@@ -238,6 +242,8 @@ impl KeptTable<'_> {
                 }
             }
         }
+
+        // An UPDATE with only sums and queries copies nothing.
         if copied.is_empty() && change.action == Action::Update {
             return Ok(());
         }
@@ -248,6 +254,8 @@ impl KeptTable<'_> {
         );
         let key =
             self.key_among(&located_by).ok_or("its rows are not found by the key of the written row")?;
+
+        // Apart from the key, a value of `OLD` would give the copy the undone value when the undo fires the trigger.
         let read = || copied.iter().flat_map(|value| value.columns());
         if read().any(|(version, name)| version == RowVersion::Old && !key.contains(name)) {
             return Err("it gets values of OLD".to_owned());
@@ -285,7 +293,7 @@ impl KeptTable<'_> {
         columns
     }
 
-    /// The columns of a unique key of the triggers' table that are all among these.
+    /// The columns of the first primary or unique key of the triggers' table whose columns are all in `columns`.
     fn key_among(&self, columns: &[String]) -> Option<Vec<String>> {
         let keys =
             [&self.table.key].into_iter().chain(&self.table.uniques).filter(|key| !key.parts.is_empty());
@@ -295,7 +303,7 @@ impl KeptTable<'_> {
         .find(|key| key.iter().all(|column| columns.contains(column)))
     }
 
-    /// Why the table would get another value when the undo of a DELETE inserts the row again.
+    /// Why the copy would get another value than it had, when the undo of a DELETE inserts the row again.
     fn lost_default(&self, fired: &Fired<'_>) -> Option<String> {
         let defaults = self.entry.columns_with_trigger_default();
         for change in self.changes(Verb::Insert) {

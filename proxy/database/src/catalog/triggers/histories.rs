@@ -26,7 +26,7 @@ use atone_sql::mysql::{
 /// The functions that give a value although an argument is NULL.
 const NEVER_NULL: [&str; 6] = ["ifnull", "coalesce", "json_object", "json_array", "concat_ws", "quote"];
 
-/// The most characters that JSON or QUOTE writes for one.
+/// The most characters that a JSON function or QUOTE writes for one character, as in `\u0001`.
 const ESCAPED: u64 = 6;
 
 /// The obstacle, if a history may reject the row that the undo appends. `fired` has the trigger, the written table, and in its
@@ -35,11 +35,13 @@ pub(super) fn rejected_value(fired: &Fired<'_>) -> Option<String> {
     let Fired { trigger, entry, table, context, .. } = fired;
     trigger.row_changes().iter().find_map(|insert| {
         let name = other_tables::target(table, &insert.table);
-        // A copy has held the old value already.
+        // A copy has held the old value already, so it will accept that again.
         if other_tables::maintained_copies(entry, table, trigger).any(|copy| copy == name) {
             return None;
         }
         let history = context.tables.get(&*name)?;
+
+        // The INSERT is not of one row with a list of values, so its values cannot be checked.
         if insert.action == Action::Unknown {
             return Some(format!(
                 "inserts a query's result or several rows into {name}, which may reject them in the undo"
@@ -102,6 +104,8 @@ fn is_constrained(history: &Entry, column: &str, value: &Term) -> bool {
     let is_document =
         value.calls(&["json_object", "json_array"]) || matches!(value.computation(), Computation::Chosen(_));
     let definition = history.create_statement().to_lowercase();
+
+    // Search the output of SHOW CREATE TABLE. Each rule is the rest of the line after one of these phrases.
     [" check (", " as (", "foreign key (", "partition by "].iter().any(|start| {
         let rules =
             definition.split(start).skip(1).filter(|rule| !(is_document && rule.starts_with("json_valid(")));

@@ -56,7 +56,7 @@ pub(super) fn unsuitable_table(fired: &Fired<'_>) -> Option<String> {
         if fired.firing.by_undo.is_empty() {
             return None;
         }
-        // The row stays after a rollback, which may have to delete its parent.
+        // The trigger's row stays after a rollback. Its foreign key could then keep the undo from deleting the parent row.
         let parent = entry.parents.iter().find(|parent| !fired.context.rules.excludes(parent))?;
         Some(format!(
             "writes {name}, whose foreign key to {parent} can block the undo. Drop that foreign key, or set mode = \"xa\""
@@ -122,6 +122,8 @@ pub(super) fn possible_duplicate(fired: &Fired<'_>) -> Option<String> {
 
 /// Whether an INSERT with these columns and values gives a column another value each time.
 fn is_always_new(table: &Table, column: usize, columns: &[String], values: &[InsertedValue]) -> bool {
+    // `Omitted` also stands for NULL, 0 and DEFAULT, for which AUTO_INCREMENT takes its next number. `Given` is any expression
+    // other than those and a new UUID.
     let value = match columns.iter().position(|name| table.column(name) == Some(column)) {
         Some(at) => values.get(at).copied().unwrap_or(InsertedValue::Given),
         None => InsertedValue::Omitted,

@@ -38,7 +38,7 @@ enum InUndo {
     Unknown,
 }
 
-/// A condition that no written row may have met before the branch.
+/// A condition under which a trigger would change a row that the undo restores. A write is refused if a before image meets it.
 pub struct RowCheck<'e> {
     pub trigger: &'e Trigger,
     /// The column that the trigger would then change.
@@ -116,7 +116,8 @@ pub(super) fn unrestorable_column(fired: &Fired<'_>) -> Option<String> {
 }
 
 impl Entry {
-    /// Whether an undo's UPDATE advances this column, and no trigger does anything else to it.
+    /// Whether an undo's UPDATE *advances* this column, and no trigger does anything else to it. To advance a column is to set it
+    /// to the current time or to add to it, as in `SET NEW.version = OLD.version + 1`.
     fn advances(&self, table: &Table, column: &String) -> bool {
         let sets =
             |trigger: &&Trigger| trigger.event == Verb::Update && trigger.set_columns().contains(column);
@@ -127,7 +128,7 @@ impl Entry {
                     .all(|one| matches!(one.effect, AssignmentEffect::Stamps | AssignmentEffect::Increments))
         };
         let setters = || self.analyzed_triggers().iter().filter(sets);
-        // The next value of a unique column may be taken.
+        // A unique column does not count, because another row may already have its next value.
         setters().any(|trigger| !trigger.skips_undo())
             && setters().all(only_advances)
             && !is_unique(table, column)
@@ -153,13 +154,15 @@ impl Entry {
         }
     }
 
-    /// Whether an assignment on INSERT gives a first value, which the row can hold until an UPDATE replaces it.
+    /// Whether an assignment on INSERT only gives a default. When the undo inserts the row again, the row can hold that value
+    /// until the undo's UPDATE replaces it with the old one.
     fn is_default(&self, table: &Table, trigger: &Trigger, assignment: &NewAssignment) -> bool {
         let NewAssignment { column, inputs, effect, .. } = assignment;
         if trigger.only_fills_key(table, column) {
             return true;
         }
-        // The UPDATE would count on from the first value, so that the count would go back.
+        // If an UPDATE trigger increments the column, the correcting UPDATE would count on from the default, and the count would
+        // go back.
         let restarts_count = self
             .fired_by_undo(Verb::Update)
             .flat_map(Trigger::assignments)
