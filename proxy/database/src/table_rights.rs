@@ -18,7 +18,7 @@ pub struct TableRights {
     /// The statements that it may run on at least one column.
     pub writes: BTreeSet<&'static str>,
     pub reads_all_columns: bool,
-    /// PostgreSQL: the statements whose policies may allow rows that the policies for SELECT hide.
+    /// PostgreSQL: the statements whose row-level security policies may allow rows that the policies for SELECT hide.
     pub beyond_read_policies: BTreeSet<&'static str>,
     /// PostgreSQL: for a statement, the name of a table that the triggers write.
     pub written_by_triggers: BTreeSet<(&'static str, String)>,

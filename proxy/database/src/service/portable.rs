@@ -1,4 +1,6 @@
 //! Runs SQL on the proxy's own tables that is nearly the same in both dialects. Results are text.
+//!
+//! `Side` says whether the database is MySQL or PostgreSQL. `Syntax` has the fragments of SQL that differ between the two.
 
 use super::{Backend, Side};
 use crate::{BackendError, mysql, own_tables::Syntax, postgres};

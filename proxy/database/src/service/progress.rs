@@ -107,7 +107,9 @@ impl Backend {
                 "UPDATE {TABLE} SET time_ms = GREATEST(time_ms, {time}) WHERE one = 1 AND time_ms >= {known}"
             )
         };
-        // MySQL also counts no row if another proxy has written a later time.
+
+        // A count of 0 does not prove a restore, because MySQL also counts no row if another proxy has written a later time. So
+        // the stored time is read and compared.
         if self.change_on(Some(server), &statement).await? == 0
             && self.stored_progress().await? < time.max(known)
         {
@@ -117,6 +119,8 @@ impl Backend {
         Ok(true)
     }
 
+    /// A report for the coordinator. With `is_lost`, the server no longer has `time`, which it had before. Otherwise it has just
+    /// stored it.
     fn progress_report(&self, server: &str, time: u64, is_lost: bool) -> primaries::Progress {
         primaries::Progress { resource: self.name.clone(), server: server.to_owned(), time, is_lost }
     }
@@ -162,7 +166,8 @@ impl Backend {
         Ok(())
     }
 
-    /// What the server at the address has kept. `round` is the coordinator's latest.
+    /// Reports what the server at the database's address has kept: its time, its branches with undo records, and its prepared XA
+    /// branches. `round` is the number of the coordinator's latest round.
     #[dyn_future]
     pub async fn contents(&self, round: u64) -> Result<Contents, BackendError> {
         if self.select::<1>(HAS_UNDO_KEY).await?.0.is_empty() {
@@ -182,7 +187,9 @@ impl Backend {
         };
         let (mut rows, server) = self.select(&query).await?;
 
-        // `machine` is the start of the server's identity. The other parts of an identity change with a restart.
+        // `machine` is the start of the server's identity. The other parts of an identity change with a restart. The parts are
+        // separated by colons. On MySQL only the last one changes, which is the server's start time. On PostgreSQL the first two
+        // are kept, which are normally the system identifier and the timeline.
         let parts = server.split_inclusive(':');
         let lasting = match &self.side {
             Side::MySql(_) => parts.clone().count().saturating_sub(1),

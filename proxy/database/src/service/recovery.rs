@@ -1,7 +1,7 @@
 //! Reads and rewrites the schema `atone` for `atone orphans` and `atone adopt`.
 //!
-//! An *orphan* is a branch in the database that the coordinator does not know. To *adopt* a restored copy is to give it a name
-//! and a lineage of its own, so that it no longer counts as the original database.
+//! An *orphan* is a branch in the database that the coordinator does not know. The *lineage* is a database's random identity. To
+//! *adopt* a restored copy is to give it a name and a lineage of its own, so that it no longer counts as the original database.
 
 use super::Backend;
 use crate::{
@@ -48,7 +48,8 @@ impl Backend {
         let read =
             async || Ok(self.select::<2>(&query).await?.0.pop().filter(|[cluster, _]| cluster != ours));
         let Some(first) = read().await? else { return Ok(None) };
-        // A fresh copy has a recent row too, but there it does not change.
+        // A copy that has just been restored has a recent row too. But only a running proxy keeps updating its row, so the row is
+        // read twice.
         tokio::time::sleep(WATCH_FOR).await;
         Ok(read().await?.filter(|second| *second != first).map(|[cluster, _]| cluster))
     }

@@ -4,9 +4,10 @@
 //! A *step* is one reverse statement of an undo. A *guard row* takes the place of a missing undo record, so that its branch can
 //! no longer commit. A *hold* is a short row lock that makes a SKIP LOCKED read skip a globally locked row (`crate::hold`).
 //!
-//! An `Entry` is the description of a table, and a `Reference` is another table's foreign key to it. A *batched* undo uses
-//! `lock_rows` and `take_all`, and a *stepwise* one `entry`, `rows` and `take`. The methods of `Backend` at the end begin such a
-//! transaction, and maintain the undo table.
+//! An `Entry` is the description of a table, and a `Reference` is another table's foreign key to it. A *batched* undo sends all
+//! its steps together, with `lock_rows` and `take_all`. A *stepwise* one sends them one by one, with `entry`, `rows` and `take`.
+//! A step is *quiet* if it runs without foreign key checks, and on PostgreSQL without triggers. The methods of `Backend` at the
+//! end begin such a transaction, and maintain the undo table.
 
 use super::{Backend, Side};
 use crate::{
@@ -163,7 +164,7 @@ impl Tx {
         }
     }
 
-    /// Whether a step that is taken `quiet` cannot cascade either.
+    /// Whether a quiet step is sure to trigger no foreign key action, such as ON DELETE CASCADE.
     pub fn quiet_steps_never_cascade(&self) -> bool {
         matches!(self.side, Open::MySql(_))
     }
@@ -478,7 +479,7 @@ impl Backend {
         }
     }
 
-    /// The next xids after `cursor` that have guards or undone records.
+    /// The next xids after `cursor` that have *leftovers*: guard rows, or records that are marked as undone.
     pub async fn with_leftovers(&self, cursor: &str, max_rows: usize) -> Result<Vec<String>, BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.with_leftovers(cursor, max_rows).await,

@@ -65,6 +65,8 @@ impl Backend {
     pub async fn await_upkeep(&self) {
         // The sender is a field of `self`, so it cannot be gone.
         let _ = self.upkeep.work.subscribe().wait_for(|work| *work == Work::Here).await;
+
+        // Also wait while the database is dormant, which means that nobody uses it and its pools are closed.
         self.await_wake().await;
     }
 
@@ -117,6 +119,9 @@ impl Backend {
         if matches!(*self.upkeep.work.borrow(), Work::Quiet(since) if since.elapsed() < HEARTBEAT_PAUSE) {
             return self.check_pooled().await.map(|()| true);
         }
+
+        // The heartbeat changes its row only if the row names this cluster, the undo table is empty, and the database has not
+        // gone back in time. On MySQL the server must also be writable.
         let heartbeat = self.quiet_heartbeat(&log.cluster, coordinator.known_progress(&self.name));
         let is_quiet = self.send_heartbeat(&heartbeat).await? == 1;
         if is_quiet {

@@ -6,8 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A database counts as used for this long. It covers the time between a session's check of the primary and
-/// its binding, and spares steady traffic the probe that follows a pause.
+/// A database counts as used for this long. It covers the time from a session's check of the primary until that session has
+/// joined its global transaction. It also spares steady traffic the probe that follows a pause.
 const USED_FOR: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
@@ -15,6 +15,7 @@ pub(super) struct Usage(Mutex<State>);
 
 #[derive(Default)]
 struct State {
+    /// When the last use was noted.
     used: Option<Instant>,
     /// A probe was skipped, so the known primary may be out of date.
     stale: bool,

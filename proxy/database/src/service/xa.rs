@@ -164,7 +164,7 @@ impl Backend {
     async fn waits_for_prepared(&self) -> Result<Waits, BackendError> {
         let xid = |name: &String| XaName::parse(self.lineage(), name).map(|(xid, _)| xid);
         Ok(match &self.side {
-            // InnoDB does not show which of them holds a lock.
+            // InnoDB does not show which prepared transaction holds a lock, so each of them is a possible holder.
             Side::MySql(mysql) => {
                 let xids: Vec<_> = mysql.prepared().await?.0.iter().map(xid).collect();
                 let waiters = if xids.is_empty() { Vec::new() } else { mysql.waiting_for_prepared().await? };

@@ -37,7 +37,8 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 /// How long a response waits for the undo, so that the client's next request finds the old rows.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
-/// A retry ranks as old as its first attempt, up to this age, so that it is not the deadlock victim again.
+/// A retry gets an xid that is as old as its first attempt, up to this age. The youngest transaction of a deadlock is its victim,
+/// so the retry is not chosen again.
 const MAX_SENIORITY: Duration = Duration::from_secs(20);
 const STATUS: HeaderName = HeaderName::from_static("atone-status");
 /// Who decides, in the transaction's timeline.
@@ -67,7 +68,8 @@ pub(crate) async fn run(
     response.await.unwrap_or_else(|_| error(StatusCode::INTERNAL_SERVER_ERROR, "the gateway failed"))
 }
 
-/// Queues the request, and runs its attempts. `None`: the client has gone before the first.
+/// Queues the request, and runs its attempts. Returns the outcome for the metrics and the response, or `None` if the client has
+/// gone before the first attempt. `done` only shows whether the client is still there.
 async fn serve(
     gateway: &Gateway,
     name: &str,
@@ -104,7 +106,9 @@ async fn serve(
         }
     };
 
-    // Run attempts until one stands. The coordinator says whether a failed one is worth a retry.
+    // Run attempts until one commits or may not be repeated. The coordinator allows a retry only if the failed attempt is wholly
+    // undone, and its writes have failed only because of other transactions. After several losses, `precedence` lets the request
+    // run alone.
     let first = Instant::now();
     let mut losses = 0;
     loop {
@@ -212,7 +216,8 @@ async fn transact(
         ResponseVerdict::Unreadable(reason) => {
             (Outcome::UpstreamFailed, fail(gateway, xid, StatusCode::BAD_GATEWAY, &reason).await)
         }
-        // The earlier attempt had to write, and was undone. A success without a write may be its response, from a cache.
+        // Only an attempt with writes is retried, and it was undone. If the retry succeeds without a branch, the application may
+        // have answered from a cache with the response of the undone attempt. So that success is not trusted.
         ResponseVerdict::Succeeded if is_retry && gateway.coordinator.has_branches(xid).await != Ok(true) => {
             let reason = "the request was undone, and its retry reports success without a write";
             (Outcome::CommitRefused, fail(gateway, xid, StatusCode::CONFLICT, reason).await)

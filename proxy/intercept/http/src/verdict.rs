@@ -22,7 +22,8 @@ pub(crate) enum ResponseVerdict {
     Succeeded,
     /// The response reports a failure, so the client may see it. The text is the reason for the rollback.
     Failed(String),
-    /// A rule cannot be checked. The response may look like a success, so the client must not see it.
+    /// A success rule cannot be checked, or the body cannot be read. The response may look like a success, so the client must not
+    /// see it.
     Unreadable(String),
 }
 

@@ -92,7 +92,7 @@ pub(crate) fn payload(error: &ClientError) -> Vec<u8> {
     let (code, state) = codes(error.kind());
     let mut message = error.to_string();
     if let Some(words) = server_words(error.kind()) {
-        // They follow the message, unless a client would cut them off there.
+        // The server's words follow the message. If a client would cut them off there, they go right behind the prefix `atone:`.
         let words = format!(" ({words})");
         let place = if message.len() + words.len() <= MAX_MESSAGE { message.len() } else { "atone:".len() };
         message.insert_str(place, &words);

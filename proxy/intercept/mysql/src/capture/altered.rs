@@ -41,8 +41,9 @@ pub(crate) async fn recapture(
         if let Ok(table) = &new.table
             && (&table.columns, &table.insert_order) != (&before.columns, &before.insert_order)
         {
-            // A write whose rows were found by assuming that the table has no other columns may have had other rows. Without a
-            // key, the committed version of a row cannot be found.
+            // `assumed_columns` lists the tables with a write whose capture relied on the old list of columns, such as an INSERT
+            // that names no columns. That write may have had other rows than were captured. In a table without a key, the
+            // committed version of a row cannot be found.
             if branch.specific.assumed_columns.contains(&at) || table.is_keyless() {
                 return Ok(None);
             }
@@ -81,7 +82,8 @@ async fn add_columns(
         |image: &mut Captured| image.row = Row(places.iter().map(|at| image.row.0[(*at)?].take()).collect());
     let mut images = Vec::new();
     for (change, own) in branch.changes.iter_mut().enumerate().filter(|(_, change)| change.table() == at) {
-        // Widen the images of new rows here, and the before images below. Of the new rows, only the keys are used.
+        // Widen the images of new rows here: of a row under its new key (`Moved`), and of inserted rows that have been read
+        // (`Resolved`). Only their keys are used, so they need no values. The before images follow below.
         match own {
             Change::Moved(_, _, to) => widen(to),
             Change::Resolved(_, rows) => rows.iter_mut().for_each(widen),
@@ -112,8 +114,8 @@ async fn add_columns(
 
 /// Fills in the new columns of one before image. `None` if their values are unknown, or may not be restorable.
 ///
-/// A row without a committed version takes the values of its after image. That is enough, because the undo only passes through
-/// the image of such a row.
+/// A row without a committed version takes the values of its after image. That is enough, because the branch has inserted or
+/// moved such a row. Its before image is only an intermediate state, which the undo passes through.
 fn complete(branch: &mut Branch, incomplete: Incomplete, after: &AfterImages) -> Option<()> {
     let change = &mut branch.changes[incomplete.change];
     let at = change.table();

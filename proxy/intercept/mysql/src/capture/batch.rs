@@ -77,7 +77,8 @@ impl Batch {
         let rest = results.split_off(self.leading.min(results.len()));
         let at = usize::from(self.begins);
         if self.reads_found_rows && matches!(results.get(at), Some(QueryResult::Rows(_))) {
-            // A trailing FOUND_ROWS() query has counted the rows of the proxy's own queries.
+            // This result replaces any value from a FOUND_ROWS() query behind the write, which has counted the rows of the
+            // proxy's own queries.
             link.server.found.queried_first(&results.remove(at));
         }
         if self.reads_settings && matches!(results.get(at), Some(QueryResult::Rows(_))) {
@@ -99,15 +100,15 @@ pub(crate) struct Seen {
     pub behind: Option<Trailing>,
 }
 
-/// The result of a local write, of whose rows only the keys are captured. In `Done`, the write has succeeded, and `payload` has
-/// the bytes of `ok` for the client.
+/// The result of a local write, which is one outside any global transaction. Only the keys of its rows are captured. In `Done`,
+/// the write has succeeded, and `payload` has the bytes of `ok` for the client.
 pub(crate) enum KeyedOutcome {
     Done {
         ok: OkPacket,
         payload: Bytes,
         seen: Seen,
     },
-    /// The write autocommitted without a check, with this reply.
+    /// The write has autocommitted before its keys could be checked against the global locks. This is its reply.
     Committed(Bytes),
     /// The write failed, with its diagnostics if they were fetched.
     Failed(ServerError, Option<DiagnosticsReplies>),

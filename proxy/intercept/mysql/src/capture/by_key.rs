@@ -132,7 +132,8 @@ pub(crate) async fn capture_by_key(
         return start_over(&mut link.server, job).await;
     };
 
-    // The write's warnings are lost, so take it back and run it again without the after image's query.
+    // The after image's query has cleared the write's warnings. So the write is taken back, and the caller runs it again without
+    // that query.
     if after_query.is_some() && ok.warnings > 0 {
         return start_over(&mut link.server, job).await;
     }
@@ -158,7 +159,8 @@ pub(crate) async fn capture_by_key(
             .map(|after| after.into_iter().map(|row| ((table, row.key.bytes.clone()), row)).collect()),
     };
 
-    // Add the row to the branch.
+    // Add the row to the branch. `locked` is the time since which the transaction has held the table's metadata lock, and so has
+    // kept DDL out. `may_change_references` notes that a foreign-key column or a referenced one was assigned.
     statement.locked = Some(Instant::now());
     statement.opened = opened;
     branch.may_change_references |=
@@ -194,7 +196,7 @@ pub(crate) async fn capture_locked_row(
     };
     refuse_too_large(&link.resource, branch, 1, row.row.size())?;
     let ran = send_write(link, job, None, false).await?;
-    // The rest of its condition may not hold.
+    // The write names the row by key, but the rest of its condition may not hold. It then matches nothing, and no image is kept.
     let captured = Vec::from_iter((rows_matched(&link.server, write.verb, &ran.ok) > 0).then_some(row));
     verify_count(&link.server, plan, captured.len(), &ran.ok)?;
     branch.specific.last_statement.locked = Some(Instant::now());

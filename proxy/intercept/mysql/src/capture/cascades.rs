@@ -48,7 +48,8 @@ fn referenced_values(table: &Table, key: &Reference, rows: &[Captured]) -> Optio
     complete.map(|row| columns.iter().map(|at| literal(row, *at)).collect()).collect()
 }
 
-/// Watches these rows and, to any depth, the children that their change would reach.
+/// Watches these rows and, to any depth, the children that their change would reach. `watch.0` has one element for each table,
+/// with its rows `before` and `after` the statement.
 pub(crate) async fn watch_with_children(
     link: &mut Link,
     branch: &mut Branch,
@@ -96,8 +97,8 @@ pub(crate) async fn watch_with_children(
                 return Err(refused(&entry.name, &key.unprotected(&why)));
             }
 
-            // Watch the children, and queue them as parents in turn. Below a parent that is only deleted, a column can only
-            // become NULL.
+            // Watch the children, and queue them as parents in turn. If the parent is only deleted, its `effect` has no columns.
+            // A column of the child can then only become NULL, which the last argument of `add` says.
             let at = watch.table(&child);
             watch.0[at].add(&rows, &passed_on, effect.columns.is_empty());
             watch.0[at].cascaded.extend(rows.iter().map(|row| row.key.bytes.clone()));

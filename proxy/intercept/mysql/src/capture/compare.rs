@@ -90,8 +90,8 @@ pub(crate) async fn read_after(link: &mut Link, watch: &mut Watch) -> Result<(),
 }
 
 /// Adds `rows`, which were found and locked only after the statement, as after images. Such a row is new unless it existed
-/// before. It existed if an earlier change of this branch has left it in place. If the branch has not written it, it existed if
-/// it is in the committed data, which the lock keeps as it was.
+/// before. If this branch has written the row earlier, the branch's last change of it says whether it existed. Otherwise it
+/// existed if it is in the committed data, which the row lock keeps as it was. A row that existed also gets a before image.
 pub(crate) async fn add_late_rows(
     link: &Link,
     branch: &Branch,
@@ -115,7 +115,8 @@ pub(crate) async fn add_late_rows(
         rows.iter().filter(move |row| !watched.has(row) && existed.get(&*row.key.bytes) == state)
     };
 
-    // The branch's own rows count as unchanged. If the statement has changed one of them, the count of written rows shows it.
+    // A row that the branch has written earlier is taken to be unchanged, so its current image also serves as its before image.
+    // If the statement has changed such a row, the server's count of written rows shows it.
     let own: Vec<Captured> = unwatched(Some(&true)).cloned().collect();
     let queries = mysql_images::image_without_lock(table, &mysql_images::keys_of(table, unwatched(None)));
     let committed =

@@ -2,12 +2,12 @@
 //! given and generated ones. The rows are read right after the statement. Any mismatch rolls the local
 //! transaction back.
 //!
-//! Computed keys are verified, not trusted. No row has them before the statement, and afterwards exactly as many as
-//! were written. This holds under any `sql_mode` or conversion.
+//! Computed keys are verified, not trusted. No other row may have them before the statement. Afterwards, exactly as many rows
+//! must have them as the statement has written. This holds under any `sql_mode` or conversion.
 //!
-//! Generated keys of a mixed `INSERT` are the numbers from the first generated one that were not given explicitly. If
-//! another session's row falls among them, the statement fails. With MariaDB's `RETURNING`, `SELECT LAST_INSERT_ID()`
-//! goes in the same message.
+//! Generated keys of a mixed `INSERT` are the numbers from the first generated one that were not given explicitly. If another
+//! session's row falls among them, the statement fails. With MariaDB's `RETURNING`, the reply lacks the first generated number,
+//! so `SELECT LAST_INSERT_ID()` is sent together with the INSERT.
 //!
 //! A row *moves* if an UPDATE changes its key, as in `SET id = id + 100`. The query for the before images then also evaluates the
 //! new values, which gives one `Computed` for each row. `KeyChange` builds the new keys from those. A `Key` is the key of an
@@ -64,13 +64,15 @@ pub(crate) async fn plan_move(
     };
     let mut occupied = false;
 
-    // Unless all assigned values are literals, the new keys are verified. So note whether other rows have one of them already.
+    // With `plain`, each assigned value is a literal or parameter that finds a row only if the column stores exactly that value.
+    // Any other value might find a wrong row. So note whether other rows have one of the new keys already.
     if !change.plain {
         let there = images::read_keys(server, table, &wanted).await;
         let ours: BTreeSet<&[u8]> = captured.iter().map(|c| c.key.bytes.as_slice()).collect();
         occupied = there?.iter().any(|row| !ours.contains(row.key.bytes.as_slice()));
     }
-    // Old and new rows are paired by the columns that keep their values, and a trigger may change some.
+    // Old and new rows are paired by the columns that keep their values. A trigger may change further columns, so those are
+    // counted as assigned too.
     let mut change = change.clone();
     let set_by_triggers = plan
         .entry
@@ -169,8 +171,9 @@ pub(crate) async fn with_generated_keys(
         return auto_increment::numbered(keys, (0..).map(number)).ok_or_else(unverified_error);
     }
 
-    // Only some rows get numbers, and a given number may make the counter jump. The generated ones ascend from the first. They
-    // are identified if the table has exactly `count` keys from there on that were not given.
+    // Only some rows get numbers, as in `VALUES (NULL), (50), (NULL)`, and a given number may make the counter jump. The
+    // generated ones ascend from the first. They are identified if the table has exactly `count` keys from there on that were not
+    // given.
     let column = table.auto_increment.ok_or_else(unverified_error)?;
     let given: Vec<String> = keys.iter().flatten().flatten().cloned().collect();
     let query = mysql_images::generated_keys(table, column, first, &given, count);

@@ -95,7 +95,8 @@ pub(crate) async fn capture_directly(
     let moving = plan_move(&mut link.server, description, plan, &captured, &computed).await?;
     let occupied = keys_are_taken(&mut link.server, description, plan, &keys).await?;
 
-    // Run the write. If its condition may choose other rows this time, restrict it to the captured ones.
+    // Run the write. If it is not `stable`, its condition may choose other rows this time, so its text is restricted to the
+    // captured ones.
     let unstable = !write.stable && plan.image.is_some() && image_error.is_none();
     let rewritten = unstable
         .then(|| mysql_images::on_captured_rows(description, job.sql(), write, &plan.params, &captured));
@@ -131,8 +132,8 @@ pub(crate) async fn capture_directly(
             let keys = with_generated_keys(&mut link.server, description, keys, &ran).await?;
 
             // The rows will be read by the literals of their keys. If the server may have stored other values, those literals may
-            // equal other rows' keys, so the commit must confirm that the rows are new. After a warning, a string may have been
-            // cut.
+            // equal other rows' keys, so the commit must confirm that the rows are new. `has_proven_values` says that the form of
+            // the values rules a conversion out. Even then, a string may have been cut if the server has warned.
             let is_numeric = || {
                 description
                     .key

@@ -48,6 +48,8 @@ fn inserted_rows(branch: &Branch, table: Option<usize>) -> Result<Vec<Lookup>, C
     let mut unread = Vec::from_iter(branch.unread(table));
     let mut lookups = Vec::new();
     unread.sort_by_key(|(_, table, _)| *table);
+
+    // Table by table, put as many INSERTs into one lookup as a single query can read. A large INSERT gets a lookup of its own.
     for mut rest in unread.chunk_by(|one, next| one.1 == next.1) {
         let table = rest[0].1;
         let description = description(branch, rest[0].1)?;
@@ -89,7 +91,7 @@ fn by_insert(
     Ok(divided)
 }
 
-/// Runs the lookups, several in one round trip, and gives the inserts their images.
+/// Runs the lookups, several in one round trip, and returns all rows that they find. It also resolves the `Inserted` changes.
 ///
 /// With `counts_opens`, the branch also gets the server's count of opened tables, which shows the commit that no DDL has run.
 ///
@@ -158,6 +160,8 @@ pub(crate) async fn read_after_images(
     branch: &mut Branch,
     counts_opens: bool,
 ) -> Result<AfterImages, CommitError> {
+    // Collect the rows that have an image already, by table. A deleted row and the old key of a moved one are read too, because a
+    // later write may have put a row there. A row of a table without a key cannot be read again.
     let mut wanted: BTreeMap<usize, Vec<&Captured>> = BTreeMap::new();
     let mut want = |table: usize, row| wanted.entry(table).or_default().push(row);
     let keyed = |change: &&Change| !branch.description(change.table()).is_some_and(Table::is_keyless);
@@ -172,6 +176,8 @@ pub(crate) async fn read_after_images(
             Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => {}
         }
     }
+
+    // Read those rows once each, together with the inserted rows of which the branch has only the keys.
     let mut lookups = inserted_rows(branch, None)?;
     for (table, mut rows) in wanted {
         rows.sort_by_key(|row| &row.key.bytes);

@@ -22,7 +22,11 @@
 //! * A `Tally` counts the statement's rows that were found in no table row (`missing`), or in the same one as another
 //!   (`repeated`).
 //! * `Conflict` is what the INSERT does to an existing row: `Keep` it, `Update` it, or `Replace` it.
-//! * A `Baseline` is what is known of a table without a key before the statement (`super::keyless`).
+//! * A `Baseline` is what is known of a table without a key before the statement (`super::keyless`). It is `Proved` if the
+//!   evaluated values can serve as the images of the new rows.
+//!
+//! The service account reads with `Visibility::Latest`, which includes uncommitted rows, or with `Visibility::Committed`. A plan
+//! `has_proven_values` if the form of the values proves that their literals find the rows which the server stores.
 
 use super::{
     cascades::{Written, find_moved_children, watch_with_children},
@@ -66,7 +70,8 @@ pub(crate) async fn capture_inserted(
     let table = table_of(&plan.entry)?;
     images::read_inserts(&mut link.server, branch, None).await?;
 
-    // Have the server evaluate the values that the INSERT gives.
+    // Have the server evaluate the values that the INSERT gives. With `has_whole_rows`, the table has no key and all its columns
+    // are evaluated, so the result may serve as the images.
     let evaluated = evaluate(link, job, given).await?;
     let whole_rows = if given.has_whole_rows { images_of(table, &evaluated) } else { None };
     let generated = &plan.entry.as_mysql().generated;
@@ -131,7 +136,8 @@ async fn evaluate(link: &mut Link, job: Job<'_>, given: &GivenValues) -> Result<
     let mut rows = Vec::new();
     for result in first_queries(link, &[&job.plan.entry], job.autocommit, &given.queries).await? {
         match result {
-            // The INSERT itself would fail in the same way, unless a value refers to another column.
+            // The query for a VALUES list has failed, and not because of a lock. The INSERT itself might still succeed, since a
+            // value may refer to another column. So it is refused with an explanation.
             QueryResult::Error(error)
                 if job.plan.write.rows.query.is_none() && !LOCKED.contains(&error.code) =>
             {
@@ -188,14 +194,16 @@ async fn compare_inserted(
     }
 
     // Find the remaining rows by their generated numbers. IGNORE may skip any row, but then the reply has the exact number of
-    // writes.
+    // inserts and updates, which is `writes`.
     let writes = writes_despite_ignore(ok).filter(|_| write.ignore && !write.returning);
     // Without a unique key nothing conflicts.
     let overwrites = write.conflict != Conflict::Keep && !probes.given.keys.is_empty();
     let tally = Tally::of(probes, write.conflict, &hits, &watch.0[0]);
     let new = watch.0[0].after.iter().filter(|row| !watch.0[0].has(row)).count() as u64;
 
-    // If nothing is overwritten, each affected row is a new one. An upsert's count also includes updates, so its tally is used.
+    // `missing` is the number of new rows that have not been found yet. If nothing is overwritten, each affected row is a new
+    // one. An upsert's count also includes updates, so its tally is used. With IGNORE, no more can be missing than `writes`
+    // leaves over.
     let missing = if overwrites { tally.missing } else { ok.affected.saturating_sub(new) };
     let missing = writes.map_or(missing, |writes| missing.min(writes.saturating_sub(new)));
     find_numbered(link, branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
@@ -203,7 +211,9 @@ async fn compare_inserted(
 
     // Compare the rows before and after.
     let watched: HashSet<Datum> = watch.0[0].before.iter().map(|row| row.key.bytes.clone()).collect();
-    // A trigger would advance the replacing row's counter if an UPDATE undid a REPLACE, and the old count would be lost.
+    // A replaced row is usually undone by an UPDATE. But if a trigger advances a column, such as a version number, that UPDATE
+    // would advance the value of the replacing row, and the old value would be lost. The row is then recorded as deleted and
+    // inserted.
     let must_reinsert =
         write.conflict == Conflict::Replace && !job.plan.entry.columns_advanced_by_triggers().is_empty();
     let replacements = if must_reinsert { watch.0[0].after.clone() } else { Vec::new() };

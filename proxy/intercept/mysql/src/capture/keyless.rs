@@ -33,7 +33,7 @@ pub(crate) enum Baseline {
     Proved(Vec<Captured>),
     /// The rows that already have the evaluated values, including uncommitted ones.
     Existing(Vec<Captured>),
-    /// The INSERT's query has returned no rows.
+    /// The query of an INSERT … SELECT has returned no rows when it was evaluated.
     NoRows,
 }
 
@@ -95,7 +95,8 @@ impl Baseline {
             if new.len() == inserted {
                 return Ok(new);
             }
-            // Another session's rows are among them, and a larger part of the table would have them too.
+            // There are too many new rows, so another session's are among them. A larger part of the table would have those too,
+            // so the search ends.
             if new.len() > inserted {
                 break;
             }

@@ -108,7 +108,8 @@ async fn lock_matching(link: &mut Link, job: Job<'_>, targets: &[Target]) -> Res
     }
     let table = table_of(&plan.entry)?;
     let (rows, computed) = before_images(plan, table, found)?;
-    // The server rejects a key that is NULL or of another type, or else the count shows a missing row.
+    // Compute the new keys. One that is NULL or of another type is left out. Either the server rejects it, or the comparison with
+    // the server's count shows a missing row.
     let wanted =
         |(row, computed): (&Captured, _)| plan.key_change.as_ref()?.wanted(table, &row.row, computed);
     let new_keys = rows.iter().zip(&computed).filter_map(wanted).collect();
@@ -131,7 +132,8 @@ async fn rows_of_join(
         let values: BTreeSet<&[Option<Datum>]> =
             found.iter().filter_map(|row| row.get(columns.clone())).collect();
         all.push(if table.is_keyless() {
-            // The watch reads their other keys itself.
+            // These images only identify the rows. Their unique and foreign-key values stay empty, because the watch reads the
+            // rows again before the statement.
             let identified = |values: &[Option<Datum>]| {
                 let row = Row(values.to_vec());
                 let key = Canonical::of_whole_row(&row, Default::default());
@@ -161,6 +163,9 @@ async fn compare_matching(
 ) -> Result<(), WriteError> {
     let write = &job.plan.write;
     let not_found = || unverified(&job.plan.entry.name, HINT);
+
+    // Find the rows after the statement: at their old keys, at the new keys that an UPDATE has assigned, and at the keys to which
+    // a cascade has moved children. The first table of `watch` is the first target.
     read_after(link, &mut watch).await?;
     let moved = images::read_keys(&mut link.server, table_of(&watch.0[0].entry)?, &matched.new_keys).await;
     add_late_rows(link, branch, &mut watch.0[0], moved?).await?;
@@ -183,9 +188,11 @@ async fn compare_matching(
         // The server does not count a row that a cascade has deleted first.
         Verb::Delete => ok.affected == differing || matched.restricted && ok.affected < differing,
         Verb::Update | Verb::Insert => {
-            // The server may count more changed rows than differ, because rows may have taken each other's values. That
-            // is accepted only if it is certain that no other row was matched. The second number of the info is the count of
-            // changed rows.
+            // The server may count more changed rows than differ, because rows may have taken each other's values. That is
+            // accepted only if it is certain that no other row was matched. The statement must have matched as many rows as were
+            // captured. It must also be restricted to them, or be sure to find them again: it is `stable`, the rows are locked,
+            // and the server cannot have converted its values (`has_proven_values`). The second number of the info is the count
+            // of changed rows.
             let captured = if write.join.is_some() { own.len() } else { matched.rows[0].len() };
             let is_same_query =
                 write.stable && job.plan.prediction == Prediction::Locked && job.plan.has_proven_values;
@@ -196,6 +203,7 @@ async fn compare_matching(
         }
     };
     if !complete {
+        // The cause may be a value that the server has converted. No retry would cure that, so it gets an error of its own.
         if !job.plan.has_proven_values {
             refuse_converted(link, job, false).await?;
         }
@@ -218,6 +226,9 @@ fn restricted(job: Job<'_>, targets: &[Target], rows: &[Vec<Captured>], watch: &
         overlaps |= rows.iter().any(|row| watch.0[at].cascaded.contains(&row.key.bytes));
         tables.push((target, target.entry.table.as_ref().ok().filter(|table| !table.is_keyless())?, rows));
     }
+
+    // A write to one table is restricted if a cascade overlaps, or if its condition may choose other rows the second time. The
+    // second reason does not apply to rows from an old snapshot, which may not be the ones that the write should change.
     if write.join.is_none() {
         return (overlaps || !write.stable && job.plan.prediction != Prediction::Stale)
             .then(|| mysql_images::on_captured_rows(tables[0].1, job.sql(), write, params, &rows[0]))?;

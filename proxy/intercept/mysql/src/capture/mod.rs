@@ -66,6 +66,8 @@ pub(crate) async fn capture_and_run(
         // If the plan assumes that the table has no further columns, the commit must fail after a concurrent ADD COLUMN.
         branch.specific.assumed_columns.extend(job.plan.assumes_columns().then_some(table));
     }
+
+    // Note the session's time zone at this write. A table's expressions, such as those of generated columns, may depend on it.
     if !branch.specific.write_zones.contains(&job.settings.time_zone) {
         branch.specific.write_zones.push(job.settings.time_zone.clone());
     }
@@ -78,6 +80,8 @@ pub(crate) async fn capture_and_run(
         Method::Matching(targets) => Box::pin(capture_matching(link, branch, job, targets)).await?,
         Method::Given(given) => Box::pin(capture_inserted(link, branch, job, given)).await?,
     };
+
+    // The write only adds to declared counter columns. Its changes are marked, because their undo subtracts and does not restore.
     if job.plan.is_counter_update {
         branch.note_counter_update(first);
     }

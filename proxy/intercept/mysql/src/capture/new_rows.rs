@@ -26,7 +26,7 @@ pub(crate) async fn confirm_new_rows(mysql: &MySql, branch: &Branch) -> Result<(
             Change::Moved(_, from, to) => {
                 exists.extend([((table, &from.key.bytes), false), ((table, &to.key.bytes), true)]);
             }
-            // Rows without a key are counted when they are inserted.
+            // Rows without a key were checked against the server's count when they were inserted, and need no confirmation.
             Change::Resolved(..) if branch.description(table).is_some_and(|table| table.is_keyless()) => {}
             // These are inserted rows that have been read. An earlier DELETE of the branch may have freed their keys.
             Change::Resolved(_, rows) => {
@@ -42,7 +42,8 @@ pub(crate) async fn confirm_new_rows(mysql: &MySql, branch: &Branch) -> Result<(
         }
     }
 
-    // The session has locked the others, so a row that is in the committed data was there before.
+    // The session has locked the rows in `unseen`, so nobody else can have committed them since. One that is in the committed
+    // data was therefore there before the INSERT.
     for (at, rows) in unseen {
         let table = branch.description(at).ok_or(CommitError::Malformed("an unknown table"))?;
         let old = mysql.committed_rows(table, &rows).await.map_err(CommitError::Backend)?;

@@ -43,8 +43,8 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
     if ours.is_empty() {
         return KeyedOutcome::of(plan, Vec::new(), link.server.run(command).await?, None);
     }
-    // Without autocommit nothing commits by itself, and no transaction is open before the first
-    // statement.
+    // A session with `autocommit = 0` gets no latch before the first statement of a transaction. No transaction is open yet, so a
+    // latch would bar the write. None is needed either, because nothing commits by itself there.
     let latches = if autocommit || link.state.in_transaction() { LATCHES } else { 0 };
     let after = keys_after(link, job);
     let mut before: Vec<&str> = ours.iter().map(String::as_str).collect();
@@ -61,7 +61,8 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
     if reads_settings {
         store_settings(link, &results.remove(usize::from(autocommit)));
     }
-    // A kill ends only one query. A later error, such as a deadlock, may have ended the transaction, so it is the one to report.
+    // `failed` is the first error of the leading queries, but a kill or a time limit (`STOPPED`) ranks last. Those end only one
+    // query, while a later error, such as a deadlock, may have ended the transaction.
     let errors = results.iter().filter_map(QueryResult::error);
     let failed = errors.min_by_key(|error| STOPPED.contains(&error.code)).cloned();
 
@@ -79,7 +80,8 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
     }
     let behind = trailing_results(&mut link.server, after).await?;
     if let Some(found) = found {
-        // The trailing FOUND_ROWS() query counted the rows of the proxy's own queries.
+        // The leading FOUND_ROWS() query has the client's value. The trailing one has counted the rows of the proxy's own
+        // queries.
         link.server.found.queried_first(&found);
     }
     if interrupted {
@@ -102,7 +104,7 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
             let queries = results.split_off(usize::from(autocommit));
             KeyedOutcome::of(plan, queries, QueryResult::Ok(ok, payload), behind)
         }
-        // No leading query has failed, so the transaction had already ended.
+        // The write is barred although no leading query has failed, so the transaction had already ended before them.
         (QueryResult::Error(error), None) if barred => {
             link.roll_back().await?;
             match error.code {

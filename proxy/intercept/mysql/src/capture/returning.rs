@@ -20,7 +20,7 @@ use atone_proxy_io::wire::mysql::reply::{Expect, OkPacket};
 use atone_proxy_isolation::BUFFER_LIMIT;
 use std::io;
 
-/// How often the query is retried after a KILL QUERY that was meant for the INSERT.
+/// How often the query `LAST_ID` is retried after a KILL QUERY that was meant for the INSERT.
 const MAX_RETRIES: usize = 10;
 
 /// Returns the first generated key of the last INSERT. On MariaDB it preserves that INSERT's warnings.
@@ -39,7 +39,8 @@ pub(crate) async fn run_returning(
     let step =
         send_between(link, before, false, command, behind).await?.pop().and_then(|result| result.number());
 
-    // Buffer the rows, and keep the last packet back.
+    // Buffer the rows, and keep the last packet back. Until `release_whole`, whatever is written to the client goes into that
+    // buffer.
     link.client.hold_up_to(BUFFER_LIMIT);
     let relayed = reply_but_end(&mut link.client, &mut link.server, Expect::Results, job.autocommit).await;
     let frames = link.client.release_whole();

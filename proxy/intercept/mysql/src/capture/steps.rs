@@ -74,7 +74,8 @@ pub(crate) async fn first_queries_with_image(
     Ok(results)
 }
 
-/// Runs the write itself, or the `rewritten` text in its place. `generated`: the server may generate keys.
+/// Runs the write itself, or the `rewritten` text in its place. `generated` says that the server may generate keys. If the plan
+/// needs the step, a query for it is sent just before an unchanged write.
 pub(crate) async fn send_write(
     link: &mut Link,
     job: Job<'_>,
@@ -92,6 +93,9 @@ pub(crate) async fn send_write(
         (None, true) => run_returning(link, &job.statement.command, generated, job).await?,
         (Some(sql), true) => run_returning_instead(link, job, &sql, generated).await?,
     };
+
+    // Update the session state that the proxy keeps for the client. On MySQL, an UPDATE sets FOUND_ROWS(). `tracked` follows the
+    // flags of `session_track_transaction_info`, of which the client must see only those that it has caused itself.
     link.note_matched(job.plan.write.verb, &ran.ok);
     link.server.tracked.wrote();
     if ran.returned.is_some() {
@@ -163,7 +167,8 @@ fn reply(result: QueryResult) -> Result<Ran, WriteError> {
     }
 }
 
-/// Refuses a temporary table that shadows the real one, since it cannot be undone.
+/// Refuses a temporary table that shadows the real one, since it cannot be undone. `shown` is the result of SHOW CREATE TABLE,
+/// whose second column starts with `CREATE TEMPORARY TABLE` for such a table.
 fn refuse_temporary(table: &str, shown: QueryResult) -> Result<(), WriteError> {
     match shown {
         QueryResult::Rows(rows) => {
@@ -227,7 +232,8 @@ pub(crate) async fn refuse_converted(
 ) -> Result<(), WriteError> {
     let plan = job.plan;
 
-    // The condition itself may choose other rows the second time.
+    // A difference has an ordinary cause if the condition may choose other rows the second time (it is not `stable`), or if the
+    // image query has not locked all that it read (`Prediction::Locked`). An INSERT has no image query to differ from.
     if plan.image.is_none() || !plan.write.stable || plan.prediction != Prediction::Locked {
         return Ok(());
     }

@@ -56,12 +56,12 @@ pub(crate) fn keys_after(link: &Link, job: Job<'_>) -> Option<Vec<String>> {
             }
             auto_increment::numbered(keys, (0..).map(number))?
         }
-        // An UPDATE of one row by its key, which assigns a unique, referenced or foreign-key column.
+        // An UPDATE that names one row by its key and keeps that key, but assigns a unique, referenced or foreign-key column.
         (Verb::Update, Some(key)) if plan.key_change.is_none() && !plan.keeps_links() => vec![key.clone()],
         (Verb::Insert | Verb::Update | Verb::Delete, _) => return None,
     };
     let queries = mysql_images::image_of_inserts(table, &keys);
-    // After a failed write, each query could wait for other sessions' rows at SERIALIZABLE.
+    // Only a single query is sent ahead. After a failed write, each one could wait for other sessions' rows at SERIALIZABLE.
     if queries.len() != 1 {
         return None;
     }

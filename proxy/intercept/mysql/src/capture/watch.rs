@@ -100,7 +100,8 @@ impl Watched {
         self.after = watched.cloned().collect();
     }
 
-    /// Adds rows. `only_null`: the columns that change can only become NULL.
+    /// Watches these rows too, and notes what may happen to them. `only_null` says that the changing columns can only become
+    /// NULL.
     pub(crate) fn add(&mut self, rows: &[Captured], effect: &RowEffect, only_null: bool) {
         self.before.extend(rows.iter().filter(|row| self.keys.insert(row.key.bytes.clone())).cloned());
         self.effect.deletes |= effect.deletes;
@@ -132,8 +133,8 @@ impl Watched {
         Some(scope)
     }
 
-    /// Compares the rows. `inserts`: the statement inserts into this table. None if the result cannot be all that the
-    /// statement did, or includes another session's changes.
+    /// Compares the rows before and after the statement. `inserts` says that the statement inserts into this table. None if the
+    /// result cannot be all that the statement did, or includes another session's changes.
     pub(crate) fn difference(self, inserts: bool) -> Option<Difference> {
         let Self { entry, before, keys, effect, scope, after, .. } = self;
         let mut found =
@@ -150,6 +151,8 @@ impl Watched {
             if updates && found.gone.len() != all {
                 return None;
             }
+
+            // A statement that only deletes adds no rows, so any new ones are another session's.
             found.new.retain(|_| updates || inserts);
         } else {
             let now: HashMap<&[u8], &Captured> = after.iter().map(|row| (&*row.key.bytes, row)).collect();

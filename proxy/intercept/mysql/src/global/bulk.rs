@@ -27,6 +27,9 @@ pub(crate) async fn run_bulk(
 ) -> Result<(), End> {
     let command = &statement.command;
     let plan = statement.plan();
+
+    // Report the open branch, so that a global commit waits for it. In the modes `xa` and `auto`, some statements run in an XA
+    // branch without any attempt to capture them. Such an execution is relayed whole.
     tx.open_branch(link);
     if link.state.aborted().is_none() && is_never_captured(link.resource.backend.mode(), plan) {
         link.statements.note_types(&command.payload, false);
@@ -35,7 +38,8 @@ pub(crate) async fn run_bulk(
 
     // Split the execution into its rows, and refuse the forms that cannot be captured.
     let rows = link.statements.bulk_rows(&command.payload);
-    // If it is refused, the server has not seen its parameter types.
+    // The client's own command is never sent, so the server does not get the parameter types in it. The next execution must carry
+    // them.
     link.statements.executed(&command.payload, false);
     if let Some(why) = link.state.aborted().cloned() {
         return link.fail(&why).await;
@@ -45,6 +49,8 @@ pub(crate) async fn run_bulk(
         return link.unsupported(what).await;
     };
     let settings = link.settings().await?;
+
+    // The text must still mean what it did when it was prepared, which a change of the schema or of `sql_mode` may have altered.
     if !link.reads_as(command, &settings) {
         return link.unsupported(PREPARED_BEFORE).await;
     }

@@ -33,6 +33,8 @@ pub(crate) async fn run_call(
 
 /// Fails unless the CALL can be read, and its routines write no protected table.
 async fn check_call(link: &Link, statement: &Statement, settings: &Settings) -> Result<(), NoPlan> {
+    // The proxy cannot rely on the text under some character sets and SQL modes (`unreadable`). Nor can it if the schema or
+    // `sql_mode` may have changed since the CALL was prepared (`reads_as`).
     if let Some(what) = &settings.unreadable {
         return Err(what.clone().into());
     } else if !link.reads_as(&statement.command, settings) {

@@ -47,7 +47,8 @@ pub(crate) async fn is_checked_at_once(
     Ok(rerun.is_possible() && job.is_repeatable())
 }
 
-/// Like [`capture_and_run`], with the check. `None`: the local transaction has been begun again, without the write.
+/// Like [`capture_and_run`], but it also checks the written rows for global locks. Returns `None` if the write must run again.
+/// The local transaction has then been rolled back and begun again.
 pub(crate) async fn run_and_check(
     link: &mut Link,
     tx: &mut Transaction,

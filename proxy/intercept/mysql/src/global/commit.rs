@@ -1,4 +1,7 @@
 //! Commits a branch through phase one, for the client's COMMIT or for a statement that autocommits.
+//!
+//! The `Binding` is the session's tie to its global transaction. Its `open_branch` makes a global commit wait for this local
+//! transaction, and its `write_log` reports which writes have committed.
 
 use super::phase_one::LocalTransaction;
 use crate::{
@@ -157,7 +160,8 @@ pub(crate) async fn commit_branch(
     binding.set_paused(true);
     link.server.close_gate().await?;
 
-    // Gather what phase one needs from the session.
+    // Gather what phase one needs from the session. `only_commits` is false if the statement may do more than commit, as with AND
+    // CHAIN or a `completion_type`. `inherited` says that the xid came only with a trace.
     let settings = link.settings().await?;
     let max_allowed_packet = settings.max_allowed_packet;
     let primary = link.server.identity().cloned().unwrap_or_default();

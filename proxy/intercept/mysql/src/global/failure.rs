@@ -15,7 +15,8 @@ use atone_sql::{
     mysql::analyze::{TableName, may_be_syntax_error},
 };
 
-/// A syntax error in an expression shows first in an image query. This replaces it by the error for the client's own text.
+/// Replaces the syntax error of an image query by the one for the client's own text. The proxy copies the client's expressions
+/// into that query, so an error in them shows there first.
 pub(crate) async fn restate_syntax_error(
     link: &mut Link,
     statement: &Statement,
@@ -105,13 +106,14 @@ pub(crate) async fn is_temporary_join(link: &mut Link, statement: &Statement) ->
     let Ok(write) = plan.write() else { return Ok(false) };
     let Some(join) = &write.join else { return Ok(false) };
     let settings = link.settings().await?;
-    // The server compares other names by its own collation.
+    // The names are compared below by ASCII rules. The server compares any other names by its own collation, so those are ruled
+    // out. So are locking reads, and session settings under which the proxy cannot rely on the text.
     let is_ascii = plan.names().is_some_and(|names| names.all.iter().all(|name| name.is_ascii()));
     if plan.may_lock() || settings.unreadable.is_some() || !is_ascii {
         return Ok(false);
     }
 
-    // Most joins end here, without a query.
+    // A temporary table is not in the catalog. Most joins name only known tables, and end here without a query.
     let mut has_unknown_table = false;
     for source in &join.sources {
         let entry = link.frontend.planner(&settings, Scope::Global).entry(&source.name).await;

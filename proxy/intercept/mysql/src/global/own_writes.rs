@@ -55,7 +55,8 @@ pub(crate) async fn describe_write(
     }
 }
 
-/// Whether a statement may read rows without waiting for their locks. A write waits, or is refused by `prepared_rows`.
+/// Whether a statement may read rows without waiting for their locks. That holds for a read of a table, a read that calls a
+/// stored function, and a CALL. A write waits, or is refused by `prepared_rows`.
 fn may_read(plan: &Plan) -> bool {
     plan.role() == Role::Read && (plan.may_read_table() || plan.may_call() && !plan.calls_only_built_ins())
         || plan.starts_with(&["CALL"])
@@ -98,8 +99,13 @@ async fn concerns_other_rows(
     let plan = &*sql.plan;
     let params = link.params_of(&statement.command).filter(|_| settings.unreadable.is_none());
     let values = params.map(|params| Values::of(&sql, params, 0..0, settings));
+
+    // Nothing can be proved unless the read's values, all its tables and its conditions are known.
     let (Some(Ok(values)), Some(_)) = (&values, plan.tables_read()) else { return Ok(false) };
     let Some(conditions) = plan.conditions() else { return Ok(false) };
+
+    // Each `place` is one use of a table in the read, with the values that its condition gives to columns. Its path ends with the
+    // table's name, which a schema may precede.
     for place in conditions.uses() {
         let mut path = place.path();
         let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };

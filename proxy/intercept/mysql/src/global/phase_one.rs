@@ -1,6 +1,10 @@
 //! The MySQL steps of phase one: read the after images, then insert the undo record and commit or prepare.
 //!
 //! The order of the steps is in `atone_proxy_branch::phase_one`, which also documents the methods of `Local`.
+//!
+//! A `Change` is one entry of the branch's write set. `Inserted` has only the keys of new rows, and `Resolved` has their images.
+//! `Moved` is a row whose key has changed. The branch's `last_statement` has what the last write has already learned, and so
+//! saves queries: the after images, since when the tables have been locked against DDL, and the server's count of opened tables.
 
 use super::restorable::{check_restorable, may_be_refused};
 use crate::capture::confirm_new_rows;
@@ -39,6 +43,8 @@ impl Local for LocalTransaction<'_> {
     type Specific = MySqlBranch;
 
     fn keys_are_known(&self, branch: &Branch) -> bool {
+        // The lock keys depend on the images if an inserted row is still unread, if a foreign-key or referenced column may have
+        // changed, or if a table has a further unique key.
         branch.unread(None).next().is_none()
             && !branch.may_change_references
             // Only a branch that is not registered yet can become an XA branch after a refusal.
@@ -52,6 +58,9 @@ impl Local for LocalTransaction<'_> {
             Some(after) => after,
             None => read_after_images(self.server, branch, true).await?,
         };
+
+        // The keys by which the inserted rows were read may have found other rows, for example if the server has converted a
+        // value.
         if branch.specific.has_unproven_keys {
             Box::pin(confirm_new_rows(self.mysql, branch)).await?;
         }
@@ -59,12 +68,15 @@ impl Local for LocalTransaction<'_> {
 
         // Note the rows that are orphans or adopters, so that the undo does not take their missing parents for a conflict. An
         // orphan refers to a parent that is missing. An adopter is a new parent whose children existed before it. Both can arise
-        // while foreign key checks are off.
+        // while foreign key checks are off. `relinked` has the before images whose foreign keys the undo will write.
         let relinked = branch.relinked_rows(&after);
         let rows: Vec<_> = relinked.iter().map(|(table, row)| (&*branch.tables[*table], &row.row)).collect();
         let orphans = self.mysql.orphans(&rows).await.map_err(CommitError::Backend)?;
         branch.orphans =
             orphans.into_iter().map(|at| (relinked[at].0, relinked[at].1.key.bytes.clone())).collect();
+
+        // Adopters are looked for only in the tables that were written with the checks off, and in their parents. This records
+        // them.
         if self.skipped_foreign_keys {
             branch.tables.iter().for_each(|entry| self.mysql.note_unchecked_write(entry));
         }
@@ -143,7 +155,8 @@ impl Local for LocalTransaction<'_> {
                 self.server.xa_ended();
                 CommitAttempt::Done(payload.clone())
             }
-            // It may be prepared, and then only the coordinator may roll it back.
+            // XA PREPARE was sent without a clear success. The transaction may be prepared, and then only the coordinator may
+            // roll it back. So the connection is closed, which rolls back only a transaction that is not prepared.
             _ if undo.prepare.is_some() => {
                 self.server.packets.close().await;
                 CommitAttempt::InDoubt

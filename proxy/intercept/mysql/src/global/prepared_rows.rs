@@ -21,7 +21,8 @@ use atone_sql::mysql::analyze::{Selection, ValueKind, Verb, Write, names_in};
 use atone_undo_log::images::mysql::lock_matching;
 use std::sync::Arc;
 
-/// Refuses a write with a join, subquery, trigger or routine that could miss such rows. They cannot be locked ahead.
+/// Refuses a write with a join, subquery, trigger or routine that could miss the rows of a prepared branch of its own global
+/// transaction. The rows that such a write reads cannot be locked ahead.
 pub(crate) async fn refuse_indirect_reads(
     link: &mut Link,
     tx: &mut Transaction,
@@ -44,7 +45,8 @@ pub(crate) async fn refuse_indirect_reads(
     Ok(())
 }
 
-/// Locks the rows that an uncaptured statement will change, if it could otherwise miss such a row.
+/// Locks the rows that an uncaptured statement will change, if it could otherwise miss a row of a prepared branch of its own
+/// global transaction.
 pub(crate) async fn lock_ahead(
     link: &mut Link,
     tx: &mut Transaction,
@@ -58,6 +60,8 @@ pub(crate) async fn lock_ahead(
     let input = WriteInput::new(link, statement, settings.clone());
     let plan = &*input.sql.plan;
     refuse_indirect_reads(link, tx, plan, settings).await?;
+
+    // Only an UPDATE skips locked rows, and at REPEATABLE READ it does not.
     if !plan.says(b"UPDATE") || link.isolation_level(settings).await? == IsolationLevel::RepeatableRead {
         return Ok(());
     }
@@ -66,7 +70,9 @@ pub(crate) async fn lock_ahead(
     if !needed.map_err(|error| WriteError::Refused(ClientError::backend(&error)))? {
         return Ok(());
     }
-    // A condition that must not be evaluated twice is left out, and all rows of the table are locked.
+    // The locking read evaluates the write's condition (`tail`) a further time. That is not allowed if the write assigns a
+    // variable, or calls a function that cannot be repeated or may write. The condition is then left out, and all rows of the
+    // table are locked.
     let tail = write.tail.clone().map_or("", |tail| &sql[tail]);
     let planner = link.frontend.planner(settings, Scope::Global);
     let repeatable = !write.assigns_variable

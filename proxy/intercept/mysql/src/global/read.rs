@@ -3,6 +3,9 @@
 //! The steps of a locking read are in `isolation::locked_rows`. The proxy first locks the rows with a *key query* of its own, and
 //! checks them for global locks. Then it runs the client's read, and verifies that this has returned the same rows. The branch
 //! records their keys, and phase one takes the global locks.
+//!
+//! A table is *excluded* if the setting `exclude_tables` leaves it unprotected. A statement's *reach* is the tables that it may
+//! write or lock. `Rerun` is the state of the statement's runs, and `Attempt::Repeat` asks the caller for another run.
 
 use super::{
     call::relay_call,
@@ -42,6 +45,8 @@ pub(crate) async fn read_in_global(
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
     let settings = link.settings().await?;
+
+    // On its first run, a locking read is listed among the branch's statements for operators.
     if locks && rerun.begin() {
         tx.show_statement(statement.plan());
     }
@@ -90,7 +95,7 @@ async fn lock_and_read(
     let autocommit = link.state.autocommits();
     let read = match analyze_read(link, tx.xid(), statement, settings).await {
         Ok(read) => read,
-        // It reads a temporary table.
+        // The read names no table of the catalog, so it reads a temporary one, which needs no global lock.
         Err(NoRead::NoTable) => return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered),
         Err(NoRead::Unclear) => return link.unsupported(UNCLEAR).await.map(answered),
     };
@@ -123,7 +128,8 @@ async fn lock_and_read(
     Ok(Attempt::Answered)
 }
 
-/// Runs a locking read that names `keyless` tables, if it reaches no others. Their rows get no global locks.
+/// Runs a locking read that names `keyless` tables, which are those that cannot be protected. It is refused if it reaches any
+/// others. Their rows get no global locks.
 async fn read_unprotected(
     link: &mut Link,
     tx: &mut Transaction,
@@ -139,7 +145,7 @@ async fn read_unprotected(
                 .await;
         }
     };
-    // These tables may hold locks from when they could be protected.
+    // These tables may still have global locks from a time when they could be protected, so the read waits for those.
     match link.await_free(tx.xid(), LockRequest::tables(Tables::only(tables))).await {
         Ok(()) => tx.relay(link, &statement.command).await.map(drop),
         Err(failure) => tx.abort(link, failure, autocommit).await,
@@ -156,6 +162,8 @@ async fn return_rows(
 ) -> Result<(), End> {
     // A read-only transaction cannot insert an undo record, so it has no branch.
     let kept = if !link.state.read_only() { taken.rows.as_slice() } else { &[] };
+
+    // If the read has taken its row's whole image, the branch keeps that. A later write of the row then needs no image query.
     for (entry, row) in kept {
         let branch = tx.branch.get_or_insert_with(|| Branch::new(atone_proxy_io::ids::branch()));
         let table = branch.table(entry);

@@ -2,6 +2,9 @@
 //!
 //! Three things can prevent that: an old value that no statement can store, a trigger that the undo fires (`super::triggers`),
 //! and an expression of the table whose result depends on the session, for example on its time zone.
+//!
+//! An *unstorable* value is one that an ALTER TABLE has left in a column, and that no statement could store there. A table's
+//! *zoned* expressions are those of its generated columns, indexes and CHECKs whose results may depend on the session.
 
 use super::triggers;
 use crate::{
@@ -13,7 +16,8 @@ use atone_proxy_database::{MySql, WrittenTable, index_value_queries};
 
 const TIME_ZONE: &str = "SELECT CAST(@@session.time_zone AS BINARY) LIMIT 1";
 
-/// Whether [`check_restorable`] may refuse the branch.
+/// Whether [`check_restorable`] may refuse the branch. It sends no query. The four conditions are a trigger that needs a check,
+/// an expression that depends on the session, an unstorable old value, and an old JSON value that could not be read.
 pub(crate) fn may_be_refused(branch: &Branch) -> bool {
     let has_unstorable = |change: &Change| {
         let entry = &branch.tables[change.table()];
@@ -86,6 +90,8 @@ pub(crate) async fn check_restorable(
         result => result,
     };
     let zone = session.text(0).ok_or(CommitError::Malformed("the session has no time zone"))?;
+
+    // The undo runs with a single time zone. So all writes of the branch must have had the same one, if an expression reads it.
     let reads_zone =
         branch.tables.iter().flat_map(|entry| entry.zoned_expressions()).any(|one| one.reads_zone());
     if reads_zone && branch.specific.write_zones.iter().any(|earlier| **earlier != *zone) {

@@ -79,16 +79,18 @@ pub(crate) async fn run_uncaptured(
         return stop_write(link, tx, stopped, autocommit).await.map(drop);
     }
 
-    // Note in the branch which tables the statement may write, through its triggers and routines too.
+    // Find the tables that the statement may write, through its triggers and routines too.
     let reach = reach_by(link, &settings, statement).await;
 
-    // A statement such as CALL may also change the session's settings.
+    // A statement other than a single read or write, such as CALL, may also change the session's settings. Stored code may create
+    // a temporary table, so `note_unchecked` forgets which tables are known to be real.
     if !stays_within(link, plan) {
         link.settings.note_effect(plan.effect(), Some(sql.text()));
     }
     link.settings.note_unchecked(Some(plan), || link.mysql.catalog.had_writing_views());
     let mut branch = tx.take_branch();
-    // It counts even if it fails: a procedure may have written before its error.
+    // The reach is recorded before the statement runs, so it counts even after an error. A procedure may have written before it
+    // fails.
     branch.xa.get_or_insert_default().reach(&reach);
     describe_write(link, statement, &settings, &reach, &mut branch.written_rows).await;
 
@@ -106,6 +108,9 @@ pub(crate) async fn run_uncaptured(
     }
     let (relayed, end) = link.relay_but_end(command, true).await?;
     link.note_counts(command, relayed.failed());
+
+    // Save the statement's row count and warnings, which phase one would clear. Only an OK packet has them, and its first byte is
+    // 0. After any other reply, warnings are assumed.
     let ok = OkPacket::read(&end.payload).filter(|_| end.payload.first() == Some(&0));
     let (rows, warned) = ok.map_or((NO_ROWS, true), |ok| (ok.affected.cast_signed(), ok.warnings > 0));
     let diagnostics = Diagnostics::keep(&mut link.server, rows, warned).await?;

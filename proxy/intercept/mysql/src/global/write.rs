@@ -42,8 +42,8 @@ pub(crate) async fn write_in_global(
     let autocommit = link.state.autocommits();
     let job = Job { plan: &plan, statement, shared: &input.sql.plan, settings: &input.settings, autocommit };
 
-    // Enlist the tables that it writes. A write that also reads other tables is refused if it could miss the rows of a prepared
-    // branch of its own global transaction.
+    // Enlist the tables that it writes. If it reads no other table, the transaction notes that it uses only this one. A write
+    // that also reads other tables is refused if it could miss the rows of a prepared branch of its own global transaction.
     enlist(link, &plan).await;
     let write = &plan.write;
     if !write.has_query && write.join.is_none() && write.rows.query.is_none() {
@@ -54,7 +54,8 @@ pub(crate) async fn write_in_global(
         return Box::pin(stop_write(link, tx, stopped, autocommit)).await;
     }
 
-    // Run it. Most writes are checked for global locks only by phase one.
+    // Run it. Most writes are checked for global locks only by phase one. `super::claim` says which are checked at once. Its
+    // check returns `None` if the write must run again.
     let is_checked_at_once = is_checked_at_once(link, job, tx.has_written(), rerun).await?;
     let place = Place::of(autocommit, tx);
     let mut branch = tx.take_branch();
@@ -67,7 +68,8 @@ pub(crate) async fn write_in_global(
         capture_and_run(link, &mut branch, job).await
     };
 
-    // Check that no row was hidden from it, and that a duplicate which it has met will stay.
+    // Check that no row was hidden from it, and that a duplicate which it has met will stay. A write cannot run again if a
+    // rollback would leave effects of it behind, or if it has long data, which the server discards with the first run.
     let may_repeat = autocommit && job.is_repeatable() && !link.has_long_data(&statement.command);
     if !job.is_repeatable() {
         rerun.stop();
@@ -87,7 +89,8 @@ pub(crate) async fn write_in_global(
         }
     };
 
-    // An autocommit write is in no XA transaction, so phase one would be too late to prepare it. Its undo is checked now.
+    // An autocommit write is in no XA transaction, so phase one would be too late to prepare it. So if phase one might find that
+    // its undo would not be exact (`may_be_refused`), that is checked now. After a refusal, the write runs again in an XA branch.
     let may_need_xa = may_repeat && link.resource.backend.mode().may_prepare() && may_be_refused(&branch);
     let mut result = match checked {
         Ok(mut ran) if may_need_xa => {

@@ -33,7 +33,8 @@ pub(crate) async fn start_xa(
         return Ok(());
     }
 
-    // A restart would lose the transaction's writes, its locks and the protection of its reads.
+    // A restart would lose the transaction's writes, its locks and the protection of its reads. `pinned` says that it has done
+    // something that a new beginning would lose, such as a write or a locking read.
     let written = tx.branch.is_some() || has_local_writes;
     if !autocommit && (written || tx.beginning.pinned || reads_are_protected(&mut link.server, tx).await?) {
         // An ordinary transaction stays as it is. An open XA transaction has another xid in its name, so the statement is
@@ -58,7 +59,8 @@ pub(crate) async fn start_xa(
     let savepoints = tx.beginning.savepoints.iter().filter(|_| !autocommit);
     statements.extend(savepoints.map(|name| format!("SAVEPOINT {}", identifier(name))));
     link.server.xa_started(OpenXa { xid, branch, name });
-    // SKIP LOCKED must not release its row locks with ROLLBACK.
+    // The proxy may take a transaction's first statement back with ROLLBACK, as it does for SKIP LOCKED. That must not happen in
+    // an XA transaction, so the proxy forgets how this transaction began.
     link.transaction_start.forget();
     let results = link.server.query_pipelined(&statements).await.map_err(End::Broken)?;
     let started = own_results(link, tx, results).await;
@@ -68,7 +70,8 @@ pub(crate) async fn start_xa(
     started
 }
 
-/// Whether the server guards the transaction's earlier reads against other writers.
+/// Whether the server guards the transaction's earlier reads against other writers. It does so at SERIALIZABLE, and at REPEATABLE
+/// READ with MariaDB's snapshot isolation. A level from SET TRANSACTION overrides the session's.
 async fn reads_are_protected(server: &mut ServerConnection, tx: &Transaction) -> Result<bool, End> {
     if !tx.beginning.has_read {
         return Ok(false);

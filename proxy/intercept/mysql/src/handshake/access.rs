@@ -109,6 +109,8 @@ impl AccountCheck<'_> {
         } else if masking.socket_user && login.by_socket
             || masking.certificate && login.requires_certificate && login.password_hash.is_empty()
         {
+            // The server would accept the proxy's operating system user or certificate as the proof of identity, without a
+            // password.
             Some(Reason::Identity)
         } else {
             None
@@ -159,13 +161,14 @@ pub(crate) async fn current_user(database: &mut Packets, capabilities: u32) -> i
         let mut reader = PayloadReader(&packet.payload);
         match packet.payload.first() {
             Some(0xff) => return Ok(String::new()),
-            // This is the EOF packet after the column definition. 0xff is an error.
+            // 0xfe starts the EOF packet after the column definition. 0xff, above, starts an error.
             Some(0xfe) => {}
             // Of the other packets, only the row is a single string with an @.
             _ => {
                 if let Some(row) =
                     reader.lenenc_bytes().filter(|row| row.contains(&b'@') && reader.0.is_empty())
                 {
+                    // Read the packet that ends the result.
                     database.packet(PACKET_LIMIT).await?;
                     return Ok(String::from_utf8_lossy(row).into_owned());
                 }

@@ -4,6 +4,14 @@
 //! The server sees the proxy's address and connection, which *mask* the client's. Where that could admit a client wrongly, the proxy
 //! checks the account itself: before the exchange if the user name decides, and otherwise after the server's OK. For a MariaDB client
 //! on TLS, it also adds a proof of its certificate to that OK.
+//!
+//! The two connections are the *legs*. `Method` follows the authentication plugin, and chooses an action for each packet:
+//!
+//! * `Pass` forwards it unchanged. `Refuse` ends the exchange, because forwarding would expose a password.
+//! * If only the database's leg is secure, the client encrypts its password. `GiveKey` sends it the proxy's public key, and
+//!   `Decrypt` forwards the decrypted password.
+//! * If only the client's leg is secure, the client sends its password in clear text. `AskKey` requests the database's public
+//!   key, and `Encrypt` sends the password encrypted with it.
 
 use super::access::{AccountCheck, Precheck, current_user};
 use crate::{

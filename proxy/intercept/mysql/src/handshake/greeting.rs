@@ -98,7 +98,8 @@ pub(crate) async fn authenticate(
         return refuse(client, error::reserved_schema()).await;
     }
 
-    // Adapt the response for the server, and start TLS with that if necessary.
+    // Adapt the response for the server, and start TLS with that if necessary. The flags in `NOT_RELAYED` are removed. They
+    // include compression, which ends at the proxy.
     let attributes = answer.capabilities & QUERY_ATTRIBUTES != 0;
     // Some clients set flags that were not offered. The server uses the intersection.
     answer.capabilities &= greeting.capabilities() & !NOT_RELAYED;
@@ -114,7 +115,8 @@ pub(crate) async fn authenticate(
         }
     };
 
-    // Relay the authentication. Compression starts only after it.
+    // Relay the authentication. Compression starts only after it. The client's response may already hold the password. If only
+    // one of the two connections is encrypted, `first_may_pass` refuses a form of it that does not suit the other.
     let plugin = answer.plugin.as_deref().unwrap_or(greeting.plugin());
     let mut method = Method::new(plugin, greeting.nonce());
     if !method.first_may_pass(legs(frontend, &client, &database)) {

@@ -45,11 +45,12 @@ pub(crate) struct Behavior {
     stores_rows: bool,
     /// The statement has SKIP LOCKED, in this mode.
     pub skips: Option<Skips>,
-    /// Locks that it takes with a subquery are on rows that it then changes.
+    /// Any locks that the statement takes with a subquery are on rows that it then changes.
     pub writes_what_it_locks: bool,
     /// The statement takes some of the rows that match, as a worker takes a job: by SKIP LOCKED, or by a write with LIMIT.
     pub is_claim: bool,
-    /// How its routines and triggers choose rows, and how it does itself unless its plan has waited for those.
+    /// The searches of the statement's routines and triggers. Its own are included, unless its plan has already waited for their
+    /// rows.
     pub searches: Searches,
     /// The values for the markers in those searches.
     pub literals: Literals,
@@ -81,6 +82,9 @@ impl Behavior {
             return Ok(Self::default());
         };
         let Some(mut behavior) = Self::of_plan(plan, &inner) else { return Ok(Self::default()) };
+
+        // Collect the searches: those of the stored code, and the statement's own if they are wanted. Only an UPDATE, a DELETE or
+        // a locking read has searches of its own.
         let may_search = plan.says(b"UPDATE") || plan.says(b"DELETE") || plan.may_lock();
         let own = if may_search { own } else { OwnSearches::Awaited };
         if !inner.is_empty() || own == OwnSearches::Wanted {
@@ -143,12 +147,14 @@ impl Behavior {
 
         // Find the session state that a second run must restore, and the effects that no rollback takes back.
         let variables: Vec<String> = own.union(inner).filter(|word| word.starts_with('@')).cloned().collect();
-        // A routine's text may have been read in another mode than the session would read it.
+        // The variables are saved and restored by name, so the names must be plain. The proxy may have read a routine's text in
+        // another `sql_mode` than the session has, and a quoted name could then mean something else.
         let are_plain = variables
             .iter()
             .all(|name| name.bytes().all(|b| b.is_ascii_alphanumeric() || b"@_$.".contains(&b)));
 
-        // `lasts` rules out a second run. `next` with `value` is MariaDB's `NEXT VALUE FOR` a sequence.
+        // `lasts` rules out a second run. `LASTING` lists the words with an effect that no rollback takes back. `next` with
+        // `value` is MariaDB's `NEXT VALUE FOR` a sequence.
         let lasts = has(LASTING) || has("next") && has("value") || says(own, DIAGNOSTICS);
         let state = variables.into_iter().chain(has("last_insert_id").then(|| "LAST_INSERT_ID()".into()));
         Some(Self {

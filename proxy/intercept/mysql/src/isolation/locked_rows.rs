@@ -11,6 +11,10 @@
 //! * `plain`: it returns one row for each table row or join match, with no aggregation.
 //! * `outer`: it has an outer join.
 //! * `nested`: the locking read is a derived table of a larger read.
+//!
+//! To *reserve* a row is to wait for its global lock before taking its row lock. `Reserved` says whether that has succeeded
+//! `AtOnce` or `AfterWait`, or has been `Refused` with an error to the client. A row is *hidden* from the read if it met the
+//! condition until an undecided change.
 
 use super::guards::await_children;
 use super::{
@@ -64,6 +68,9 @@ pub(crate) async fn reserve_read(
     settings: &Settings,
 ) -> Result<Reserved, End> {
     let ReadPlan { sql, locking, reservation, .. } = &*read.plan;
+
+    // A read with SKIP LOCKED must not wait, so it reserves nothing. Nor does a read for which the plan has no reservation.
+    // `may_reserve` is false if the session must not wait, as under LOCK TABLES.
     let Some(reservation) = reservation.as_ref().filter(|_| !locking.skips && may_reserve(link, tx)) else {
         return Ok(Reserved::AtOnce);
     };
@@ -83,9 +90,9 @@ pub(crate) async fn reserve_read(
     Ok(reserved)
 }
 
-/// Whether [`try_lock_rows`] suits the read, and another row may have come first since it reserved its rows, as in a queue.
+/// Whether the read may now choose other rows than it has reserved, as a reader of a queue does, and [`try_lock_rows`] suits it.
 ///
-/// Another row can come first if the read has a LIMIT and does not name its row by key. `try_lock_rows` adds NOWAIT to a plain
+/// It may choose others if it has a LIMIT and does not name its row by key (`added_at`). `try_lock_rows` adds NOWAIT to a plain
 /// FOR UPDATE in an open transaction. That needs MySQL, because on MariaDB the error may end the transaction.
 fn may_meet_new_rows(link: &Link, tx: &Transaction, read: &Read<'_>) -> bool {
     let locking = &read.plan.locking;
@@ -114,8 +121,9 @@ pub(crate) async fn lock_and_wait(
     let locking = &read.plan.locking;
     let autocommit = link.state.autocommits();
     if !rerun.is_set_up() {
-        // Find out once how a run can be taken back. A read without SKIP LOCKED does so only if it has waited already, or if it
-        // is known whether a transaction is open. Otherwise it takes a round trip to learn that.
+        // Find out once how a run can be taken back. With `autocommit = 0` and no transaction known to be open, that costs a
+        // round trip. A read without SKIP LOCKED pays it only if it has waited already. A read with NOWAIT gets no way to be
+        // taken back.
         let is_known =
             link.state.autocommit() || link.state.in_transaction() || reserved == Reserved::AfterWait;
         let may_restart = locking.skips || locking.waits && is_known;
@@ -182,8 +190,8 @@ pub(crate) async fn found_others(
     taken: &LockedRows,
     run: ReadRun,
 ) -> Result<OtherRows, End> {
-    // `counted` says that the number of returned rows can be compared with that of the locked ones. The replacement of a read
-    // opens no cursor, and clients then read its rows at once.
+    // `counted` says that the number of returned rows can be compared with that of the locked ones. It cannot for a read that
+    // opens a cursor, whose rows are fetched later. A restricted read opens none, even if the client has asked for one.
     let counted =
         read.plan.locking.plain && (run == ReadRun::OnItsRows || !read.statement.command.opens_cursor());
 
@@ -205,7 +213,8 @@ pub(crate) async fn found_others(
         return Ok(OtherRows::None);
     }
 
-    // Run the key query again, and look for new rows.
+    // Run the key query again, and look for new rows. It overwrites FOUND_ROWS(), so the read's own count is saved for the
+    // client.
     let known: BTreeSet<_> = taken.rows.iter().map(|(entry, row)| (&entry.name, &row.key)).collect();
     let now = lock_rows(link, read, LockOptions { autocommit: false, max_rows: None }, &[]).await;
     link.server.found.client_found(relayed.rows);

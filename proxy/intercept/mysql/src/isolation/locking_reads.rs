@@ -93,7 +93,7 @@ pub(crate) async fn analyze_read<'a>(
 ) -> Result<Read<'a>, NoRead> {
     let command = &statement.command;
     let scope = if xid.is_some() { Scope::Global } else { Scope::Local };
-    // Outside a global transaction, a cursor is checked by table.
+    // Outside a global transaction, a read that opens a cursor counts as unclear, so its tables are checked as a whole.
     let own = link.sql_under(&statement.sql, settings);
     if !can_tell_locks(link, command, &own, settings) || scope == Scope::Local && command.opens_cursor() {
         return Err(NoRead::Unclear);
@@ -124,6 +124,8 @@ pub(crate) async fn analyze_read<'a>(
         && has_plain_reply
         && read.names_its_row()
     {
+        // In an open local transaction of a global one, the row is likely to be written next. The added columns are then its
+        // whole image, unless a temporary table may hide the table.
         let from = read.plan.locking.from;
         let may_be_written = scope == Scope::Global && !link.state.autocommits();
         read.takes_image =
@@ -161,8 +163,8 @@ impl Read<'_> {
         if self.plan.locking.waits { wait } else { Duration::ZERO }
     }
 
-    /// Whether only the clock or a subquery makes its rows unstable. Restricting it could then list very many
-    /// rows and change their order.
+    /// Whether the read drifts, but has neither SKIP LOCKED nor LIMIT. Restricting such a read could list very many rows, and
+    /// change their order.
     pub(crate) fn only_drifts(&self) -> bool {
         let locking = &self.plan.locking;
         locking.drifts && !locking.skips && locking.limit.is_none()
@@ -195,7 +197,7 @@ impl Read<'_> {
         number.trim().parse().ok()
     }
 
-    /// The read restricted to the locked rows. `None`: not all of them are known.
+    /// The text of the read, restricted to the locked rows. `None` if not all of them are known.
     pub(crate) fn on_rows(&self, taken: &LockedRows) -> Option<String> {
         let row = |place: &Option<usize>| place.map(|at| &taken.rows[at].1);
         let found: Vec<_> = taken.matches.iter().map(|places| places.iter().map(row).collect()).collect();
@@ -216,6 +218,7 @@ impl Read<'_> {
         Some(self.with_values(&Fragments::of(query, self.plan.mode)))
     }
 
+    /// Completes a key query with the values of this run: as literals, or as parameters if literals might choose other rows.
     fn with_values(&self, query: &Fragments) -> KeyQuery {
         match self.plan.prepared_keys(query, &self.values) {
             Some(prepared) => KeyQuery::Prepared(prepared),
@@ -223,6 +226,7 @@ impl Read<'_> {
         }
     }
 
+    /// The builder of the key query and of the restricted read. `None` if one of the read's tables cannot be protected.
     fn queries(&self) -> Option<LockingRead<'_>> {
         let tables = self.plan.reservation.as_ref()?.tables.iter().map(|(_, table)| table).collect();
         Some(LockingRead {

@@ -111,6 +111,7 @@ impl Lookups {
         record: &UndoRecord,
         is_written: IsWritten<'_>,
     ) -> Option<()> {
+        // `with_image` collects the lock keys of the rows that the undo record has.
         let mut with_image = BTreeSet::new();
 
         // With `has_more_keys`, the coordinator has left some of the branch's keys out, so the list would be incomplete.
@@ -126,8 +127,8 @@ impl Lookups {
                     .insert(lock_key(&entry.name, &Canonical { index, bytes, shown: Default::default() }));
             }
 
-            // Add the parents and children whose link to the row has changed. The foreign keys are unknown if one is on a
-            // generated column.
+            // Add the parents and children whose link to the row has changed. `suppressible_foreign_keys` has the foreign keys
+            // from and to the table. It is `None` if one is on a generated column, and the branch is then unclear.
             let foreign_keys = entry.suppressible_foreign_keys.as_ref()?;
             let up = foreign_keys.parents.iter().map(|key| (&key.table, &key.columns, false));
             let down = foreign_keys.children.iter().map(|key| (&key.child, &key.columns, true));

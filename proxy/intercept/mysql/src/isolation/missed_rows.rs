@@ -79,11 +79,15 @@ pub(crate) async fn check_key_error(
     rerun: &mut Rerun,
 ) -> Result<AfterRun, End> {
     let entry = &job.plan.entry;
+
+    // An undecided branch may have deleted the missing parent. A write that gives its parents has waited for them already.
     if NO_PARENT.contains(&error.code) && !gives_its_parents(job) {
         let finding =
             MissingParent::new(entry, None).find(&link.resource.undecided, tx.xid(), tx.write_mark).await;
         return await_suspects(link, tx, finding, link.lock_wait(), rerun).await;
     }
+
+    // A table in `exclude_tables` has no undecided rows, so a duplicate in it is final.
     if error.code != DUPLICATE_KEY || link.resource.rules.excludes(&entry.name) {
         return Ok(AfterRun::Stands);
     }
@@ -206,8 +210,8 @@ pub(crate) async fn check_skipped_duplicates(
 ) -> Result<AfterRun, End> {
     let Ok(table) = &entry.table else { return Ok(AfterRun::Stands) };
 
-    // That leaves two kinds of unique index to check: one on an expression or a generated column whose value the write may
-    // change, and one on plain columns that an UPDATE assigns.
+    // The capture leaves two kinds of unique index to check here. One is on an expression or a generated column (a `derived` key
+    // that is locked `WithRow`) whose value the write may change. The other is on plain columns that an UPDATE assigns.
     let computed = table.derived.iter().filter(|index| index.locked == Locked::WithRow);
     let computed = computed.filter(|index| write.verb == Verb::Insert || index.follows(&write.assigned));
     let is_assigned =

@@ -53,6 +53,8 @@ impl Restart {
     /// Builds the restart for the statement that is about to run. `None` if the statement is not the first of its transaction, or
     /// if the transaction cannot be begun identically. With `autocommit = 0` this may cost a ping.
     pub(crate) async fn of(link: &mut Link, has_written: bool) -> Result<Option<Self>, End> {
+        // `opening` has the statements that would begin the same transaction again. It is `None` if another statement may have
+        // run in it.
         let Some(opening) = link.transaction_start.opening(link.state.in_transaction()) else {
             return Ok(None);
         };
@@ -267,6 +269,7 @@ impl Rerun {
         error: &CheckError,
         waited: Duration,
     ) -> Result<bool, End> {
+        // Another run needs a way to take this one back, and an answer of the coordinator that may name a conflict.
         let (Some(restart), CheckError::Call(error)) = (&self.restart, error) else { return Ok(false) };
         self.retry.note_call(error);
         let due = self.retry.due(link.lock_wait());

@@ -6,6 +6,9 @@
 //!
 //! The locks can be released only if the read is the whole transaction (see [`super::rerun`]). Otherwise the rows stay locked and
 //! are excluded by key. Their holder's undo must then wait for this transaction to end.
+//!
+//! Two kinds of lock must be told apart here. `HeldLocks` and `held_rows` of the lock check mean global locks of other
+//! transactions. `Hold` and `HeldRows` mean the service account's row locks, which `Rerun` keeps from one run to the next.
 
 use super::{
     locked_rows::Locked,
@@ -25,7 +28,7 @@ use atone_sql::table::Captured;
 use atone_undo_log::images::mysql as mysql_images;
 use std::sync::Arc;
 
-/// Rows that other global transactions hold.
+/// The rows on which other global transactions have global locks.
 struct HeldLocks {
     /// Indexes into the rows that the read has locked.
     rows: Vec<usize>,

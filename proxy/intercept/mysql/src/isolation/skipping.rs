@@ -5,6 +5,9 @@
 //! hold. So its text excludes the rows by key as well.
 //!
 //! The service account releases the rows when any session waits for them.
+//!
+//! A `Lookup` has the keys of the undecided rows of one table (`super::lookups`). `Rerun` says whether the statement's next run
+//! skips rows, and `Skips` whether it takes exclusive or shared locks.
 
 use super::{
     lookups::{Lookup, Lookups},
@@ -22,7 +25,7 @@ use atone_undo_log::images::mysql::touched::excluding;
 /// The most keys that are written into a statement.
 const MAX_EXCLUDED: usize = 5_000;
 
-/// The rows that one run must pass. This is advice: the run is checked afterwards.
+/// The undecided rows that one run must skip. The list may be incomplete, because the run is checked for global locks afterwards.
 #[derive(Default)]
 pub(crate) struct Skipped {
     tables: Vec<Lookup>,
@@ -84,9 +87,15 @@ impl Skipped {
     /// The write with the rows of one table excluded, as a query. `None` if there are none, or it must stay as it is.
     pub(crate) fn exclude(&self, link: &Link, command: &Command, write: &WriteInput) -> Option<Statement> {
         let WriteInput { sql, settings, values } = write;
+
+        // The write stays as it is if the client tracks the transaction's state (`session_track_transaction_info`), or has sent a
+        // parameter as long data.
         if self.tables.is_empty() || link.state.is_tracked() || link.has_long_data(command) {
             return None;
         }
+
+        // The new text is UTF-8. So the session must use that character set, and the server must not convert its strings to
+        // another.
         if settings.unreadable.is_some() || !settings.is_utf8() || settings.converts() {
             return None;
         }
@@ -97,6 +106,9 @@ impl Skipped {
         }
         let text = sql.plan.sql().ok()?;
         let literals = values.as_ref().ok()?.literals();
+
+        // Rewrite the text for the first table whose rows can be excluded. The result must fit into one packet, with a margin of
+        // 1024 bytes.
         let exclude_from = |lookup: &Lookup| {
             let keys = Vec::from_iter(lookup.rows.iter().cloned());
             let table = lookup.entry.table.as_ref().ok()?;

@@ -34,6 +34,8 @@ pub(crate) async fn refuse_stale_save(
     // For the SQL command EXECUTE, the statement to check is the one that it runs.
     let executed = executed_sql(link, write.plan()).map(|sql| Statement::derived(write.command.clone(), sql));
     let write = executed.as_ref().unwrap_or(write);
+
+    // Only a statement with UPDATE or REPLACE can overwrite the columns of an existing row.
     if !write.plan().may_assign() {
         return Ok(());
     }
@@ -50,7 +52,8 @@ async fn saved_rows(link: &mut Link, write: &Statement) -> Result<Option<(TableU
     let is_readable = settings.unreadable.is_none() && !sql.plan.has_garbled_names();
     let Some(conditions) = sql.plan.conditions().filter(|_| is_readable) else { return Ok(None) };
 
-    // Resolve each table that the statement names. A view or an unknown table matters only if the statement may write it.
+    // Resolve each table that the statement names. A `place` is one use of a table, with its condition. A view or an unknown
+    // table matters only if the statement may write it.
     let mut uses = Vec::new();
     for place in conditions.uses_with_upserts() {
         let mut path = place.path();

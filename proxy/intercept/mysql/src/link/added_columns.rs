@@ -64,6 +64,7 @@ pub(crate) async fn read_with_added_columns(
     };
     let Some(extended) = extended else { return Ok(ExtendedRead::Impossible) };
 
+    // Run the read, and buffer its reply instead of sending it.
     link.client.hold_up_to(MAX_PAYLOAD);
     let run = link.relay_but_end(&extended, in_own_transaction).await;
     let frames = link.client.release_whole().ok();
@@ -72,6 +73,7 @@ pub(crate) async fn read_with_added_columns(
         return Ok(ExtendedRead::Failed(ServerError { code, payload: end.payload }));
     }
 
+    // Take the added columns out. The reply then has fewer packets, so its last one gets a new sequence id.
     let split = |frames: Vec<u8>| {
         split_off_columns(&frames, count, !command.is_query(), link.server.deprecates_eof())
     };
@@ -103,6 +105,8 @@ async fn extended_execution(
             id
         }
     };
+
+    // The statement's id follows the command byte.
     payload[1..5].copy_from_slice(&id.to_le_bytes());
     Ok(Some(Command { is_substitute: true, ..Command::new(payload) }))
 }

@@ -128,7 +128,8 @@ impl Link {
         }
         self.client.fill_to(NAMED).await?;
         if !super::parameter_types::separate_types(self, length).await? {
-            // The server does not know the handle, and says so.
+            // The shared statement could not be prepared again. So the command keeps its handle, which the server rejects as an
+            // unknown id.
             return Ok(());
         }
         let head = &self.client.arrived()[packet::HEADER..NAMED];
@@ -176,7 +177,8 @@ impl Link {
             self.client.fill_to(buffered + packet::HEADER).await?;
             let (length, sequence) = packet::header(&self.client.arrived()[buffered..]).unwrap_or_default();
             let size = buffered + packet::HEADER + length;
-            // A command beyond the limit is not analysed, so it is held only once.
+            // The analysis of a statement makes several copies of its text, which `for_text` allows for. A command beyond the
+            // limit is not analysed, so it is held only once.
             has_room =
                 has_room && self.client.text.raise_to(size.max(for_text(size.min(STATEMENT_LIMIT)))).is_ok();
             buffered = if has_room { size } else { 0 };
@@ -202,7 +204,8 @@ impl Link {
         self.fail(failure).await
     }
 
-    /// Follows a command before it is routed.
+    /// Notes a command that has arrived, before it is routed: its plan, and what it does to the prepared statements, to the
+    /// isolation level and to the start of the transaction.
     pub(crate) fn command_received(&mut self, command: &Command, plan: &Arc<Plan>) {
         self.running = plan.clone();
         self.statements.note(&command.payload);
@@ -233,9 +236,10 @@ impl Link {
         Ok(())
     }
 
-    /// The client has its reply.
+    /// Ends a command whose client has its reply. It resets the state of that command, and keeps the diagnostics for the next
+    /// one.
     pub(crate) fn command_answered(&mut self) {
-        // A plan without a template holds the whole text.
+        // Drop the command's plan. One without a template holds the whole text, which may be large.
         self.running = self.frontend.plans.empty().plan;
         self.client.reply_sent();
         self.server.command_answered();
@@ -361,7 +365,7 @@ impl Link {
         let settings = Settings::parse(results[0].first_row())?;
         let level = results.pop().ok_or(End::Done)?;
         if let Some(identity) = results.get(1) {
-            // It is empty if the query fails on this kind of server.
+            // The identity is empty if its query fails on this kind of server.
             self.server.identified(&identity.text(0).unwrap_or_default());
         }
         let settings = self.settings.confirm(settings, &self.frontend.settings_cache);
@@ -389,7 +393,8 @@ impl Link {
         self.settings.current().cloned().or_else(|| self.predicted_settings())
     }
 
-    /// The same SQL with the tokens that the server will see. The settings are queried only if they decide that.
+    /// The same SQL with the tokens that the server will see. Its tokens are *guessed* if they depend on settings that were not
+    /// known, such as NO_BACKSLASH_ESCAPES. Only then may this query the settings.
     pub(crate) async fn certain_sql(&mut self, sql: &Sql) -> Result<Sql, End> {
         if !sql.is_guessed() {
             return Ok(sql.clone());
@@ -584,7 +589,8 @@ impl Link {
 
     /// The ERR payload of an error that the client gets next. The running write counts as failed.
     pub(crate) fn error_payload(&self, failure: &ClientError) -> Vec<u8> {
-        // A result of the proxy's own query looks the same whether it has exceeded its limit or the memory budget.
+        // A result of the proxy's own query looks the same whether it has exceeded its limit or the memory budget. If the budget
+        // was the cause, the client gets that error instead.
         if failure.kind() == ErrorKind::TransactionTooLarge && self.server.packets.buffered.was_refused() {
             return self.error_payload(&ClientError::out_of_memory());
         }

@@ -54,7 +54,8 @@ pub(crate) async fn send_control_result(
     binary: bool,
     has_joined: bool,
 ) -> Result<(), End> {
-    // The server's logs must not get the secret of an xid, so it renders a mask in its place.
+    // The end of an xid is secret, because whoever has the whole xid can join or roll back its transaction. The server's logs
+    // must not get that part, so the server renders a mask in its place.
     let (shown, secret) = value.map(secret::split).unzip();
     let secret = secret.unwrap_or_default();
     let query = || {
@@ -62,11 +63,14 @@ pub(crate) async fn send_control_result(
         let value = shown.map_or("NULL".to_owned(), |shown| format!("'{shown}{mask}'"));
         one_row(&format!("SELECT {value} AS {}", identifier(column)))
     };
-    // With state tracking or a failed statement before it, the reply may tell the client something new.
+    // `settings` is `Some` only if a remembered reply may be reused. With state tracking, or after a failed statement, the
+    // server's reply may tell the client something new.
     let is_plain = link.server.tracked.leaves_replies_unchanged()
         && !link.state.is_tracked()
         && link.state.unverified_error().is_none();
     let settings = link.settings.current().cloned().filter(|known| is_plain && known.unreadable.is_none());
+
+    // If the reply can be neither reused nor remembered, and needs no edit, the query is simply relayed.
     if settings.is_none() && !binary && !has_joined && secret.is_empty() {
         return link.relay(&Command::new(link.server.query_payload(&query()))).await.map(drop);
     }
@@ -104,14 +108,14 @@ pub(crate) async fn send_control_result(
         && let [.., row, end] = &mut packets[..]
         && end.first() != Some(&ERROR)
     {
-        // Header, NULL bitmap with two unused bits, value.
+        // Convert the text row to a binary one: a header byte, a NULL bitmap whose first two bits are unused, and the value.
         *row = if row.first() == Some(&NULL) { vec![0, 0b100] } else { [&[0, 0], &row[..]].concat() };
     }
     let frames = packets.iter().zip(1..).flat_map(|(payload, sequence)| packet::frames(payload, sequence).0);
     Ok(link.client.write(&Vec::from_iter(frames)).await?)
 }
 
-/// Runs the query. With `settings`, its reply is remembered unless it says more than the value.
+/// Runs the query. With `settings`, its reply is remembered, unless it has a warning or reports a change of the session's state.
 async fn render(
     link: &mut Link,
     control_results: &mut ControlResults,

@@ -158,6 +158,8 @@ impl PendingDiagnostics {
         queries: &[Q],
     ) -> io::Result<Vec<QueryResult>> {
         let Self::Unfetched(rows) = *self else { return server.query_pipelined(queries).await };
+
+        // The proxy's queries during a lock wait have overwritten the diagnostics, and have saved them first.
         if let Some(overwritten) = server.take_overwritten_diagnostics() {
             *self = Self::Known(Diagnostics { rows: Some(rows), ..overwritten });
             return server.query_pipelined(queries).await;
@@ -208,7 +210,7 @@ impl Diagnostics {
             }
             *result = buffer_reply(server, Expect::Results).await?;
         }
-        // By now MySQL has reset the counts: it counts only its deprecation warning for FOUND_ROWS().
+        // On MySQL, `COUNTED` has reset the counts, which then include only its deprecation warning for FOUND_ROWS().
         let deprecate_eof = server.deprecates_eof();
 
         // So the number of listed rows replaces a lower count. The first two replies are the lists, and the last two their

@@ -28,7 +28,7 @@ enum DiagnosticsQuery {
     Values(Vec<(usize, i64)>, bool),
 }
 
-/// A diagnostic value in a select list.
+/// A diagnostic value in a select list: ROW_COUNT(), FOUND_ROWS(), LAST_INSERT_ID(), `@@warning_count` or `@@error_count`.
 enum Item {
     Rows,
     Found,
@@ -125,6 +125,8 @@ async fn ping(link: &mut Link, diagnostics: Diagnostics, command: &Command) -> R
     };
     let deprecate_eof = link.server.deprecates_eof();
     let reply = diagnostics.reply.as_ref().filter(|_| !link.mysql.is_mariadb());
+
+    // The third saved reply is that of `SHOW COUNT(*) WARNINGS`.
     let warnings = reply.and_then(|reply| count_in(&reply[2], deprecate_eof));
     let mut payload = payload.to_vec();
     if let Some(warnings) = warnings.and_then(|count| u16::try_from(count).ok()) {

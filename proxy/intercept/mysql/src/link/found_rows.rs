@@ -24,7 +24,8 @@ impl FoundRows {
         self.0 = None;
     }
 
-    /// Queries of the proxy precede a statement of the client that sets the value, so the old one need not be saved.
+    /// Queries of the proxy precede a statement of the client that sets the value, so the old one need not be saved. A
+    /// placeholder of 0 keeps the proxy from reading it.
     pub(crate) fn will_be_replaced(&mut self) {
         self.0.get_or_insert(0);
     }
@@ -39,7 +40,8 @@ impl FoundRows {
         self.0 = self.0.or_else(|| result.number());
     }
 
-    /// Like [`Self::queried`], for the first query of a pipeline whose later results were read already.
+    /// Like [`Self::queried`], for the first query of a pipeline whose later results were read already. It replaces the value
+    /// that a later query has left.
     pub(crate) fn queried_first(&mut self, result: &QueryResult) {
         self.0 = result.number();
     }

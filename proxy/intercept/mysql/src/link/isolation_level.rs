@@ -61,7 +61,9 @@ impl LevelTracker {
             return;
         }
 
-        // Find out whether this statement may set such a level. A CALL or an EXECUTE may run any SET.
+        // Find out whether this statement may give a transaction its own level. A CALL or an EXECUTE may run any SET. `effect`
+        // says which session state a text may change: `None` for a query that only mentions these words, and `Settings` for a
+        // single SET that leaves the schema and `sql_mode` alone.
         let names_level =
             mentions(sql, b"TX_ISOLATION") || mentions(sql, b"TRANSACTION") && mentions(sql, b"ISOLATION");
         let sets = names_level && effect(sql) != Effect::None;
@@ -172,7 +174,7 @@ fn named_level(sql: &[u8]) -> NamedLevel {
     };
     let [at] = Vec::from_iter(all.indexes().filter(is_setting))[..] else { return NamedLevel::Other };
 
-    // The token in between is `LEVEL` or `=`.
+    // The value is two tokens behind the word, because `LEVEL` or `=` lies in between.
     let value = all.spelling(at + 2).to_ascii_uppercase();
     match &value[..] {
         b"READ" if all.is(at + 3, "UNCOMMITTED") => NamedLevel::ReadUncommitted,

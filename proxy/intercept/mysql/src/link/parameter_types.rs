@@ -34,12 +34,16 @@ pub(super) async fn separate_types(link: &mut Link, length: usize) -> Result<boo
 
 /// Replaces a statement on the server. Returns false if the server refuses, or the text may mean something else by now.
 async fn prepare_again(link: &mut Link, old: u32) -> Result<bool, End> {
+    // This command closes the old statement at the end. Until then it serves to look that statement up by its id.
     let close = Command::new([&[command::STMT_CLOSE], &old.to_le_bytes()[..]].concat());
     let Some((sql, then)) = link.statements.sql(&close.payload).zip(link.statements.reading(&close.payload))
     else {
         return Ok(false);
     };
     let text = sql.text().clone();
+
+    // `then` has the *epochs* at which the statement was prepared, which are counters of possible changes to the settings. If
+    // they have moved on, the text must still mean the same under the present settings.
     link.settings.take_effect();
     if then != link.settings.epochs() {
         let now = link.settings().await?;

@@ -7,8 +7,9 @@
 //! meaning.
 //!
 //! A *handle* is an id of the proxy for a statement that several tagged texts share (`super::handles`). An *epoch* is a counter
-//! of possible changes to the settings (`super::session_settings`). Most methods take the `payload` of a command, and work on the
-//! statement that it names. `attributes` says whether commands carry query attributes.
+//! of possible changes to the settings (`super::session_settings`). The *context* epoch counts those of the default schema and of
+//! `sql_mode`. Most methods take the `payload` of a command, and work on the statement that it names. `attributes` says whether
+//! commands carry query attributes.
 //!
 //! *Long data* is a parameter value that the client sends in pieces before the execution, with COM_STMT_SEND_LONG_DATA. The
 //! *user* of a shared statement is the handle that has used it last. A `head` is the start of a command that has not been read in
@@ -247,6 +248,8 @@ impl Statements {
     /// run it with other types.
     pub(super) fn outdated_by(&self, head: &[u8], attributes: bool) -> Option<u32> {
         let (id, types) = self.coming_types(head, attributes)?;
+
+        // The server's types are *inherited* unless this handle has made all executions so far.
         let is_inherited = self.known.get(&id)?.typed_by != params::statement_id(head);
         (is_inherited && self.handles.has_seen_other_types(id, &types)).then_some(id)
     }
@@ -286,7 +289,8 @@ impl Statements {
         let user = self.handles.user(id)?;
         let unknown = Resolved { id: NO_STATEMENT, needs_reset: None };
 
-        // Only the close of the last handle reaches the server's statement. The handle that has used it last needs no handover.
+        // A close reaches the server only if this is the statement's last open handle. Any other command of the current user goes
+        // to the statement as it is.
         match head[0] {
             command::STMT_CLOSE => {
                 return Some(if self.handles.remove(handle) { Resolved { id, ..unknown } } else { unknown });

@@ -100,6 +100,9 @@ pub(crate) async fn reply_but_end(
             Progress::Malformed(_) => 0,
         };
         let mut bytes = server.packets.take(count).to_vec();
+
+        // `statuses` has the offsets of the two-byte status flags in these bytes. Those flags must not show the proxy's
+        // transaction.
         for at in tracker.statuses.iter().filter(|at| ours && **at + 2 <= count) {
             let status = outside(u16::from_le_bytes([bytes[*at], bytes[*at + 1]]));
             bytes[*at..*at + 2].copy_from_slice(&status.to_le_bytes());

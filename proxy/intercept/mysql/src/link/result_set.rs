@@ -23,6 +23,7 @@ pub(crate) type TextRow = Vec<Option<Datum>>;
 /// The result of one query.
 #[derive(Debug)]
 pub(crate) enum QueryResult {
+    /// The parsed OK packet, and its payload.
     Ok(OkPacket, Bytes),
     Rows(Vec<TextRow>),
     /// The rows exceeded a limit, and were discarded.
@@ -113,7 +114,8 @@ pub(crate) fn with_values(
 
 /// Replaces columns in a binary row of 8-byte integers.
 fn numbers_row(row: &[u8], columns: usize, values: &[(usize, i64)]) -> Option<Vec<u8>> {
-    // The values follow a header byte and the NULL bitmap, which has two unused bits.
+    // The values follow a header byte and the NULL bitmap. That has a bit for each column and two unused ones, and is rounded up
+    // to whole bytes: `(columns + 2 + 7) / 8`.
     let start = 1 + (columns + 9) / 8;
     let mut row = row.to_vec();
     if row.len() != start + 8 * columns {

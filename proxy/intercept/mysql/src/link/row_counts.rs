@@ -87,7 +87,8 @@ fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
         else {
             continue;
         };
-        // MariaDB takes a cast's width from its argument, and an unset variable has no limit.
+        // The inner cast limits the width to 19 characters. MariaDB takes a cast's width from its argument, and an unset variable
+        // has no limit.
         let count = format!("CAST(CAST({variable} AS CHAR(19)) AS SIGNED)");
         // In a result the call stays, for its type and its warning. It is never evaluated.
         let new = match first.is_word(text, "SELECT") {

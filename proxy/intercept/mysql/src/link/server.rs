@@ -41,7 +41,8 @@ const SMALL_RESULT: usize = 16 << 10;
 const LARGE_ROW: usize = 1 << 20;
 /// The memory of a value in a result, besides its bytes.
 const BYTES_PER_VALUE: usize = 32;
-/// This much fits into the socket buffers. The server does not read while it writes.
+/// Commands of this total size fit into the socket buffers, and can be written before any reply is read. More could deadlock,
+/// because the server does not read while it writes.
 const PIPELINE_LIMIT: usize = 16 << 10;
 
 /// COM_SET_OPTION payloads that enable and disable multi-statements.
@@ -304,6 +305,7 @@ impl ServerConnection {
         payload: &[u8],
         behind: &[u8],
     ) -> io::Result<Vec<QueryResult>> {
+        // If multi-statements are off on the server, a COM_SET_OPTION goes first, and its reply is dropped.
         let on = if self.multi_option.needed() { packet::frames(&ON, 0).0 } else { Vec::new() };
         self.write(&[&on[..], &packet::frames(payload, 0).0, behind].concat()).await?;
         if !on.is_empty() {
@@ -317,8 +319,9 @@ impl ServerConnection {
             if !more {
                 break;
             }
-            // A KILL QUERY between two statements ends the query silently, and the next packet belongs to
-            // another command. If none follows, send one that has no side effects.
+            // A KILL QUERY between two statements ends the multi-statement silently, and the next packet then belongs to another
+            // command. If no command follows, the proxy would wait forever. So after a silence it sends a *probe*, a command
+            // without side effects.
             if behind.is_empty() && !probed && self.is_silent().await {
                 self.packets.write(&packet::frames(&[command::STATISTICS], 0).0).await?;
                 probed = true;
@@ -362,7 +365,8 @@ impl ServerConnection {
         Ok(row)
     }
 
-    /// Restores the client's multi-statement option before a query for which it may matter.
+    /// Restores the client's multi-statement option before a query for which it may matter. The option is `Borrowed` if the proxy
+    /// has enabled it for itself, although the client has it off.
     pub(super) async fn restore_multi_statements(&mut self, payload: &[u8]) -> io::Result<()> {
         let is_query = self.multi_option == MultiOption::Borrowed && payload.first() == Some(&command::QUERY);
         if is_query && may_be_multi_statement(payload) {
@@ -462,6 +466,8 @@ impl ServerConnection {
     async fn rows(&mut self, columns: usize, format: RowFormat) -> io::Result<(QueryResult, bool)> {
         let bad_row = || malformed("a malformed row");
         let deprecate_eof = self.deprecates_eof();
+
+        // Skip the column definitions, and in the old protocol the EOF packet behind them.
         for at in 0..columns + usize::from(!deprecate_eof) {
             let definition = self.next().await?;
             if format == RowFormat::Binary && at < columns && !added_columns::defines_string(&definition) {
@@ -494,7 +500,8 @@ impl ServerConnection {
             }
             bytes += payload.len();
             too_many |= rows.len() >= self.row_limit || bytes > IMAGE_BYTES;
-            // The rows of the command's earlier results may still be in use.
+            // Charge the rows to the memory budget. The charge covers the command's earlier results too, whose rows may still be
+            // in use.
             self.result_bytes += if too_many { 0 } else { payload.len() + columns * BYTES_PER_VALUE };
             too_many = too_many
                 || bytes > SMALL_RESULT && self.packets.buffered.raise_to(self.result_bytes).is_err();

@@ -43,6 +43,8 @@ pub(crate) async fn report_failure(
         link.state.transaction_ended();
         link.autocommit_left(diagnostics);
     } else if !UNDOES_ITSELF.contains(&error.code) {
+        // The error may have ended the client's transaction, so the proxy notes it for a later check. The errors in
+        // `UNDOES_ITSELF` roll back only their statement.
         link.state.statement_failed(error.code);
     }
     link.send_reply(&error.payload).await

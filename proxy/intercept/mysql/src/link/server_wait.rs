@@ -59,8 +59,8 @@ impl ServerConnection {
         Ok(rows.map(|rows| replies.left(rows, true)))
     }
 
-    /// A query that returns once it has had the lock. Its first value is NULL if it was stopped. MariaDB reports no error then, so a
-    /// second value has its statement timeout in milliseconds.
+    /// The waiting query. It returns once it has got the lock and released it again. Its first value is NULL if it was stopped.
+    /// MariaDB reports no error then, so a second value has its statement timeout in milliseconds.
     fn waiting_query(&self, lock: WaitLockId) -> String {
         let lock = lock.for_mysql();
         let statement = self.waits.statement.as_ref();
@@ -82,7 +82,8 @@ impl ServerConnection {
 impl ServerWait for ServerConnection {
     fn begin_wait(&mut self, lock: WaitLockId, kind: WaitKind) -> BoxFuture<'_, Result<bool, Stopped>> {
         Box::pin(async move {
-            // A reservation comes before the client's statement, so there are no diagnostics of that statement to save yet.
+            // A *reservation* is the wait for a statement's keys. It comes before the client's statement, so there are no
+            // diagnostics of that statement to save yet.
             let diagnostics = match self.take_overwritten_diagnostics() {
                 None if kind != WaitKind::Reservation => self.read_diagnostics().await?,
                 known => known,

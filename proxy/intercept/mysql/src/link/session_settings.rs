@@ -9,6 +9,14 @@
 //! A prepared statement keeps the meaning that it had when it was prepared. So it remembers the `Epochs` of that moment, which
 //! are counters of possible changes. An epoch also rises for a statement that changes nothing, such as a USE of the same schema.
 //! So `contexts` keeps the real values, by which two epochs can still be found equal.
+//!
+//! An `Effect` is one of these:
+//!
+//! * `None`: the statement only reads or writes rows, or controls the transaction.
+//! * `Settings`: settings such as the character sets may change.
+//! * `Reading`: the default schema or `sql_mode` may change, and with them the meaning of prepared statements.
+//! * `TemporaryTables`: settings may change, and temporary tables may be created.
+//! * `Everything`: any of the above may happen.
 
 use super::isolation_level::LevelTracker;
 use crate::{
@@ -47,8 +55,8 @@ pub(crate) struct Epochs {
 /// What the proxy knows of one session's settings.
 ///
 /// `current` goes through a cycle. `note_effect` stores what a statement may change in `pending`. `take_effect` then clears
-/// `current`, raises the context epoch, and adds the statement to `since`. `confirm` sets `current` again from the server's
-/// reply.
+/// `current`, raises the context epoch if the schema or `sql_mode` may have changed, and adds the statement to `since`. `confirm`
+/// sets `current` again from the server's reply.
 pub(crate) struct SessionSettings {
     /// The settings. `None` if they may have changed since they were last queried.
     current: Option<Arc<Settings>>,
@@ -152,7 +160,8 @@ impl SessionSettings {
     pub(crate) fn note_effect(&mut self, effect: Effect, sql: Option<&[u8]>) {
         let contains = |word: &[u8]| sql.is_none_or(|sql| mentions(sql, word));
         if effect != Effect::None {
-            // In a USE statement these words would be part of a schema name.
+            // A text with `names` or `char` may change the character set, as SET NAMES does. That needs a SET or a statement that
+            // may do anything. In a USE statement these words would be part of a schema name.
             let may_set = effect == Effect::Everything || sql.is_none_or(|sql| starts_with(sql, &["SET"]));
             self.epochs.charset += u64::from(may_set && (contains(b"names") || contains(b"char")));
             // A procedure cannot change its caller's schema, but MariaDB's SET STATEMENT runs any statement.
@@ -162,6 +171,8 @@ impl SessionSettings {
             self.may_have_moved |= !keeps_schema;
             self.pending_sql = joined(self.pending_sql.take(), sql);
         }
+
+        // Two different effects before one `take_effect` count as `Everything`.
         self.pending = match (self.pending, effect) {
             (one, Effect::None) | (Effect::None, one) => one,
             (one, other) if one == other => one,
@@ -172,8 +183,8 @@ impl SessionSettings {
         }
     }
 
-    /// Records a statement outside a global transaction. There, a stored function or trigger may create a temporary table.
-    /// `views_call`: some view may call a stored function.
+    /// Records a statement whose stored code is not checked, as outside a global transaction. A stored function or trigger may
+    /// then create a temporary table. `views_call` says whether some view may call a stored function.
     pub(crate) fn note_unchecked(&mut self, plan: Option<&Plan>, views_call: impl FnOnce() -> bool) {
         // The tables in `real_tables` stay confirmed only if the statement certainly runs no stored code.
         let calls_nothing = |plan: &Plan| {

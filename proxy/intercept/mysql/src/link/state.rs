@@ -107,7 +107,8 @@ impl ProtocolState {
 
     /// The server's reply has been relayed to the client.
     pub(super) fn reply_relayed(&mut self, outcome: &Outcome) {
-        // With tracking off, MySQL still reports BEGIN and the end by a deadlock. Both touch only the first flag.
+        // A reported transaction state has eight flag characters, and shows that the client has tracking on. The first flag is
+        // ignored: even with tracking off, MySQL reports it for a BEGIN and for the end by a deadlock.
         self.is_tracked |= outcome.transaction.is_some_and(|state| state[1..] != NO_TRANSACTION[1..]);
         if let Some(status) = outcome.status {
             (self.status, self.unverified_error) = (status, None);

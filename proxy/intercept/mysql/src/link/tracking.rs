@@ -64,12 +64,13 @@ impl StateTracker {
         (self.real, self.reported, self.must_report) = (state, state, false);
     }
 
-    /// The client's write has caused every flag that the proxy's queries set, except those for results.
+    /// The client has written. Its write would have set every flag that the proxy's queries have set, so those are no longer
+    /// ours. The exceptions are `UNSAFE` and `SENT`.
     pub(crate) fn wrote(&mut self) {
         self.ours &= UNSAFE | SENT;
     }
 
-    /// The client has read a result set.
+    /// The client has read a result set, so only `UNSAFE` can still be ours.
     pub(crate) fn read(&mut self) {
         self.ours &= UNSAFE;
     }

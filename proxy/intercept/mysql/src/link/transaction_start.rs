@@ -85,6 +85,8 @@ impl TransactionStart {
         if text.is_empty() {
             return;
         }
+
+        // One of `LEVELS` outside a transaction is an opening statement. Any other way to set characteristics cannot be repeated.
         if characterizes(text) {
             self.last.extend(canonical(text, &LEVELS).filter(|_| !in_one));
             self.characterized |= self.last.is_empty();
@@ -92,14 +94,15 @@ impl TransactionStart {
         self.saved |= mentions(text, b"SAVEPOINT");
     }
 
-    /// A relayed query has succeeded, and a transaction is open.
+    /// A relayed query has succeeded, and a transaction is open. If the query is one of `OPENS`, it is added to the opening
+    /// statements. Those before it are dropped if a transaction was open already.
     pub(super) fn query_succeeded(&mut self, text: &[u8]) {
         if let Some(opens) = canonical(text, &OPENS) {
             self.last = self.by.iter().copied().filter(|_| !self.in_one).chain([opens]).collect();
         }
     }
 
-    /// An uninspected command is about to run.
+    /// From now on, the transaction cannot be begun again. That is so if an uninspected command is about to run, for example.
     pub(crate) fn forget(&mut self) {
         (self.last, self.by, self.characterized) = (Vec::new(), Vec::new(), true);
     }

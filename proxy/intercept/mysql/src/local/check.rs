@@ -183,8 +183,9 @@ async fn known_keys(
     let mut queries = Vec::new();
     let mut lookups = Vec::new();
 
-    // Take the keys that are known, and build the queries for the others. `expected` has the number of rows that must be found,
-    // whether their foreign key values count, and their before images.
+    // Take the keys that are known, and build the queries for the others. For an entry that needs queries, `more` has them, or is
+    // `None` if they cannot be built. `expected` has three parts: the number of rows that must be found, whether their foreign
+    // key values count, and their before images.
     for write_entry in entries {
         let (entry, more, expected) = match write_entry {
             WriteEntry::Unknown(reach, trace) => {
@@ -197,7 +198,8 @@ async fn known_keys(
                 continue;
             }
             WriteEntry::Rows { entry, rows, linked, again } => {
-                // A row that is read again shows its current references itself.
+                // Add each row's key and unique values. Its foreign key values count too if it is `linked`. For a row that is
+                // read again, that is left to the comparison below, which adds only those that have changed.
                 rows.iter().for_each(|row| wanted.row(&entry.name, row, *linked && !*again));
                 if !*again {
                     continue;
@@ -254,7 +256,7 @@ async fn known_keys(
 
         // These rows were not found again, so all their old references count as changed.
         before.values().for_each(|was| wanted.locks.references(&entry.name, was));
-        // A key was stored differently than given, or its row is gone.
+        // An inserted row was not found. Its key was stored differently than given, or the row is gone.
         if found < expected {
             wanted.tables.whole(entry);
         }
@@ -270,7 +272,8 @@ async fn known_keys(
 pub(crate) async fn run_xa_end(link: &mut Link, tx: &mut Transaction, command: &Command) -> Result<(), End> {
     match keys_to_check(link, tx.writes.entries(), &mut PendingDiagnostics::none()).await {
         Ok(_) if tx.writes.is_clear() => {}
-        // The savepoints are gone, so a later ROLLBACK TO keeps everything.
+        // Replace the entries by their keys. The new write set knows no savepoints, so a later ROLLBACK TO drops none of those
+        // keys.
         Ok(Touched { locks, unclear }) => {
             let written = std::mem::take(&mut tx.writes);
             let searches = written.entries().iter().filter(|entry| matches!(entry, WriteEntry::Searched(..)));

@@ -46,6 +46,8 @@ pub(crate) async fn run_committing(
     how: Commits,
 ) -> Result<(), End> {
     let command = &statement.command;
+
+    // No undo can run under LOCK TABLES, so the holders of global locks in those tables get time to finish first.
     if how == Commits::AndLock {
         Box::pin(queue_table_lock(link, tx, statement.plan())).await?;
     }
@@ -53,7 +55,8 @@ pub(crate) async fn run_committing(
     match (check_writes(link, tx.writes.entries()).await?, &how) {
         (Check::Passed, _) => {
             succeeded = tx.relay(link, command).await?;
-            // After these, an open transaction is a new one.
+            // Forget the writes if their transaction has ended. After COMMIT AND CHAIN or BEGIN, an open transaction is a new
+            // one.
             let chains = succeeded && matches!(how, Commits::AndChain | Commits::AndUnlock);
             if chains || matches!(how, Commits::Xa(_)) || !link.state.in_transaction() {
                 tx.writes.clear();
@@ -159,7 +162,8 @@ pub(crate) async fn finish_or_repeat(
         return Err(End::Done);
     }
 
-    // Take ROW_COUNT() and the number of warnings from the last packet, since the COMMIT overwrites them.
+    // Take ROW_COUNT() and the number of warnings from the last packet, since the COMMIT overwrites them. `ok` is set if the
+    // reply is an OK packet (0x00). `last` is also set if it is a result set that ends with one (0xfe).
     let deprecate_eof = link.server.deprecates_eof();
     let ok = OkPacket::read(end).filter(|_| end.first() == Some(&0));
     let last = OkPacket::read(end).filter(|_| deprecate_eof && end.first() == Some(&0xfe)).or(ok.clone());

@@ -128,7 +128,8 @@ pub(crate) async fn run_ddl(
         };
     }
 
-    // Wait for its turn.
+    // Wait for its turn. Additive DDL only waits for the local transactions that are open on its tables. Other DDL closes the
+    // parent tables, and then raises a fence, which waits until the tables have no global locks.
     let resource = link.resource.clone();
     let session = link.server.id();
     let interrupt = link.interrupter();
@@ -190,8 +191,8 @@ async fn access_denial(link: &mut Link, affected: &Affected) -> Result<Option<Cl
     Ok(None)
 }
 
-/// Gives the holders of the tables of a LOCK TABLES … WRITE time to finish. No undo can run under that lock, and gh-ost's
-/// RENAME in another session would wait for one.
+/// Before a LOCK TABLES … WRITE, gives the global transactions with locks in those tables time to finish. No undo can run under
+/// that lock, and gh-ost's RENAME in another session would wait for one.
 pub(crate) async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, plan: &Plan) -> Result<(), End> {
     let affected = Affected::of(link, write_locked(plan.text(), plan.mode())).await?;
     tx.table_lock =
@@ -205,8 +206,9 @@ pub(crate) async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, plan
 }
 
 /// Whether an ALTER TABLE is additive for this table. Lock keys must stay the same, and in a table without a key those are whole
-/// rows.
+/// rows. A column that is `redefined` must be in no key, and may only be widened.
 async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -> Result<bool, End> {
+    // A change that leaves the columns alone is always additive.
     let Extension { changes_columns: true, redefined, added_types, .. } = extension else { return Ok(true) };
 
     // The undo must be able to describe the table afterwards, so each new column needs a known type. The list has the synonyms

@@ -31,12 +31,15 @@ pub(crate) fn write_entries(
     seen: Seen,
 ) -> Vec<WriteEntry> {
     let entries = match plan.write.verb {
-        // The proxy's queries use literals in place of the client's values, and those might find other rows than the write did.
+        // The proxy's queries use literals in place of the client's values. Unless the form of the values proves otherwise
+        // (`has_proven_values`), those might find other rows than the write did.
         _ if !plan.has_proven_values => None,
         Verb::Insert => inserted(plan, ok, seen),
         Verb::Delete => matched(plan, ok.affected, seen),
         Verb::Update => matched(plan, server.updated_rows(ok), seen),
     };
+
+    // The entry for a whole table needs the write's *trace*: whether it has changed each of its rows, or has only locked some.
     let trace = if plan.write.verb == Verb::Update { trace_of_update(ok) } else { Trace::Changes };
     entries.unwrap_or_else(|| vec![WriteEntry::table(&plan.entry, trace)])
 }
@@ -52,6 +55,7 @@ pub(crate) fn entry_by_key(plan: &RunPlan) -> Option<WriteEntry> {
     let mut keys = mysql_images::key_of_numbers(table, named).map(|key| vec![key]);
     match plan.write.verb {
         Verb::Update if plan.keeps_links() => {}
+        // A DELETE also removes the values by which foreign keys may reference the row, and those have lock keys too.
         Verb::Delete => keys.as_mut()?.extend(mysql_images::referenced_by_numbers(table, named)?),
         Verb::Update | Verb::Insert => return None,
     }
@@ -82,7 +86,8 @@ fn inserted(plan: &RunPlan, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>
     }
     let keys = auto_increment::numbered(keys, (0..).map(number))?;
 
-    // After a warning, the server may have stored another key than the given one.
+    // The keys are the lock keys only if the table has no other unique or foreign key. After a warning, the server may have
+    // stored another key than the given one.
     let surely = ok.warnings == 0 && table.has_only_its_key();
     let lock = |key: &Vec<String>| Some(lock_key(&entry.name, &mysql_images::key_of_numbers(table, key)?));
     let exclusive = keys.iter().map(lock).collect::<Option<_>>().filter(|_| surely);

@@ -57,10 +57,11 @@ pub(crate) async fn run_fenced(
         Err(Stop::End(end)) => return Err(end),
     };
     invalidate_prepared(link, statement.plan(), &reach);
-    // It needs no BEGIN and no later check: anything left uncommitted keeps its row locks, so nobody can
-    // lock those rows globally.
+    // The statement needs no BEGIN and no later check. Any row that it leaves uncommitted keeps its row lock, so no global
+    // transaction can lock that row.
     let relayed = tx.relay(link, command).await;
-    // It may have committed, and begun another transaction. Rows that stay locked are still checked at the commit.
+    // The statement may have committed, and begun another transaction. So the transaction gives up its reservations, which are
+    // its places in the queues for global locks. Rows that stay locked are still checked at the commit.
     tx.reservations.release();
     if !lift_fence(&mut link.server, fence, relayed).await? {
         // The statement has failed. An error does not show whether a transaction is still open, which the proxy's next BEGIN

@@ -42,8 +42,8 @@ pub(crate) async fn classify_large(link: &mut Link, length: usize, checks_reads:
     let head = &link.client.arrived()[HEADER..HEADER + LONG_DATA];
     let code = head[0];
 
-    // At `read_committed` a read must be checked even if writes are not. Only a prepared write that reads no other rows is known
-    // to be no read.
+    // Writes are checked unless `local_writes` is `"pass"` (`checks_writes`). At `read_committed`, a read must be checked even
+    // then. Only a prepared write that reads no other rows is known to be no read.
     let is_plain_write = |sql: &Sql| sql.plan.is_write() && !sql.plan.has_sources();
     let may_read = checks_reads
         && match code {
@@ -104,7 +104,8 @@ pub(crate) async fn run_large_checked(
     tx: &mut Transaction,
     length: usize,
 ) -> Result<(), End> {
-    // A check before the statement would have to buffer it in order to refuse it.
+    // Under LOCK TABLES, a statement is usually checked before it runs. That would have to buffer this one in order to refuse it,
+    // so the proxy treats the table locks as released.
     link.state.tables_unlocked();
     if !link.state.autocommits() {
         tx.writes.add(vec![WriteEntry::anything(Reach::Everything)]);

@@ -25,7 +25,7 @@ use atone_proxy_database::Reach;
 use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_sql::mysql::analyze::Locks;
 
-/// Runs a read, by what the functions and views in it may do.
+/// Runs a read. Its `SideEffect` says whether a stored function or view in it may write rows, may lock rows, or does neither.
 pub(crate) async fn read_in_local(
     link: &mut Link,
     tx: &mut Transaction,
@@ -51,7 +51,7 @@ pub(crate) async fn lock_in_local(
 ) -> Result<Attempt, End> {
     let command = &statement.command;
 
-    // The text only looks like a locking read.
+    // The text only looks like a locking read, and certainly locks nothing.
     if statement.plan().is_surely_free() {
         return tx.relay(link, command).await.map(|_| Attempt::Answered);
     }
@@ -72,8 +72,8 @@ pub(crate) async fn lock_in_local(
         Err(NoRead::Unclear) => return Box::pin(lock_by_table(link, tx, statement, rerun)).await,
     };
 
-    // Wait for its rows, and lock them. A table without a key is checked by table. So is a read that *drifts*: its rows depend on
-    // the clock or on a subquery, so a key query may find others.
+    // Wait for its rows, and lock them. A read of a table that cannot be protected (`keyless`) is checked by table. So is a read
+    // that *drifts*: its rows depend on the clock or on a subquery, so a key query may find others.
     let reserved = reserve_read(link, tx, &read, &settings).await?;
     if reserved == Reserved::Refused {
         return Ok(Attempt::Answered);
@@ -92,7 +92,8 @@ pub(crate) async fn lock_in_local(
             let failure = if autocommit { failure } else { failure.for_whole_transaction() };
             tx.fail_local(link, &failure).await?;
         }
-        // The key query has failed, or the read is an unordered join with LIMIT, which may choose other rows than it did.
+        // The key query has failed, or the read is an unordered join with LIMIT, which may choose other rows than the key query
+        // did.
         Ok(Locked::Rows(_)) | Err(LockFailure::Unreadable(_)) => {
             if autocommit {
                 link.roll_back().await?;
@@ -139,6 +140,9 @@ async fn return_rows(
             return Ok(());
         }
     };
+
+    // If it may have returned other rows, it gets an entry like a write of unknown rows. The check then looks for undecided rows
+    // on which this session has a lock of that strength.
     let trace = if read.plan.locking.exclusive { Trace::ExclusiveLocks } else { Trace::AnyLocks };
     let more = others.then(|| WriteEntry::Unknown(Reach::only(read.names()), trace));
     if autocommit {

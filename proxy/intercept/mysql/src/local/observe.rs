@@ -19,6 +19,8 @@ pub(crate) async fn observe_local(
     let command = &statement.command;
     let plan = statement.plan();
     note_effect(link, statement);
+
+    // With `local_writes = "pass"`, only the parameter types and LOCK TABLES are followed.
     if !link.resource.checks_writes {
         if command.code() == command::STMT_BULK_EXECUTE {
             link.statements.note_types(&command.payload, link.server.has_attributes());
@@ -37,7 +39,8 @@ pub(crate) async fn observe_local(
     }
     link.state.checked_statement_sent(plan.session_text());
 
-    // Forget the writes of a transaction that has ended.
+    // Forget the writes of a transaction that has ended. An ERR packet does not say whether its error has ended the transaction,
+    // so an earlier error is still *unverified*, and a ping must tell.
     if link.state.unverified_error().is_some()
         && matters()
         && let Some(code) = link.state.error_handled()
@@ -47,6 +50,9 @@ pub(crate) async fn observe_local(
     if link.state.autocommits() {
         tx.writes.clear();
     }
+
+    // Follow the SQL command PREPARE. A statement that is inspected fully must then be lexed as the server will lex it, which may
+    // need a query for the settings.
     note_prepared(link, &statement.sql).await?;
     if depth == Inspection::Full { link.certain_sql(&statement.sql).await } else { Ok(statement.sql.clone()) }
 }

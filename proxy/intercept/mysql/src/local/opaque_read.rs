@@ -4,6 +4,9 @@
 //! An example is a SELECT of a stored function that has a `FOR UPDATE` inside. A `Reading` describes the read for its check: its
 //! tables, and whether it locks rows, calls functions, or may be repeated. The check gives a `ReadVerdict`: the result `Stands`,
 //! a writer of its rows was `Undone`, or the wait has `Failed`.
+//!
+//! A read's *reach* is the tables that it may write or lock. A *holder* is a global transaction that has a global lock in one of
+//! them.
 
 use super::{
     check::check_writes,
@@ -44,7 +47,8 @@ pub(crate) async fn lock_by_table(
 ) -> Result<Attempt, End> {
     let command = &statement.command;
 
-    // `run_unparsed` handles table locks, and SKIP LOCKED below, for which the read must skip the holders' rows and not wait.
+    // Two cases go to `run_unparsed`: a read under LOCK TABLES, and one with SKIP LOCKED, which must skip the holders' rows and
+    // not wait for them.
     if link.state.tables_locked() {
         return run_unparsed(link, tx, statement, false, rerun).await;
     }
@@ -119,6 +123,9 @@ pub(crate) async fn checked_autocommit_read(
     } else {
         check_read(link, reading, window, RowLocks::Held).await?
     };
+
+    // The result stands. If the read calls functions, they may have written any table in its reach, which is checked before the
+    // commit.
     if let ReadVerdict::Stands = checked {
         let calls = link.resource.checks_writes && reading.calls;
         let written = calls.then(|| WriteEntry::anything(reading.rows.reach().clone()));

@@ -116,6 +116,9 @@ pub(crate) async fn find_touched(
         Lookups::of(&mysql, &resource.undecided, &branches, &|table| trace_in(table).is_some()).await;
     for (name, lookup) in std::mem::take(&mut lookups.tables) {
         let trace = trace_in(&name).unwrap_or(Trace::AnyLocks);
+
+        // The write may have skipped a duplicate in a unique index on an expression, where no probe finds its lock. So every
+        // undecided value of such an index counts as touched.
         if trace == Trace::AnyComputedValue {
             let keys = branches.iter().flat_map(|branch| &branch.keys);
             scope.locks.shared.extend(keys.filter(|key| is_computed_value(&lookup.entry, key)).cloned());
@@ -143,12 +146,13 @@ async fn touched_in(
     let Some(related) = lookup.queries(table) else { return Ok(None) };
     let look = Look { mysql: &mysql, name: &lookup.entry.name, table, trace };
 
-    // Step 1: find the rows that any session has touched.
+    // Step 1: find the `suspects`, which are the rows that any session has touched.
     let suspects = match look.at(&Vec::from_iter(lookup.rows.iter().cloned()), &related).await {
         Some(rows) if !rows.is_empty() => Vec::from_iter(rows.into_keys()),
         none => return Ok(none),
     };
-    // Without a key no single row can be locked. A client that tracks its transaction would see the queries.
+    // Step 2 is left out in two cases, so that every suspect counts as this session's. Without a key, no single row can be
+    // locked. A client that tracks its transaction would see the queries.
     if table.is_keyless() {
         return Ok(look.at(&[], &related).await);
     } else if link.state.is_tracked() {
@@ -186,8 +190,9 @@ struct Look<'a> {
 }
 
 impl Look<'_> {
-    /// Finds the rows that any open transaction has touched, among `rows` and those of the `related` queries. Of the latter,
-    /// only changed ones matter.
+    /// Finds the rows that any open transaction has touched, among `rows` and those of the `related` queries. The `rows` are
+    /// undecided themselves. The `related` queries find their parents and children, and the rows with their unique values. Of
+    /// those, only changed ones matter. `None` if the rows cannot be read.
     async fn at(&self, rows: &[RowKey], related: &[String]) -> Option<TouchedRows> {
         let Self { name, table, trace, .. } = *self;
         let queries = [&mysql_images::image_without_lock(table, rows)?, related].concat();
@@ -197,7 +202,8 @@ impl Look<'_> {
         let latest = latest?;
         let key = |row: &Captured| table.key_of(&row.row);
 
-        // A row is changed if its committed and its latest version differ.
+        // A row is changed if its committed version (`was`) and its latest one (`is`) differ. Each side is a list, because a
+        // table without a key may have several copies of a row.
         let mut versions: BTreeMap<&[u8], [Vec<&Captured>; 2]> = BTreeMap::new();
         for (side, rows) in [&committed, &latest].into_iter().enumerate() {
             rows.iter().for_each(|row| versions.entry(&row.key.bytes).or_default()[side].push(row));
@@ -217,9 +223,10 @@ impl Look<'_> {
         let undecided: HashSet<&RowKey> = rows.iter().collect();
         committed.retain(|row| undecided.contains(&key(row)));
 
-        // Each probe pairs the least trace that needs it with an index. To find any lock, it tries an exclusive one, through
-        // every unique index: a duplicate is locked only in the index where it was found. To find an exclusive lock, it tries a
-        // shared one through the primary key.
+        // A *probe* tries to lock the rows through one index, with SKIP LOCKED. There are two kinds, each listed with the least
+        // trace that needs it. To find any lock, a probe tries an exclusive one. It does so through every unique index, because a
+        // duplicate is locked only in the index where it was found. To find only exclusive locks, a probe tries a shared one
+        // through the primary key.
         let by_any_key = table.uniques.iter().chain([&table.key]).map(|key| (Trace::AnyLocks, key));
         let probes = by_any_key.chain([(Trace::ExclusiveLocks, &table.key)]);
         for (finds, index) in probes.filter(|(finds, _)| *finds <= trace) {

@@ -34,7 +34,7 @@ pub(crate) async fn admit_unchecked(link: &Link, statement: &Statement) -> Optio
     if entry.protectable().is_err() || !entry.writes_only_itself() {
         return None;
     }
-    // A write that is not admitted is checked.
+    // A write that calls a stored function which may write is not admitted either.
     link.frontend.planner(settings, Scope::Local).refuse_writers(sql.plan.names()).await.ok()?;
 
     // The table's parents and children by foreign keys must not be enlisted either.

@@ -72,6 +72,9 @@ pub(crate) async fn run_unparsed(
     if !link.state.tables_locked() && commits_by_itself(link, &statement.sql).await {
         return Box::pin(run_fenced(link, tx, statement)).await.map(|()| Attempt::Answered);
     }
+
+    // Find its reach. If the session's settings are not known, they are `predicted` from a cache, and confirmed when the
+    // statement is sent.
     let predicted = link.predicted_settings();
     let mut reach = match &predicted {
         Some(predicted) => reach_by(link, predicted, statement).await,
@@ -166,7 +169,8 @@ async fn run_reaching(
     let settings = predicted.or(current.as_deref()).filter(|_| reach != Reach::Everything);
     let arguments = link.params_of(command).unwrap_or_default();
 
-    // With a `miss_check`, the statement's plan has already waited for its own rows. Otherwise they count as searches too.
+    // `tx.miss_check` is the pending check for rows that were hidden from the statement's own condition. If it is set, the
+    // statement's plan has already waited for those rows. Otherwise that condition counts as a search too.
     let own_rows = if tx.miss_check.is_some() { OwnSearches::Awaited } else { OwnSearches::Wanted };
     let behavior = match Box::pin(Behavior::of(link, settings, &statement.sql, arguments, own_rows)).await {
         Ok(behavior) => behavior,
@@ -188,7 +192,8 @@ async fn run_reaching(
         tx.miss_check.take().map(|(check, literals)| WriteEntry::Searched(Box::new(check), literals)),
     );
 
-    // With SKIP LOCKED, keep it from the undecided rows. Rows are excluded by key only under settings that are certain.
+    // With SKIP LOCKED, keep it from the undecided rows. A write that changes all rows that it locks can exclude them in its
+    // text. That is done only under settings that are certain.
     let skipped = Box::pin(Skipped::of(link, None, &run.reach, rerun)).await;
     let mut rewritten = None;
     if is_write && run.behavior.writes_what_it_locks && !skipped.is_empty() && !link.state.is_tracked() {
@@ -254,6 +259,8 @@ impl Run<'_> {
 
     /// What the statement has written, given the last packet of its reply.
     async fn entries(&self, link: &Link, tx: &Transaction, end: &[u8]) -> Vec<WriteEntry> {
+        // If the prediction was wrong, the reach is computed again under the real settings, and the statement may have done
+        // anything there.
         if let Some(predicted) = self.predicted
             && let Some(other) = reach_unless(link, predicted, self.statement).await
         {
@@ -279,7 +286,8 @@ impl Run<'_> {
         hold: Option<Hold>,
         rerun: &mut Rerun,
     ) -> Result<Attempt, End> {
-        // Run it. The reply is buffered if the proxy must read it, or may have to replace it.
+        // Run it. The reply is buffered if the proxy may have to replace it, or must read it. The latter is so if its counts show
+        // whether rows were left unchanged (`counts_changes`) or skipped (`counts_duplicates`).
         let may_fail_on_key = self.behavior.may_fail_on_key() && !may_load(self.statement.plan().text());
         let buffers = may_fail_on_key
             || self.is_checked_at_once
@@ -294,7 +302,7 @@ impl Run<'_> {
         let held = if buffers { link.client.release_whole() } else { Ok(Vec::new()) };
         run?;
         let first = held.as_ref().ok().and_then(|held| held.get(HEADER..)).unwrap_or_default();
-        // It counts even if it has failed: a procedure may have written before the error.
+        // The statement gets entries even if it has failed, because a procedure may have written before the error.
         let mut entries = self.entries(link, tx, first).await;
 
         // The error number is 0 if there is none. A claim that was a deadlock victim, perhaps of an undo, runs again.
@@ -393,7 +401,8 @@ impl Run<'_> {
         }
         let failed = relayed.failed();
         link.note_counts(command, failed);
-        // An error such as a failed conversion may have its cause in an undecided row, so it is checked like a result.
+        // A single write that has failed needs no check. The exception is an error that may have its cause in an undecided row,
+        // such as a failed conversion, which is checked like a result.
         let is_unconcerned =
             failed && one && !more && !end.payload.get(SQLSTATE).is_some_and(may_depend_on_rows);
         let written = if has_autocommitted || is_unconcerned {

@@ -3,7 +3,8 @@
 //!
 //! This is the path of a plain write to one table, whose keys are known or are read in its own round trip. Any other write is
 //! checked *by table*: `super::unparsed` relays it, and then looks which undecided rows of its tables it has touched. The
-//! *entries* of a write are what the write set records of it (`super::entries`).
+//! *entries* of a write are what the write set records of it (`super::entries`). Settings are *predicted* if they come from a
+//! cache, and the server has yet to confirm them. `Attempt::Repeat` asks the caller to run the write again.
 
 use super::{
     check::{LockVerdict, check_statement},
@@ -34,6 +35,9 @@ pub(crate) async fn write_in_local(
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
     let WriteInput { sql, settings, .. } = input;
+
+    // The check by table takes over if the proxy cannot be sure what the text means, if the write has SKIP LOCKED, or if the
+    // transaction is read-only.
     let is_readable =
         link.sql_under(&statement.sql, settings).is_readable() && link.reads_as(&statement.command, settings);
     if !is_readable || sql.plan.has_skip_locked() || link.state.read_only() {
@@ -56,13 +60,14 @@ pub(crate) async fn write_in_local(
         Err(NoPlan::NoTable(_) | NoPlan::NeedsNoCheck) if link.settings.current().is_none() => {
             return link.settings().await.map(|_| Attempt::Repeat);
         }
-        // A temporary or missing table, and no function that writes.
+        // A temporary or missing table has no global locks. So no check is needed, unless the write calls a function that writes.
         Err(NoPlan::NoTable(_)) => !calls_writers(link, &statement.sql).await?,
-        // Such a table never has global locks, but its triggers may reach other tables.
+        // A table without transactions never has global locks, but its triggers may reach other tables.
         Err(NoPlan::NonTransactional(table, _)) => {
             let reach = reach_of(link, statement).await?;
             matches!(reach, Reach::Tables(tables) if tables.written.iter().all(|name| *name == table))
         }
+        // This is an INSERT into a table without any key, which no global lock can concern.
         Err(NoPlan::NeedsNoCheck) => true,
         // A write without a plan is still checked, by table.
         Ok(_) | Err(_) => false,
@@ -85,7 +90,9 @@ async fn execute_local(
         return Ok(Attempt::Answered);
     }
     match capture_keys(link, job).await? {
+        // The proxy's BEGIN was killed, so the write has autocommitted, and nothing can be checked any more.
         KeyedOutcome::Committed(payload) => link.send_reply(&payload).await?,
+        // The write has failed. A duplicate key or a missing parent may rest on an undecided change, which is checked first.
         KeyedOutcome::Failed(error, reply) => {
             if !job.is_repeatable() {
                 rerun.stop();
@@ -148,6 +155,7 @@ async fn finish_local(
     mut entries: Vec<WriteEntry>,
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
+    // A write that only adds to declared counters need not wait for global transactions that do the same.
     if job.plan.is_counter_update {
         entries.iter_mut().for_each(WriteEntry::share_counters);
     }

@@ -75,7 +75,8 @@ pub(crate) struct GivenValues {
     pinned: Vec<(usize, usize, Place)>,
     /// The columns that pinning adds to the INSERT's column list, because a default of theirs is pinned.
     added: Vec<String>,
-    /// While the plan is built: the SQL for [`GivenPlan::to_prove`].
+    /// The values whose form must prove what is stored, each with its column. It is used only while the plan is built, and then
+    /// moves to [`GivenPlan::to_prove`].
     to_prove: Vec<(usize, String)>,
 }
 
@@ -98,6 +99,9 @@ impl GivenPlan {
         let mut given = self.common.clone();
         given.queries = self.queries.iter().map(|query| query.fill(literals)).collect();
         given.locked_statement = self.locked_statement.as_ref().map(|statement| statement.fill(literals));
+
+        // The evaluated values are the rows' images only if this run's values prove that too. A DATE parameter that carries a
+        // time does not: its literal keeps the time, and the server may ignore it.
         given.has_whole_rows &= !run.values.has_date_with_time();
         given.has_whole_rows &= self.to_prove.iter().all(|(column, value)| {
             proof::literal_proves(table, *column, &value.fill(literals), run.settings.mode)
@@ -149,7 +153,8 @@ impl<C: Catalog> Planner<'_, C> {
         let mode = self.settings.mode;
         let mut given = self.unique_values(table, text)?;
 
-        // Make the queries lock what they read, and find out how reliably they predict the INSERT.
+        // Make the queries lock what they read, and find out how reliably they predict the INSERT. `source` is the query of an
+        // `INSERT … SELECT`. The prediction is the weakest of all queries, which is the greatest.
         let source = write.rows.query.clone().map(|span| probe::text_of(text.sql, span, write, text.markers));
         for query in given.queries.iter_mut().filter(|_| write.has_query) {
             let selection = Selection::of(source.as_ref().unwrap_or(query), mode);
@@ -162,16 +167,19 @@ impl<C: Catalog> Planner<'_, C> {
             *query = locked;
         }
 
-        // A query on a view may return stale rows. The keys of rows to overwrite, and pinned values, must not rest on those.
+        // A query on a view may return rows of an old snapshot (`Stale`). The keys of rows to overwrite, and pinned values, must
+        // not rest on those.
         let overwrites = write.conflict != Conflict::Keep && !given.keys.is_empty();
         if given.prediction == Prediction::Stale && (overwrites || given.pins()) {
             let why = "the statement takes its keys from a view, whose rows cannot be locked (select from the view's tables)";
             return Err(NoPlan::Table(table.full_name(), why.into()));
         }
 
+        // `Current` means that a new row or the clock may change the query's result before the INSERT runs.
         let mut locked_statement = None;
         if given.prediction == Prediction::Current && write.conflict != Conflict::Keep && source.is_some() {
-            // At READ COMMITTED the query would lock nothing, and could not be checked afterwards.
+            // At READ COMMITTED, the INSERT's own query would lock nothing, and could not be checked afterwards. So the statement
+            // is rewritten with locking clauses.
             let sql = probe::text_of(text.sql, 0..text.sql.len(), write, text.markers);
             locked_statement =
                 Some(Fragments::of(Selection::of(&sql, mode).locked(!self.catalog.is_mariadb()), mode));
@@ -242,7 +250,7 @@ impl<C: Catalog> Planner<'_, C> {
         let is_plain = !overwrites && !write.ignore && !write.has_query && write.rows.query.is_none();
         if is_plain && table.takes_any_row() {
             let provable = |at: usize| {
-                // A column that cannot be evaluated is read from the table.
+                // If a column cannot be evaluated, this way fails, and the rows are read from the table instead.
                 let found = column(at, true).ok()?;
                 (proof::is_provable(table, at) && !found.has_unproved_default).then_some((at, found))
             };
@@ -257,7 +265,8 @@ impl<C: Catalog> Planner<'_, C> {
             }
         }
 
-        // Otherwise evaluate all usable columns of a table without a key, or else the columns of each unique key.
+        // Otherwise evaluate all usable columns of a table without a key, or else the columns of each unique key. A plain INSERT
+        // whose rows all get new numbers needs neither. `is_upsert` includes INSERT IGNORE.
         let computed = Vec::from_iter(table.computed_uniques().filter(|_| overwrites));
         if table.is_keyless() {
             let usable = (0..table.columns.len())
@@ -271,8 +280,7 @@ impl<C: Catalog> Planner<'_, C> {
                     continue;
                 }
 
-                // The statement is rewritten only for a key that is needed: any key if it overwrites, and otherwise the primary
-                // key.
+                // Values are pinned only for a key that is needed: any key if it overwrites, and otherwise the primary key.
                 let pins = overwrites || *key == table.key && numbered.is_none();
                 let parts = key.parts.iter().map(|part| Ok((part.column, column(part.column, pins)?)));
                 match parts.collect::<Result<Vec<_>, String>>() {
@@ -315,6 +323,9 @@ impl<C: Catalog> Planner<'_, C> {
         match text.write.rows.query.as_ref().filter(|_| count > 0) {
             Some(query) => {
                 let sql = probe::text_of(text.sql, query.clone(), text.write, text.markers);
+
+                // The worse kinds may advance a sequence (`Once`), or change the session or depend on the statement's progress
+                // (`Impossible`).
                 if evaluation(&sql, self.settings.mode, text.write) > Evaluation::Volatile {
                     return Err(
                         "the query of the INSERT has side effects, so it cannot be run in advance to learn \
@@ -360,8 +371,9 @@ impl<C: Catalog> Planner<'_, C> {
             )
         };
         let mut found = Column { omitted: place.is_none(), ..Column::default() };
-        // The server would spend more time on rounding a bulk insert's keys than on its rows. A smaller statement may have a
-        // template, whose plan must serve any value.
+        // Each value is usually wrapped in SQL that converts it as its column would. For a bulk insert, the server would spend
+        // more time on that than on the rows, so there an integer literal that needs no rounding gets a cheaper form. A smaller
+        // statement may have a template, whose plan must serve any value.
         let is_bulk = rows.len() > MAX_VALUES;
 
         // An `INSERT … SELECT` counts as one row without values. Its columns come from the query.
@@ -384,7 +396,9 @@ impl<C: Catalog> Planner<'_, C> {
                     found.has_unproved_default |=
                         !proof::default_proves(table, column, default, self.settings.mode);
                 }
+                // The statement gives a value that is the same each time.
                 Evaluation::Repeatable => found.given.push(expression.clone()),
+                // The value would differ the second time, so it is pinned: in place of the given value, or as a further column.
                 Evaluation::Volatile | Evaluation::Once if pins => {
                     let place = match value {
                         Some(value) => Some(Place::Given(value.span.clone())),

@@ -118,7 +118,7 @@ impl InsertedKeys {
                 self.expressions.push((Fragments::of(expression, text.settings.mode), column));
                 return Ok(KeySource::Constant(KeyGiven::Computed(self.expressions.len() - 1)));
             }
-            // In this mode DEFAULT generates nothing: the server stores 0.
+            // With NO_AUTO_VALUE_ON_ZERO, DEFAULT generates no number. The server stores 0.
             Some((ValueKind::Default, _)) if is_numbered && text.settings.no_auto_value_on_zero => {
                 Some(KeyValue::Number("0".into()))
             }
@@ -244,6 +244,8 @@ impl AssignedKey {
             plain: true,
             assigned: write.assigned.iter().filter_map(|name| table.column(name)).collect(),
         };
+
+        // For each assigned key column, try to add an expression to the image query that computes the row's new value.
         let mut values = Vec::new();
         for (at, (name, value)) in write.assigned.iter().zip(&write.values).enumerate() {
             let Some(column) = table.column(name) else { continue };
@@ -291,7 +293,8 @@ impl AssignedKey {
             if run.values.is_null_or_default(value) {
                 return Err(no_value());
             }
-            // A plain value is one that would be accepted as the key of an INSERT.
+            // `plain` says that a lookup by each new value finds a row only if the column stores exactly that value. That needs a
+            // value that would be accepted as the key of an INSERT, and a column that is no YEAR.
             let literal =
                 run.plain(value).map(|given| key_literal(name, &table.columns[column].kind, &given));
             change.plain &= table.storage(column) != Storage::Year && matches!(literal, Some(Ok(_)));

@@ -35,7 +35,7 @@ pub(crate) struct ReadPlan {
     pub(crate) locking: Locking,
     /// The indexes of the values that belong to its LIMIT.
     pub(crate) counts: Range<usize>,
-    /// The read's tables that cannot be protected, and whose rows are thus never locked globally.
+    /// The read's tables that cannot be protected, for whatever reason. Their rows are never locked globally.
     pub(crate) keyless: BTreeSet<String>,
     /// The read's tables, and how to wait for its rows. `None` if there are `keyless` ones.
     pub(crate) reservation: Option<Reservation>,
@@ -54,6 +54,7 @@ impl ReadPlan {
     /// The server may convert a parameter in another way than its literal. For example, MySQL compares a YEAR column with the literal
     /// 25 as with 2025, and with the parameter 25 as with 25.
     pub(crate) fn prepared_keys(&self, query: &Fragments, values: &Values) -> Option<PreparedQuery> {
+        // With a YEAR column, two kinds of parameter are in doubt: a number from 1 to 99, and a string of zeros.
         let are_years_alike =
             self.has_no_year || !values.has_short_year(query) && !values.has_zero_as_text(0);
         if are_years_alike && values.compare_as_literals(query) {
@@ -152,10 +153,13 @@ impl<C: Catalog> Planner<'_, C> {
 
     /// Like [`Self::analyze_locks`], for a read with a function that not all servers have, as in `id = UUID_TO_BIN(?)`.
     async fn analyze_with_functions(&self, plan: &Plan) -> Option<(String, Locking)> {
-        // Before each run in a global transaction, the catalog has shown that no function of the read writes or locks rows.
+        // In a global transaction, all functions that the read calls count as known. Before each run there, the catalog has shown
+        // that none of them writes or locks rows.
         let others = if self.scope == Scope::Global { &plan.names()?.called[..] } else { &[] };
         let analyze = |builtins| self.analyze_locks(plan, KnownFunctions { builtins, others });
-        // MySQL 8 has all of them. The table's definition says which this server has. Without one, the read stays unclear.
+        // The first analysis assumes MySQL 8, which has all built-in functions, and serves only to find a table. That table's
+        // definition says which functions this server has, and the second analysis uses those. Without a definition, the read
+        // stays unclear.
         let (_, assumed) = analyze(Builtins::MySql8)?;
         let (_, keys) = self.keyed(&assumed.tables.first()?.name).await.ok()?;
         analyze(keys?.builtins)
@@ -194,7 +198,8 @@ fn added_to(locking: &Locking, tables: &[Keyed]) -> Option<AddedColumns> {
     if !locking.single || !locking.plain || locking.skips || locking.nested.is_some() {
         return None;
     }
-    // JSON needs a check of its own before it is overwritten.
+    // The whole image is added only for FOR UPDATE, and only without a JSON column. JSON needs a check of its own before it is
+    // overwritten.
     let has_no_json = |table: &&Table| table.columns.iter().all(|column| column.kind != ColumnKind::Json);
     let whole = entry.protectable().ok().filter(|_| locking.exclusive).filter(has_no_json);
     Some(AddedColumns { key: added_columns(keys), image: whole.map(added_columns) })

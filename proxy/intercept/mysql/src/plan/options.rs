@@ -33,7 +33,8 @@ pub(super) fn lex(text: &[u8], mode: SqlMode) -> (Lexed, Option<Box<StatementOpt
         return (Lexed::of(text, tokens, Dialect::MySql), None);
     }
 
-    // Read ahead, and keep the tokens. `count` of them are options. Those beyond go back before the rest of the stream.
+    // Read ahead to find the options, and keep the tokens that were read. The first `count` of them are the options. Any further
+    // ones belong to the statement, and are put back in front of the stream.
     let mut read = Vec::new();
     let count = statement_options(
         text,

@@ -201,7 +201,8 @@ impl Planner<'_> {
         if !self.settings.is_utf8() && names.all.iter().any(|n| !n.is_ascii()) {
             return Err(Unsupported::new("a non-ASCII name in a session that does not use UTF-8").into());
         }
-        // A possible call of a stored function needs a fresh lookup. For views the cache is enough.
+        // The catalog's `writers` are the stored functions, and the views that call one or lock rows. In a global transaction, a
+        // possible call of a stored routine needs a fresh lookup of those (`now`). For views the cache is enough.
         let now = self.scope == Scope::Global && !(names.called.is_empty() && procedures.is_empty());
         let schema = self.settings.lowercase_schema();
         let writers = self.catalog.writers(names, schema, now).await?;
@@ -215,7 +216,8 @@ impl Planner<'_> {
             return Ok(Calls::OnlyRead);
         }
 
-        // Follow the routines that the statement itself calls. Those behind a view stay unchecked.
+        // Follow the routines that the statement itself calls. A routine behind a view is not followed, so the statement is
+        // refused.
         if let Some(rules) = self.routine_rules {
             unchecked = writers.writing_indirectly(names, schema);
             if unchecked.is_none() {

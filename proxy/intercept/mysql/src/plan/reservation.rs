@@ -68,7 +68,7 @@ impl QueryNames {
 impl Reservation {
     /// `value_count` is the number of the statement's values.
     pub(super) fn new(tables: Vec<Keyed>, rows: ExpectedRows, value_count: usize) -> Self {
-        // Values hold no names, so any will do.
+        // The query is filled in only to find its names. Values hold no names, so any will do.
         let query = rows.query().and_then(|query| query.fill(&vec!["0".into(); value_count]));
         let query_names = query.and_then(|query| QueryNames::of(&query));
         Self { tables, rows, query_names, proposed: None, cascading: None, conditions: OnceLock::new() }

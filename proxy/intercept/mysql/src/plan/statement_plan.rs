@@ -68,7 +68,8 @@ pub(super) enum PlanText {
 /// What holds for every statement with one template, under one set of settings.
 pub(crate) struct Plan {
     text: PlanText,
-    /// A prepared statement keeps its text for as long as its session likes.
+    /// The text's charge to the memory budget. It is needed because a prepared statement keeps its text for as long as its
+    /// session likes.
     _memory: Charge,
     /// The length of the text without the semicolon or comment after its last token.
     body_length: usize,
@@ -159,7 +160,7 @@ impl Plan {
         let checked = || std::str::from_utf8(self.body()).ok();
         let sql = match self.text {
             PlanText::Template(_) => self.lazy.sql.get_or_init(|| checked().map(Box::from)).as_deref(),
-            // It may be too large to copy.
+            // A whole text may be too large to copy, so it is validated each time.
             PlanText::Whole { .. } => checked(),
         };
         sql.ok_or_else(|| Unsupported::new(NOT_UTF8))
@@ -241,7 +242,8 @@ impl Plan {
         self.names_atone() && self.says(b"atone_isolation")
     }
 
-    /// The statement's text for the parts of the link that follow SET, BEGIN, SAVEPOINT and the like. Empty if it is none of those.
+    /// The statement's text if it may change the session's state, as SET, BEGIN and SAVEPOINT do. It is empty for a single query,
+    /// write, COMMIT or ROLLBACK, so that the code which tracks that state need not scan those.
     pub(crate) fn session_text(&self) -> &[u8] {
         if self.words.may_concern_session { self.text() } else { b"" }
     }

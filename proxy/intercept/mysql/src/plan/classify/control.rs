@@ -35,8 +35,8 @@ impl Mentions {
         let control =
             if is_write(text) && !may_be_multi_statement(text) { None } else { read_control(text, mode) };
 
-        // If all strings are only data, just a name counts. Otherwise the whole text is searched, since a string may be run
-        // later.
+        // Find out whether the text names the schema. If all its strings are only data, only identifiers count. Otherwise the
+        // whole text is searched, since a string may be run as SQL later.
         let names_schema = match outline.filter(|outline| has_only_data(outline)) {
             Some(outline) => outline
                 .cursor()
@@ -47,7 +47,7 @@ impl Mentions {
         Self { invalid_value: invalid_value(text), control, names_schema }
     }
 
-    /// Whether the server never sees the statement as it is.
+    /// Whether the proxy must answer or refuse the statement itself, so that the server never sees it as it is.
     pub(crate) fn any(&self) -> bool {
         self.invalid_value.is_some() || self.control.is_some() || self.names_schema
     }

@@ -38,7 +38,8 @@ impl Facts {
     pub(crate) fn of_outline(outline: Result<&Outline<'_>, &LexError>, mode: SqlMode) -> Self {
         let outline = match outline {
             Ok(outline) => outline,
-            // The server either rejects it too, or lexes it differently.
+            // The proxy cannot lex the text. The server either rejects it too, or lexes it differently. So each kind gets its
+            // most cautious value: a global transaction refuses it, a local one checks it afterwards, and it is never run twice.
             Err(error) => {
                 return Self {
                     class: Class::Unsupported(Unsupported::new(error.to_string())),

@@ -65,6 +65,7 @@ pub(crate) enum Savepoint {
 /// The kind of a statement of this `class`. `all` are the tokens of `text`.
 pub(crate) fn kind_of(text: &[u8], all: &[Token], class: &Class, mode: SqlMode) -> Kind {
     match class {
+        // `Autocommit` is a SET of `autocommit`, with the new value. Turning it off does nothing, and turning it on may commit.
         Class::Empty | Class::Use | Class::Control(_) | Class::Autocommit(false) => Kind::Inert,
         Class::Read | Class::Set => Kind::Read,
         Class::Write => Kind::Write,
@@ -105,7 +106,8 @@ fn unsupported(text: &[u8], all: &[Token], mode: SqlMode) -> Kind {
         {
             taken(text, mode).map_or(Kind::Commits(Commits::Perhaps), Kind::Ddl)
         }
-        // A trigger with a compound body and nothing after it.
+        // A trigger with a compound body and nothing after it. `DEFINER` is the most words that can lie between CREATE and
+        // TRIGGER.
         "CREATE"
             if ends_with_end(text, all) && all.iter().take(DEFINER).any(|t| t.is_word(text, "TRIGGER")) =>
         {
@@ -120,7 +122,7 @@ fn unsupported(text: &[u8], all: &[Token], mode: SqlMode) -> Kind {
         "SAVEPOINT" => Kind::Savepoint(Savepoint::SetUnknown),
         "ROLLBACK" | "RELEASE" => Kind::Inert,
         _ if all.first().is_some_and(|t| t.kind != TokenKind::Word) => Kind::Unparsed,
-        // A word outside ASCII may hide one of those behind whitespace of another character set.
+        // A word outside ASCII may hide a word of `UNPARSED` behind whitespace of another character set.
         other if UNPARSED.contains(&other) || !other.is_ascii() => Kind::Unparsed,
         _ => Kind::Commits(Commits::Perhaps),
     }

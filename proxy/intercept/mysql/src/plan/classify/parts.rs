@@ -34,7 +34,8 @@ pub(crate) fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
         return None;
     }
 
-    // Exactly one semicolon must lie between two statements, and at most one behind the last.
+    // Exactly one semicolon must lie between two statements (`apart`), and at most one behind the last. `ends` has the tokens
+    // after the last statement, which are semicolons. `behind` is what follows the first of them, such as a comment.
     let ranges = split(text, mode).ok()?;
     let end = text.get(ranges.last()?.end..)?;
     let signs = |gap: &[u8]| gap.iter().filter(|b| **b == b';').count();

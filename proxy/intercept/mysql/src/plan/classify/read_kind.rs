@@ -33,9 +33,11 @@ pub(crate) enum ReadKind {
 pub(crate) fn read_kind_of(text: &[u8], all: &[Token], class: &Class, locks_rows: bool) -> ReadKind {
     let says = |words: &[&str]| all.iter().any(|t| words.iter().any(|word| t.is_word(text, word)));
     let Some(first) = all.iter().find(|t| !t.is_punct(text, b'(')) else { return ReadKind::Other };
+
+    // These words start a query. `gives[..1]` below is SELECT alone.
     let gives = ["SELECT", "TABLE", "VALUES"];
 
-    // The statement's form is unknown, so one that may return rows must not run twice.
+    // The statement does not start with a word, so its form is unknown. If it may return rows, it must not run twice.
     if first.kind != TokenKind::Word {
         return if says(&gives) { ReadKind::Keeps } else { ReadKind::Other };
     }

@@ -29,7 +29,8 @@ pub(crate) fn needs_no_split(text: &[u8], mode: SqlMode, has_writes: bool, table
             && (matches!(Facts::of(part, mode).kind, Kind::Inert | Kind::Read)
                 || !tables_locked && inspection(part, has_writes) == Inspection::None)
     };
-    // A SET may change how the rest is lexed. A piece of a version comment means something else on its own.
+    // No part before the last may change the settings, because a SET may change how the rest is lexed. The text must have no
+    // version comment (`is_unconditional`), since a piece of one means something else on its own.
     before.iter().all(|part| effect(&text[part.clone()]) == Effect::None)
         && is_unconditional(text, mode)
         && parts.iter().all(is_harmless)

@@ -105,7 +105,8 @@ impl Words {
             may_lock: may_lock(text),
             may_call: text.contains(&b'('),
             may_concern_session: may_be_multi_statement || !is_plain,
-            // The last two are the variables that stand for the first two in a prepared statement.
+            // `proxy row count` and `proxy found rows` are the variables by which the proxy has replaced those functions in a
+            // prepared statement.
             may_read_counts: says(&[b"ROW_COUNT", b"FOUND_ROWS", b"proxy row count", b"proxy found rows"]),
             may_ask_diagnostics: !has_from
                 && !is_write(text)
@@ -141,6 +142,8 @@ pub(crate) fn computes(text: &[u8], mode: SqlMode) -> bool {
     }
     let all = tokens(text, mode).unwrap_or_default();
     let begins = |word: &str| all.first().is_some_and(|t| t.is_word(text, word));
+
+    // TABLE is at most the fifth word, as in CREATE OR REPLACE TEMPORARY TABLE.
     match begins("CREATE") {
         true => has_read(text) && all.iter().take(5).any(|t| t.is_word(text, "TABLE")),
         false => !["ALTER", "DROP", "GRANT", "REVOKE"].into_iter().any(begins),
@@ -214,7 +217,7 @@ pub(crate) fn may_lock(text: &[u8]) -> bool {
     }
     let follows = |rest: &[u8], words: &[&[u8]]| {
         let rest = rest.trim_ascii_start();
-        // This may be whitespace in another character set.
+        // A byte outside ASCII may be whitespace in another character set, so it counts as a match.
         rest.first().is_some_and(|b| !b.is_ascii())
             || words.iter().any(|word| rest.get(..word.len()).is_some_and(|r| r.eq_ignore_ascii_case(word)))
     };
