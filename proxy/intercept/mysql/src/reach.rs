@@ -32,6 +32,8 @@ pub(crate) async fn calls_writers(link: &mut Link, sql: &Sql) -> Result<bool, En
 /// What a read may do through the stored functions and views that it names.
 pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect, End> {
     let sql = link.certain_sql(sql).await?;
+
+    // Names that are not UTF-8 cannot be looked up, so they may mean anything.
     let Some(names) = sql.plan.names() else { return Ok(SideEffect::Writes) };
 
     // Without a call, only a view could hide a write or a lock.
@@ -46,7 +48,8 @@ pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect
     let Ok(mut writers) = link.mysql.writers(names, None, false).await else {
         return Ok(unknown);
     };
-    // Functions are compared by name first, and by schema only on a match.
+    // The session's default schema may cost a query. So it is read only if the statement has the name of a view that calls a
+    // function or locks rows.
     let mut schema = None;
     if writers.named(names) {
         schema = link.settings().await?.lowercase_schema().map(str::to_owned);
@@ -75,7 +78,8 @@ pub(crate) async fn reach_of(link: &mut Link, statement: &Statement) -> Result<R
     Ok(reach_by(link, &settings, statement).await)
 }
 
-/// The reach of a statement that has run, if the real settings differ from those it was `planned` with.
+/// The reach of a statement that has run, under the session's real settings. `None` if those equal the predicted ones that it was
+/// `planned` with, so that the planned reach holds.
 pub(crate) async fn reach_unless(link: &Link, planned: &Settings, statement: &Statement) -> Option<Reach> {
     match link.settings.current() {
         Some(now) if std::ptr::eq(&**now, planned) || now.fingerprint() == planned.fingerprint() => None,
@@ -92,6 +96,9 @@ pub(crate) async fn reach_by(link: &Link, settings: &Settings, statement: &State
     let prepared = executed_in(link, &own.plan, settings);
     let dynamic = executes && prepared.is_none() || own.plan.starts_with(&["BINLOG"]);
     let (sql, schema) = prepared.unwrap_or((own, &settings.schema));
+
+    // The names tell nothing if the SQL that runs is unknown, if the lexer may misread the text in a double-byte character set,
+    // or if the statement was prepared under settings that give its text another meaning.
     if dynamic || !sql.is_readable() || !link.reads_as(&statement.command, settings) {
         return Reach::Everything;
     }
@@ -120,6 +127,9 @@ async fn reach_without_query(link: &Link, sql: &Sql) -> Reach {
     let executed = executed_sql(link, &sql.plan);
     let sql = executed.as_ref().unwrap_or(sql);
     let plan = &sql.plan;
+
+    // The settings are unknown, so the text must mean the same in every character set and `sql_mode`. The *context* has the
+    // session's default schema, if no statement may have changed it since the last query for the settings.
     let is_plain = sql.text().is_ascii() && same_in_any_mode(sql.text());
     let known = (plan.is_write() || plan.starts_with(&["SELECT"])) && is_plain;
     let context = link.settings.context(link.settings.epochs().context).filter(|_| known);

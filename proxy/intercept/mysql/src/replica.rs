@@ -24,6 +24,9 @@ pub(crate) async fn only_reads_on_replica(link: &mut Link, statement: &Statement
 async fn only_reads(link: &mut Link, statement: &Statement) -> Result<bool, End> {
     // The session's schema decides which routines the names mean.
     let settings = link.settings().await?;
+
+    // The proxy must be sure of the text's meaning: the settings must be ones that it supports, a prepared statement must still
+    // mean the same under them, and the text must be one statement that the lexer reads as the server does.
     if settings.unreadable.is_some() || !link.reads_as(&statement.command, &settings) {
         return Ok(false);
     }
@@ -31,12 +34,15 @@ async fn only_reads(link: &mut Link, statement: &Statement) -> Result<bool, End>
     if !own.is_readable() || !own.plan.ends_plainly() {
         return Ok(false);
     }
+
+    // For the SQL command EXECUTE, the statement that it runs decides.
     let sql = executed_sql(link, &own.plan).map_or(own, |executed| link.sql_under(&executed, &settings));
     let plan = &sql.plan;
     if plan.may_lock() {
         return Ok(false);
     }
 
+    // `check_calls` succeeds if the statement's functions and procedures write no table, or only tables in `exclude_tables`.
     let mut planner = link.frontend.planner(&settings, Scope::Global);
     planner.accept_routines(&link.resource.rules);
     if plan.starts_with(&["CALL"]) {

@@ -1,7 +1,11 @@
 //! Reads that the service account makes with a client's condition.
 //!
-//! In the client's session, such a read would fix the snapshot before a wait, or use an old one. The service account runs
-//! only text that was written anew, and only what the client could run itself.
+//! For example, before `UPDATE orders … WHERE state = 'open'` runs, the proxy reads the keys of the open orders, to wait for
+//! their global locks. In the client's session, such a read would fix the snapshot before the wait, or use an old one.
+//!
+//! The service account has more privileges than the client. So it runs only SQL that the proxy has generated from the client's
+//! tokens, and only what the client could run itself. To check that, the client's own session prepares the query. `syntax_error`
+//! does so, and returns whatever error the server gives, also one for a missing privilege.
 
 use super::{
     error::ACCESS_DENIED,
@@ -114,8 +118,9 @@ pub(crate) async fn time_zone(link: &mut Link) -> Result<Option<String>, End> {
     Ok(link.server.query_one(TIME_ZONE).await?.text(0))
 }
 
-/// Runs a query through the service account, once for each of the `visibilities`. `context` is the schema and the time zone,
-/// which is `None` for UTC. Returns `None` if the query fails.
+/// Runs a query through the service account, once for each of the `visibilities`: on the `Committed` rows, or on the `Latest`,
+/// which include uncommitted changes. `context` is the schema and the time zone, which is `None` for UTC. Returns `None` if the
+/// query fails, or if no permit becomes free in time.
 pub(crate) async fn read(
     frontend: &Frontend,
     context: (&str, Option<&str>),

@@ -22,6 +22,9 @@ pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End>
         return Ok(());
     }
     let sql = Box::pin(link.certain_sql(sql)).await?;
+
+    // `what` is the statement's text, if that is one string literal. If the PREPARE itself cannot be read, it may have redefined
+    // any name.
     match sql.plan.prepares().filter(|_| sql.is_readable()) {
         Some((name, what)) => {
             // A pool sends USE or SET before each use. The text counts as known only under the settings that it has now.
@@ -37,6 +40,8 @@ pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End>
 
 /// Reads the settings and the variables of an `EXECUTE`, so that the checks know its text and values. That costs a query, so it
 /// is done only while the database has undecided rows. Without the values, the checks assume more rows.
+///
+/// For example, `EXECUTE s USING @id` runs `SELECT … WHERE id = ?`. If `@id` is 7, `with_values` gets `SELECT … WHERE id = 7`.
 pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), End> {
     link.statements.with_values = None;
     let Some((epoch, text)) = named_text(link, plan).cloned() else { return Ok(()) };
@@ -50,9 +55,13 @@ pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), E
     };
     let has_branches =
         link.resource.undecided.view().peek(|view| view.has_other_branches(None)) == Some(true);
+
+    // A client that tracks its transaction's state would see the proxy's query.
     if !has_branches || link.state.is_tracked() {
         return Ok(());
     }
+
+    // The schema or `sql_mode` may have changed since the PREPARE. Only the real settings show whether they have.
     if !link.settings.is_current(epoch) && link.settings.current().is_none() {
         Box::pin(link.settings()).await?;
     }
@@ -83,8 +92,8 @@ pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), E
     Ok(())
 }
 
-/// Forgets all names before a statement that may call a procedure, which may redefine them. An EXECUTE can do so only if the
-/// tables that it may `reach` are unknown.
+/// Forgets all names before a statement that may call a procedure, because a procedure may PREPARE them anew. The names stay for
+/// an EXECUTE whose `reach`, the set of tables that it may write, is known.
 pub(crate) fn invalidate_prepared(link: &mut Link, plan: &Plan, reach: &Reach) {
     if *reach == Reach::Everything || !plan.starts_with(&["EXECUTE"]) {
         link.statements.forget_names();

@@ -37,7 +37,8 @@ pub(crate) async fn run_write(
     let scope = tx.scope();
     let is_first_run = rerun.begin();
 
-    // Announce the write. Outside a global transaction, one that reaches no enlisted table is only relayed.
+    // Announce the write. Outside a global transaction, one that reaches no enlisted table is only relayed, unless its sources
+    // must be checked. The first global write to its table waits until `_running` is dropped.
     if is_first_run && scope == Scope::Global {
         tx.show_statement(statement.plan());
         tx.open_branch(link);
@@ -48,7 +49,8 @@ pub(crate) async fn run_write(
         }
         tx.binding.write_log.note_write(false);
     }
-    // A client that tracks its transaction's state would see any query of the proxy in it.
+    // A client that tracks its transaction's state would see any query of the proxy in it. So its write is not captured, and is
+    // checked by table instead.
     if scope == Scope::Local && link.state.is_tracked() && !link.state.autocommits() {
         return Box::pin(run_unparsed(link, tx, statement, false, rerun)).await;
     }
@@ -68,7 +70,7 @@ pub(crate) async fn run_write(
     // Wait for its rows.
     let mut reserved = reserve(link, tx, &input).await?;
     if is_first_run && reserved == Reserved::AtOnce && has_overtaken_ddl(link, tx, statement.plan()) {
-        // The write has no lock yet, so it gives way.
+        // The write has no row lock yet, so it gives up its reservations, waits for the DDL, and reserves again.
         tx.reservations.keep(None, Locks::default());
         Box::pin(await_ddl(link, tx, statement.plan(), true)).await?;
         reserved = boxed(|| reserve(link, tx, &input)).await?;
@@ -86,6 +88,8 @@ pub(crate) async fn run_write(
         // The wait has queried the settings, which may differ from the predicted ones.
         input = WriteInput::new(link, statement, confirmed.clone());
     }
+
+    // Before the first run, decide how a run could be taken back.
     if !rerun.is_set_up() {
         rerun.set_up(restart_for(link, tx, statement, reserved).await?);
     }
@@ -117,7 +121,8 @@ fn has_overtaken_ddl(link: &Link, tx: &Transaction, plan: &Plan) -> bool {
     tx.scope() == Scope::Global && link.resource.ddl.is_unawaited(plan.text(), &tx.reservations)
 }
 
-/// How to take a run back, if that is worth preparing.
+/// The statements that put the session back as it was after a ROLLBACK, so that the write can run again. `None` if that is not
+/// possible, or not worth preparing.
 async fn restart_for(
     link: &mut Link,
     tx: &Transaction,
@@ -132,6 +137,8 @@ async fn restart_for(
         // waited too may change rows so that they match.
         reserved == Reserved::AfterWait
     };
+
+    // The server discards a parameter that was sent as long data with the first run, so there can be no second.
     if !is_wanted || link.has_long_data(&statement.command) {
         return Ok(None);
     }

@@ -5,6 +5,9 @@
 //! Parameters become typed literals in image queries, so one path serves text and prepared statements. The client's
 //! execute is forwarded unchanged. The server may convert a parameter in another way than its literal, so the rows that a literal
 //! finds are only a guess. The capture confirms them.
+//!
+//! Several methods below test the parameters of a *query*. That is one of the proxy's own queries, as `Fragments`: SQL with holes
+//! for some of the statement's values.
 
 use super::method::PreparedQuery;
 use super::sql::Sql;
@@ -106,7 +109,8 @@ impl Values {
     pub(crate) fn of_write(sql: &Sql, params: Vec<Param>, settings: &Settings) -> Result<Self, Unsupported> {
         let write = sql.plan.write()?;
 
-        // All values from the LIMIT on are row counts, which must be written as plain numbers.
+        // All values from the LIMIT on are row counts, which must be written as plain numbers. `write.limit` and `write.params`
+        // are the offsets of the LIMIT and of the markers in the plan's text.
         let first_count =
             write.limit.map_or(usize::MAX, |limit| write.params.partition_point(|at| *at < limit));
         let values = Self::of(sql, params, first_count..usize::MAX, settings)?;
@@ -125,7 +129,7 @@ impl Values {
         &self.literals
     }
 
-    /// Whether a parameter is a string whose bytes depend on the character set.
+    /// Whether a parameter is a string with characters outside ASCII, whose bytes depend on the character set.
     pub(super) fn has_foreign_text(&self) -> bool {
         self.origins
             .iter()
@@ -174,6 +178,8 @@ impl Values {
     /// A query with markers for the parameters, and literals for all other values. The values at `counts` belong to LIMIT, and are
     /// always literals. `None` if the query has no marker.
     pub(super) fn prepared(&self, query: &Fragments, counts: Range<usize>) -> Option<PreparedQuery> {
+        // `filling` has the text for each value of the statement. `parameter_of` has the index of the client's parameter for each
+        // value that becomes a `?`.
         let mut filling = self.literals.0.to_vec();
         let mut parameter_of = vec![None; filling.len()];
         let parameters =

@@ -9,8 +9,11 @@
 //!
 //! The condition of an UPDATE or DELETE is *stable* if it selects the same rows twice in a row: it has no LIMIT, subquery,
 //! variable or volatile function. Otherwise a direct write *runs on its captured keys*: the proxy replaces its condition by the
-//! keys that the image query has found. A `Prediction` says how reliably that query foretells the write (`super::reads`). A
-//! *local* write, outside any global transaction, needs only its keys.
+//! keys that the image query has found. A *local* write, outside any global transaction, needs only its keys.
+//!
+//! A `Prediction` says how reliably the image query foretells the write (`super::reads`). It is `Locked` if the query's row locks
+//! keep its rows as they are. At worst it is `Stale`: the query may read a view, and so an old snapshot. Such a write keeps its
+//! own condition, and is captured by comparison.
 
 use super::keys::are_stored_as_given;
 use super::{
@@ -93,7 +96,8 @@ fn unknown_keys() -> NoPlan {
 }
 
 impl Planner<'_> {
-    /// How to capture one run of a write. `level` is the transaction's, if [`Plan::needs_isolation_level`].
+    /// How to capture one run of a write. `level` is the transaction's isolation level, which needs to be known only if
+    /// [`Plan::needs_isolation_level`].
     pub(crate) async fn write(
         &self,
         plan: &Plan,
@@ -106,11 +110,15 @@ impl Planner<'_> {
             return Err(NoPlan::TooManyRows(max_rows));
         }
         let planned = self.plan_run(plan, values, level).await;
-        // A stored function is the first reason to give, unless the table itself is the problem.
+        // Refuse a call of a stored function that may write. The client gets that reason ahead of any other, unless the table is
+        // missing, is not transactional, or could not be looked up.
         if !matches!(planned, Err(NoPlan::NoTable(_) | NoPlan::NonTransactional(..) | NoPlan::Backend(_))) {
             self.refuse_writers(plan.names()).await?;
         }
         let (mut run, table_plan) = planned?;
+
+        // Only an UPDATE or DELETE that is captured by comparison has `targets`. In a join those include further tables, which
+        // have their own triggers.
         if !run.entry.triggers.is_empty() || !run.targets().is_empty() {
             Box::pin(self.refuse_triggers(&run, resource)).await?;
         }
@@ -128,6 +136,7 @@ impl Planner<'_> {
             // The undo of a changed key, or of a change in a table without a key, may delete the row and insert it again.
             let may_move_rows =
                 write.verb == Verb::Update && (run.key_change.is_some() || protectable(entry)?.is_keyless());
+            // An upsert or REPLACE may update or delete an existing row, besides inserting one.
             let overwrites = write.conflict != Conflict::Keep;
             // With `mode = "auto"`, all writes to a table are XA branches if any must be. An XA write is checked by table, so it would
             // wait for every AT write of that table, and fail when one is undone.
@@ -140,6 +149,8 @@ impl Planner<'_> {
 
             // Conflicting rows are found by the unique values in the text, so no trigger may change those.
             firing.relies_on_unique_values = overwrites || write.ignore;
+
+            // An INSERT gives all its keys only if it is direct and the server generates none of them.
             let gives_keys = matches!(run.method, Method::Direct) && !run.generates_keys();
             firing.may_omit_key = may_prepare || write.verb == Verb::Insert && !gives_keys;
             if self.scope == Scope::Local {
@@ -167,11 +178,14 @@ impl<C: Catalog> Planner<'_, C> {
         values: &Values,
         level: IsolationLevel,
     ) -> Result<(RunPlan, Arc<WritePlan>), NoPlan> {
+        // The server converts this session's strings to another character set. That changes the bytes of a parameter outside
+        // ASCII, so the proxy cannot be sure of its value.
         if self.settings.converts() && values.has_foreign_text() {
             let what = "a text parameter when character_set_client differs from character_set_connection";
             return Err(Unsupported::new(what).into());
         }
-        // The server may ignore that time in the write, but would not in the query that captures its rows.
+        // A DATE parameter may carry a time. The server may ignore that time in the write, but would not in the image query,
+        // where the parameter is a literal.
         if self.scope == Scope::Global && values.has_date_with_time() && plan.write()?.verb != Verb::Insert {
             return Err(Unsupported::new("a parameter of the type DATE that has a time").into());
         }
@@ -191,6 +205,7 @@ impl<C: Catalog> Planner<'_, C> {
         Ok((filled?, table_plan))
     }
 
+    /// The cached table plan of this variant. It is built anew if the cache has none that is still current.
     async fn write_plan(
         &self,
         plan: &Plan,
@@ -206,6 +221,7 @@ impl<C: Catalog> Planner<'_, C> {
         built
     }
 
+    /// Builds a table plan from the current definitions of the write's tables.
     async fn build_write(
         &self,
         plan: &Plan,
@@ -220,6 +236,8 @@ impl<C: Catalog> Planner<'_, C> {
         // `@@warning_count` would see the effect of the proxy's queries.
         let is_plain =
             write.join.is_none() && write.rows.query.is_none() && !write.ignore && !write.is_upsert();
+
+        // A local write that gets no plan is checked by table instead.
         if is_local && (!is_plain || !write.stable || sql.contains("@@")) {
             return Err(unknown_keys());
         }
@@ -230,8 +248,13 @@ impl<C: Catalog> Planner<'_, C> {
         let targets = self.targets(&text).await?;
         let entry = targets[0].entry.clone();
         let table = protectable(&entry)?;
+
+        // A target's `effect` says whether the write deletes rows, and which columns it assigns. That decides which foreign keys
+        // cascade.
         let cascades = targets[0].effect.cascades(&entry).next().is_some();
         let is_direct = !(table.is_keyless() || cascades || write.ignore || write.join.is_some());
+
+        // `takes_any_row` says that the table has no key of any kind. No global lock can concern a new row of such a table.
         if is_local
             && write.verb == Verb::Insert
             && !write.has_query
@@ -247,6 +270,7 @@ impl<C: Catalog> Planner<'_, C> {
         let rows = match write.verb {
             Verb::Insert if is_local => WrittenRows::Inserted(InsertedKeys::plan(table, &text)?),
             Verb::Insert => {
+                // An INSERT's rows are read by their keys if it can give those. Otherwise they are found by comparison.
                 let may_give_keys = is_direct && is_plain && variant != Variant::Compared;
                 match may_give_keys.then(|| InsertedKeys::plan(table, &text)) {
                     Some(Ok(keys)) => WrittenRows::Inserted(keys),
@@ -268,6 +292,8 @@ impl<C: Catalog> Planner<'_, C> {
             let what = "an upsert, join or cascade under PAD_CHAR_TO_FULL_LENGTH (remove it from sql_mode)";
             return Err(Unsupported::new(what).into());
         }
+
+        // A local plan has only some of the table's columns. The test for a counter update needs all of them.
         let whole_entry = if is_local { self.entry(&write.table).await? } else { entry.clone() };
         Ok(WritePlan { entry, whole_entry, write, rows })
     }
@@ -295,6 +321,9 @@ impl<C: Catalog> Planner<'_, C> {
             mysql_images::keys_of_join(sql, write, markers, &Vec::from_iter(sources), by_table)
         } else {
             assigned_key = AssignedKey::plan(table, text)?;
+
+            // The query also evaluates the expressions that the UPDATE assigns to key columns, which gives the new keys. For a
+            // local write it reads one row beyond the limit, which shows that there are too many.
             let new_keys = assigned_key.as_ref().map_or(&[][..], |key| &key.change.expressions);
             let max_rows = (self.scope == Scope::Local).then_some(MAX_LOCAL_KEYS + 1);
             mysql_images::image_of_write(table, sql, write, markers, new_keys, max_rows)
@@ -305,6 +334,8 @@ impl<C: Catalog> Planner<'_, C> {
         let reads_snapshot = write.verb == Verb::Update && level == IsolationLevel::ReadCommitted;
         let mut prediction = Prediction::Locked;
         let mut keep_variables = None;
+
+        // Only a join, or a condition that is not stable and has a subquery, may read further rows.
         if write.join.is_some() || write.has_query && !write.stable && !reads_snapshot {
             let query = Selection::of(&image, settings.mode);
             prediction = self.prediction(&query, level).await?;
@@ -320,6 +351,7 @@ impl<C: Catalog> Planner<'_, C> {
             image = locked;
         }
 
+        // A condition such as `WHERE id = 7` gives the whole key, and so names the only row that can match.
         let named_key = if is_direct { NamedKey::plan(table, write) } else { None };
         let compared = (!is_direct || prediction == Prediction::Stale).then(|| targets.into());
         let image = Fragments::of(image, settings.mode);
@@ -334,6 +366,9 @@ impl<C: Catalog> Planner<'_, C> {
         let Some(join) = &write.join else {
             let entry = self.written_entry(&write.table).await?;
             protectable(&entry)?;
+
+            // Collect the columns that may change in an existing row: for an INSERT those after ON DUPLICATE KEY UPDATE. An
+            // assignment such as `id = id` changes nothing.
             let columns = match write.verb {
                 Verb::Insert => {
                     assigned_on_conflict(sql, self.settings.mode, write).into_iter().map(|a| a.0).collect()
@@ -347,6 +382,8 @@ impl<C: Catalog> Planner<'_, C> {
             };
             return Ok(vec![Target { entry, source: None, effect: RowEffect { deletes, columns } }]);
         };
+
+        // A join's condition runs in the image query and again in the write, so it would assign its variables twice.
         if write.assigns_variable && !write.stable {
             return Err(
                 Unsupported::new("a multi-table write that assigns variables in its condition").into()
@@ -409,6 +446,9 @@ impl WritePlan {
     /// The plan for a run with these values. It fails if one of them fails its guard.
     fn fill(&self, run: &Run<'_>) -> Result<RunPlan, NoPlan> {
         let table = protectable(&self.entry)?;
+
+        // Start from a direct write, and fill in what its kind needs. `has_proven_values` will say that the form of the values
+        // proves that their literals find the rows which the write finds or stores.
         let mut plan = RunPlan {
             entry: self.entry.clone(),
             write: self.write.clone(),
@@ -464,6 +504,9 @@ impl WritePlan {
                     let mut years = (0..table.columns.len()).filter(|at| table.storage(*at) == Storage::Year);
                     years.any(|at| condition.contains(&table.columns[at].name.to_lowercase()))
                 };
+
+                // Otherwise the values are proven if they name one row by its key, or if every column compares each parameter as
+                // it compares its literal. That holds for an integer, but not for a fraction or a time.
                 plan.has_proven_values = !may_lack_century
                     && (plan.named.is_some() || run.values.compare_as_literals(&rows.image));
 
@@ -475,6 +518,8 @@ impl WritePlan {
                 // The types of the other tables' columns are not known here, so any of them may be a year.
                 let has_other_tables =
                     self.write.join.is_some() || self.write.has_query && !self.write.stable;
+
+                // An image query that assigns user variables is never prepared. The values from the LIMIT on stay literals.
                 if rows.keep_variables.is_none()
                     && (!plan.has_proven_values && may_differ || has_other_tables && has_short_year())
                 {

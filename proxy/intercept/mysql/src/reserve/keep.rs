@@ -4,6 +4,9 @@
 //!
 //! The reservation of a written row stays until the local transaction ends, so that others queue at the coordinator and not
 //! behind the row lock.
+//!
+//! `tx.reservations` has the keys that the running statement has reserved, as `expected`. Its `keep` holds the given keys until
+//! the transaction ends, and releases the other expected ones. Its `release` gives up all keys.
 
 use crate::{
     error::DEADLOCK,
@@ -56,6 +59,8 @@ pub(crate) fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met
 
 /// Releases what the last statement has not kept, and everything if the local transaction has ended.
 pub(crate) fn release_if_ended(link: &Link, tx: &mut Transaction) {
+    // The check for hidden rows ends with the statement. The right to use a table ahead of queued DDL ends with the transaction.
+    // `table_lock`, which keeps global transactions out, ends with LOCK TABLES.
     tx.miss_check = None;
     if !link.state.in_transaction() {
         tx.reservations.leave_tables();
@@ -64,8 +69,8 @@ pub(crate) fn release_if_ended(link: &Link, tx: &mut Transaction) {
         tx.table_lock = None;
     }
 
-    // A bound session has something to keep only while it has a branch. Any other has while its transaction is open. A deadlock
-    // has ended that, although no status flags show it yet.
+    // A session in a global transaction keeps its reservations only while it has a branch. Any other session keeps them while its
+    // local transaction is open. A deadlock has ended that transaction, although no status flags show it yet.
     let continues = match tx.binding.is_bound() {
         true => tx.branch.is_some(),
         false => link.state.in_transaction() && link.state.unverified_error() != Some(DEADLOCK),

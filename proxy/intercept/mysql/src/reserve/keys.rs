@@ -12,6 +12,9 @@
 //!
 //! The service account reads either the `Committed` version of each row, or the `Latest`, which includes uncommitted changes. A
 //! key that is missed here only costs the wait: the check at the commit still finds its global lock.
+//!
+//! An *image* here is the server's result row with the canonical form of a key. Strings that the collation treats as equal, such
+//! as `'a'` and `'A'`, have the same canonical form, and so the same global lock.
 
 use crate::{
     link::{End, Link, TextRow},
@@ -59,6 +62,7 @@ pub(crate) struct Given {
 }
 
 impl<'a> Expected<'a> {
+    /// The default schema for the service account's queries: the session's, or else that of the statement's first table.
     fn schema(&self) -> &str {
         self.settings.schema.as_ref().unwrap_or(&self.reservation.tables[0].1.schema)
     }
@@ -68,7 +72,8 @@ impl<'a> Expected<'a> {
         self.reservation.rows.given(&self.reservation.tables[0].1, self.values.literals())
     }
 
-    /// The keys of those rows and, `with_parents`, the keys of the rows that they reference.
+    /// The lock keys of the `given_rows`. With `with_parents`, it also gives the keys of the rows that those reference by foreign
+    /// keys.
     pub(crate) async fn given(&self, link: &Link, given_rows: &[GivenRow<'_>], with_parents: bool) -> Given {
         let (entry, table) = &self.reservation.tables[0];
         let rows = &self.reservation.rows;
@@ -150,6 +155,9 @@ impl<'a> Expected<'a> {
         let Reservation { tables, rows, proposed, cascading, .. } = self.reservation;
         let entry = &tables[0].0;
         let resource = link.resource.clone();
+
+        // `proposed` is the plan for the unique values of new rows that the text does not give. The server computes them from the
+        // statement's values.
         if let Some(proposed) = proposed.as_ref().filter(|_| resource.undecided.has_holders(&entry.name, xid))
             && let Some(values) = proposed.rows.fill(self.values.literals())
         {

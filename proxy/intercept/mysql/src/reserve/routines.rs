@@ -1,7 +1,12 @@
 //! Reserves the rows that the routines and triggers of a local statement search for.
 //!
 //! A *search* is a condition by which stored code chooses rows of a table. An undecided change may *hide* a row from it, so the
-//! statement waits for such changes before it runs.
+//! statement waits for such changes before it runs. For example, a trigger runs `UPDATE orders … WHERE state = 'open'` while a
+//! global transaction has set one order to `'cancelled'`. The trigger would skip that row, although a rollback may open it again.
+//!
+//! `TableUses` collects the rows that matter. `Restricted` stands for those rows of one table that meet a condition, and
+//! `Namesakes` for any row of the tables with a given name. Rows are `Consulted` if the code may choose other rows by them, so
+//! that a change counts if the row matches before it or after it.
 
 use super::wait::{KeyWait, WaitError, fail_wait, may_reserve};
 use crate::{
@@ -33,7 +38,7 @@ pub(crate) async fn reserve_for_routines(
     let mut tables = Vec::new();
     match reach {
         Reach::Everything => uses.namesakes.push(Namesakes::all(RowUse::Consulted)),
-        // A schema or a table may have a dot in its name.
+        // A table is named `schema.table`. Either part may contain a dot, so each possible split is tried.
         Reach::Tables(reached) => {
             for table in &reached.written {
                 tables.extend(table.match_indices('.').map(|(at, _)| (&table[..at], &table[at + 1..])));
@@ -74,6 +79,9 @@ pub(crate) async fn reserve_for_routines(
                 continue;
             };
             let mut rows = Restricted::new(&entry, restriction);
+
+            // A client can time a wait, so the condition may use only columns that it may read. That check costs a query, and
+            // matters only while the table has undecided rows.
             if link.resource.undecided.has_holders(&entry.name, None) {
                 limit_to_readable(link, &mut rows).await?;
             }
@@ -86,6 +94,7 @@ pub(crate) async fn reserve_for_routines(
     let mut check = MissCheck::of_conditions(uses, None);
     let locks = check.hidden_now(&resource.undecided, literals).await;
     if !locks.is_empty() {
+        // The request must wait for these global locks even if the transaction has reserved the keys before.
         tx.reservations.request_again(&locks);
         match (KeyWait { kind: Wait::Hidden, ..KeyWait::new(None, begun) }).run(link, tx, locks).await {
             Ok(_) => check.restart(&resource.undecided, literals).await,

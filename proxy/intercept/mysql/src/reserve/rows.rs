@@ -65,6 +65,7 @@ pub(crate) async fn reserve_write(
     values: &Values,
     settings: &Settings,
 ) -> Result<Reserved, End> {
+    // A write with SKIP LOCKED must not wait, and the server refuses any write in a read-only transaction.
     if plan.has_skip_locked() || !may_reserve(link, tx) || link.state.read_only() {
         return Ok(Reserved::AtOnce);
     }
@@ -89,7 +90,8 @@ pub(crate) async fn reserve_expected(
     let is_excluded = tables.iter().all(|(entry, _)| link.resource.rules.excludes(&entry.name));
     expected.is_nowait |= expected.settings.lock_wait == Some(Duration::ZERO);
 
-    // Excluded tables have no global locks. Under unreadable settings the proxy may misread the statement.
+    // Tables in `exclude_tables` have no global locks. Under settings that the proxy does not support, such as `sql_mode =
+    // ORACLE`, it may misread the statement.
     if is_excluded || expected.settings.unreadable.is_some() {
         return Ok(Reserved::AtOnce);
     }
@@ -101,6 +103,8 @@ pub(crate) async fn reserve_expected(
     let Given { locks, parents, names_rows } = expected.given(link, &given_rows, with_parents).await;
     // If the query for a key has failed, the rows are found as if the statement gave none.
     let is_complete = is_complete && (names_rows || rows.intent == Intent::Insert);
+
+    // The further keys are unique values that only the server can compute, and the rows that cascades would reach.
     let mut further = Locks::default();
     if expected.may_have_further_keys() && !expected.is_nowait {
         further = Box::pin(expected.further(link, tx.xid())).await?;
@@ -125,8 +129,8 @@ pub(crate) async fn reserve_expected(
         return Ok(Reserved::AtOnce);
     }
 
-    // The rows that the write reads may have changed during the wait, so their check starts anew. A failure comes again at the
-    // check of those sources after the write.
+    // The write's *sources*, which are the other rows that it reads, may have changed during the wait. So their check starts
+    // anew. Its verdict is dropped, because a failure comes again when they are checked after the write.
     Box::pin(renew_sources(link, tx)).await.map(|_| Reserved::AfterWait)
 }
 
@@ -174,6 +178,8 @@ impl Waiting<'_> {
             reservation.conditions(sql, settings.mode).clone()
         };
         let resource = self.link.resource.clone();
+
+        // `RowWait` reads the matching rows and reserves them, in rounds. It uses the `conditions` to find the hidden ones.
         let wait = RowWait {
             undecided: &resource.undecided,
             xid,

@@ -97,7 +97,7 @@ pub(crate) struct KeyWait<'a> {
     pub kind: Wait,
 }
 
-/// How long a session waits.
+/// How long a session waits for a global lock, and how long its statement may take in all.
 pub(crate) struct Timeouts {
     lock_wait: Duration,
     /// The statement timeout, or [`Duration::MAX`] if the session has none.
@@ -115,7 +115,7 @@ impl KeyWait<'_> {
         Self { xid, parents: &[], tables: &[], begun, kind: Wait::Visible }
     }
 
-    /// Reserves keys, and returns whether others had them first.
+    /// Reserves keys, and returns whether it had to wait for other transactions.
     pub(crate) async fn run(
         self,
         link: &mut Link,
@@ -157,6 +157,8 @@ pub(crate) async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option
     let statement_timeout = if link.mysql.is_mariadb() { MARIADB_TIMEOUT } else { MYSQL_TIMEOUT };
     let queries: Vec<String> = shows.chain([format!("{TIMEOUTS}, {statement_timeout} LIMIT 1")]).collect();
     let mut results = link.server.query(&queries).await.map_err(End::from)?;
+
+    // A killed query counts as a cancellation, unless the proxy's deadlock monitor has sent the KILL.
     let is_killed =
         |result: &QueryResult| matches!(result, QueryResult::Error(error) if error.code == INTERRUPTED);
     if results.iter().any(is_killed) && !link.server.interrupts.is_victim() {
@@ -259,6 +261,9 @@ pub(crate) async fn await_ddl(
         let (schema, name) = one.parts();
         format!("SELECT 1 FROM {}.{} LIMIT 0", identifier(schema), identifier(name))
     }));
+
+    // Wait at the fence keys of the tables on which the transaction is not ahead. To *enter* a table is to keep its fence key
+    // until the local transaction ends, so that later statements do not wait again.
     let keys = keys_to_await(tables, xid, is_ahead, &mut tx.reservations);
     // A refusal means that the transaction has ended, which the statement finds out itself.
     Box::pin(await_keys_of(link, tx, Some(xid), keys.clone(), Instant::now())).await?;
@@ -275,6 +280,8 @@ async fn take_metadata_locks(link: &mut Link, tx: &mut Transaction, probes: &[St
         if let QueryResult::Error(error) = link.server.query_one(probe).await? {
             tx.check_after_error(link, error.code).await?;
         }
+
+        // The DDL may have run during the probe, so the cached definitions may be out of date.
         link.resource.backend.forget_tables();
     }
     Ok(())

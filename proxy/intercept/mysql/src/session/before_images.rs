@@ -76,6 +76,9 @@ pub(super) fn may_use_images(
     snapshot: Snapshot,
 ) -> Result<(), NoImages> {
     let plan = statement.plan();
+    // The snapshot must be known, and the session must allow queries of the proxy. Each table must stand in the read's own text,
+    // and not behind a view or a function, so that it can be replaced there. Finally, a second run must be harmless: it must not
+    // change the session or a sequence, or open a cursor.
     if matches!(snapshot, Snapshot::Locking | Snapshot::Unknown) {
         Err(NoImages(
             "its transaction is SERIALIZABLE, or has a level or a snapshot that the proxy does not know",
@@ -95,7 +98,7 @@ pub(super) fn may_use_images(
     }
 }
 
-/// Makes a transaction that has just begun take its snapshot, within a window of one round trip.
+/// Makes a transaction that has just begun take its snapshot. The moment of that snapshot is then known to within one round trip.
 pub(super) async fn pin_new_snapshot(
     link: &mut Link,
     tx: &mut Transaction,
@@ -295,6 +298,9 @@ impl ImageRead<'_> {
         if !tx.snapshot.is_taken() {
             take_snapshot(link, tx, self.reading).await?;
         }
+
+        // `UNSURE` says that a branch has changed its rows so near the snapshot's moment that the snapshot may or may not have
+        // it. If the transaction can begin again, the caller does that instead of looking for the records.
         let (guess, hiding) = match read.in_snapshot(&tx.snapshot).await {
             Err(NoImages::UNSURE) if tx.snapshot.is_taken() && !self.may_restart => {
                 let unsure = read.unsure_branches(&tx.snapshot).await?;
@@ -420,10 +426,16 @@ fn rewrite<'r>(
     let has_exact_values = sql.has_template()
         && reading.rows.literals.iter().all(|literal| compares_exactly(literal))
         && kept.map(|at| tokens.one(at).text()).all(compares_exactly);
+
+    // `committed_rows` needs two more facts: whether the read may use a JSON function or MEMBER OF, and whether the session pads
+    // CHAR values.
     let names_json =
         |at: usize| tokens.lower_name(at).is_some_and(|name| name.starts_with("json") || name == "member");
     let may_make_json = tokens.indexes().any(names_json);
     let pads_char = settings.sql_mode.split(',').any(|mode| mode == "PAD_CHAR_TO_FULL_LENGTH");
+
+    // Replace each use of a table that has guessed rows. Its `place` is its position in the text, `columns` are those that the
+    // read uses, and `rows` are the guessed rows of that table.
     let mut edits = Vec::new();
     let mut tables = Vec::new();
     for Replacement { place, entry, table, columns, rows } in
@@ -446,6 +458,8 @@ fn rewrite<'r>(
             rows,
             ReadContext { hints: place.hints(), pads_char, has_exact_values, may_make_json },
         );
+
+        // The query's text is UTF-8. A session with another character set can get it only if it is all ASCII.
         let query = query
             .filter(|query| query.is_ascii() || settings.charset.starts_with("utf8"))
             .ok_or(NoImages::FORM)?;
@@ -458,7 +472,7 @@ fn rewrite<'r>(
         ));
     }
 
-    // The server ends a connection that sends more.
+    // The server ends a connection that sends more than `max_allowed_packet`, so the text must stay well below that.
     let text = edited(sql.text(), outline, |bytes| sql.source_of(bytes), edits);
     if text.len() > settings.max_allowed_packet / 2 {
         return Err(NoImages("the images exceed half of max_allowed_packet"));

@@ -77,7 +77,8 @@ impl Session {
             return attempt;
         }
 
-        // Run it, and hold its reply back.
+        // Run it, and hold its reply back. An autocommit write has committed by the time of its reply, so the memory budget must
+        // not refuse that reply.
         if autocommit {
             self.link.client.hold_committed_up_to(BUFFER_LIMIT);
         } else {
@@ -98,13 +99,15 @@ impl Session {
             }
         };
 
-        // A write that autocommits has had its sources checked by its commit. A procedure may not have needed one, and then they
-        // are still unchecked. A reply that starts with an error needs no check.
+        // A write that autocommits has had its sources checked by its commit. A CALL may have ended without such a commit, and
+        // then they are still unchecked. A reply that starts with an error needs no check.
         let has_failed = held.get(packet::HEADER) == Some(&0xff);
         let is_checked = has_failed
             || autocommit
                 && (statement.plan().is_write() || !matches!(tx.sources, Some(Sources::Unchecked(..))));
         let verdict = if is_checked { Check::Passed } else { check_sources(link, tx).await? };
+
+        // `restart` has the statements that begin the client's transaction again. They cannot restore an XA transaction.
         let restart = restart.as_ref().filter(|_| link.server.xa().is_none());
 
         // After an undo the write runs again, if its transaction can begin anew, it may be repeated, and its budget allows.
@@ -135,8 +138,8 @@ impl Session {
         Ok(Attempt::Repeat)
     }
 
-    /// Waits for the writers of the rows that a statement will read. One that the server will deny does not wait, because that would tell
-    /// its client something of those rows.
+    /// Waits for the writers of the rows that a statement will read. A statement for which the account lacks a privilege does not
+    /// wait, because the delay would tell its client something of those rows.
     pub(super) async fn await_sources(
         &mut self,
         reading: &Reading,
@@ -146,6 +149,8 @@ impl Session {
         let now = link.resource.undecided.mark();
         tx.sources = Some(Sources::Unchecked(reading.rows.clone(), now));
         let window = Window::since(now);
+
+        // Usually no undecided change concerns the rows, and there is nothing to wait for.
         if reading.rows.is_clear(&link.resource.undecided, reading.xid, window).await {
             return Ok(ReadVerdict::Stands);
         } else if statement.command.is_query() && is_denied(link, statement.sql.text()).await? {

@@ -85,6 +85,7 @@ impl ControlSession for Session {
         Ok(())
     }
 
+    /// Checks that the session may begin or join a global transaction, and lets its account insert undo records.
     async fn prepare_to_enter(&mut self) -> Result<(), Stop> {
         self.check_unwritten().await?;
         if self.link.state.tables_locked() {
@@ -98,6 +99,8 @@ impl ControlSession for Session {
         Ok(self.link.mysql.allow_undo(&account).await.map_err(|error| ClientError::backend(&error))?)
     }
 
+    /// Runs an INSERT into one of the proxy's tables, such as the outbox, in the client's own transaction. Returns whether it has
+    /// added a row.
     async fn insert(&mut self, table: &'static str, sql: &str) -> Result<bool, Stop> {
         let account = self.account().await?;
         self.link.mysql.allow_insert(&account, table).await.map_err(|error| ClientError::backend(&error))?;
@@ -106,6 +109,8 @@ impl ControlSession for Session {
         match self.link.server.query_one(sql).await.map_err(End::Broken)? {
             QueryResult::Ok(ok, _) => {
                 self.link.state.server_replied(ok.status);
+
+                // Without an xid this is a local write, after which the transaction can no longer join a global one.
                 self.may_have_written |=
                     self.tx.binding.joined().is_none() && self.link.state.in_transaction();
 

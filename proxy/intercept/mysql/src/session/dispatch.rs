@@ -57,6 +57,8 @@ impl Session {
                 return Box::pin(prepare(&mut self.link, &mut self.tx, &mut self.reads, &command)).await;
             }
             command::INIT_DB => {
+                // A new default schema changes how statements are read. The schema `atone` is the proxy's own, and closed to
+                // clients.
                 self.link.settings.note_effect(Effect::Reading, Some(&command.payload));
                 if command.payload[1..].eq_ignore_ascii_case(b"atone") {
                     return self.link.fail(&error::reserved_schema()).await;
@@ -82,6 +84,8 @@ impl Session {
         self.tx.binding.write_log.before_run(|| values_of(&mut self.link, &statement));
         match self.before_statement(&statement).await {
             Ok(role) => {
+                // `streaks` counts how often in a row rollbacks have made each statement fail. After too many, the statement
+                // takes its turn.
                 let streaks = &self.link.resource.undecided.streaks;
                 let turn = match self.link.turn.begin_statement(streaks, statement.sql.plan.clone()) {
                     true => Box::pin(self.take_turn()).await,
@@ -179,7 +183,8 @@ impl Session {
         }
     }
 
-    /// Tells the parts of the session that follow its statements which one has arrived.
+    /// Reports a new statement to the write log, to the state for `read_committed`, and to the record of the transaction's
+    /// tables.
     fn announce(&mut self, statement: &Statement) {
         let tagged_xid = self.tags.xid.as_ref().ok().and_then(|tag| Some(tag.as_ref()?.xid));
         self.tx
@@ -203,6 +208,10 @@ impl Session {
         {
             await_ddl(link, tx, plan, !plan.is_read()).await?;
         }
+
+        // With `mode = "xa"` or `"auto"`, a branch may be an XA transaction. A BEGIN that XA START has not replaced must go to
+        // the server now. A prepared XA branch is invisible to other sessions, so a read may miss the writes of its own global
+        // transaction.
         if link.resource.backend.mode().may_prepare() {
             let written = self.may_have_written || !tx.writes.entries().is_empty();
             Box::pin(follow_xa(link, tx, statement, written)).await?;

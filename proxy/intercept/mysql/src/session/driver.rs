@@ -95,6 +95,8 @@ impl Session {
             if attempt != Attempt::Repeat {
                 return Ok(());
             }
+
+            // If a rollback has failed this run, count that. A statement that is starved by then gets a turn for its next run.
             if self.link.turn.begin_repeat(&self.link.resource.undecided.streaks)
                 && let Err(stop) = Box::pin(self.take_turn()).await
             {
@@ -122,7 +124,7 @@ impl Session {
         Ok(route)
     }
 
-    /// One run. In a global transaction, the deadlock monitor may interrupt it.
+    /// Runs the statement once. In a global transaction, the deadlock monitor may interrupt it.
     pub(super) async fn run_once(
         &mut self,
         route: &Route,
@@ -134,8 +136,9 @@ impl Session {
         let attempt = match monitored_xid {
             None => self.follow(route, statement, rerun).await?,
             Some(xid) => {
-                // The monitor may send KILL QUERY while the gate is open. `watch` does so too, if the statement waits for a row
-                // lock of a prepared XA branch. It never completes, so only `run` ends the `select!`.
+                // The *gate* is open while the statement runs, and only then may the monitor send KILL QUERY. `watch` does so
+                // too, if the statement waits for a row lock of a prepared XA branch. It never completes, so only `run` ends the
+                // `select!`.
                 let gate = Arc::new(InterruptGate::new(self.link.interrupter()));
                 let resource = self.link.resource.clone();
                 let id = self.link.server.id();
@@ -174,7 +177,8 @@ impl Session {
         let command = &statement.command;
         let is_global = tx.scope() == Scope::Global;
 
-        // Take the steps that several routes share.
+        // A local statement that may write in ways that the proxy does not analyse is counted as a write without an xid, on its
+        // first run only. A control statement uses no table, so it takes no metadata lock.
         if matches!(route, Route::Unparsed | Route::Fenced) && rerun.begin() {
             tx.binding.write_log.note_write(false);
         } else if matches!(route, Route::Control(_)) {
@@ -199,6 +203,7 @@ impl Session {
         }
 
         // A write must not overwrite a commit that the session has not seen, because a read was given a before image.
+        // `Route::Write` makes that check itself, after its wait for rows. The other routes that run a write get it here.
         if route.runs_unplanned_write()
             && statement.plan().role() == Role::Write
             && let Err(error) = Box::pin(refuse_stale_save(link, tx, statement)).await
@@ -215,7 +220,8 @@ impl Session {
             Route::Unparsed => return Box::pin(run_unanalysed(link, tx, statement, rerun)).await,
             Route::Oversized => return Box::pin(run_oversized(link, tx, statement, rerun)).await,
 
-            // These two lead to another route.
+            // These two lead to another route. The first ends a transaction that the proxy has aborted. The second chooses by
+            // whether the statement names a function or view that writes or locks.
             Route::EndsAborted(then) => {
                 link.state.abort_acknowledged();
                 return Box::pin(self.follow(then, statement, rerun)).await;

@@ -105,6 +105,7 @@ impl Session {
 
     /// Ends the binding of a local transaction that has ended.
     pub(super) fn after_statement(&mut self, role: Role) {
+        // BEGIN ends a transaction too, because it commits the open one.
         let ends = matches!(role, Role::Begin | Role::Commit | Role::Rollback);
         if ends {
             self.tx.reservations.release();
@@ -119,12 +120,17 @@ impl Session {
             // A write that changes no row has no phase one.
             self.tx.binding.write_log.note_commit(None);
         }
+
+        // A global commit waits for each *open branch*, which is a local transaction that is about to write or has written. Close
+        // this session's if it has ended, or has written nothing after all.
         let writes = self.tx.branch.as_ref().is_some_and(Branch::has_writes);
         self.tx.binding.open_branch.after_statement(continues, writes, &mut self.link.client);
         // A killed ROLLBACK leaves the branch open, and an aborted transaction lasts until the client ends it.
         if self.tx.branch.is_some() || self.link.state.aborted().is_some() {
             return;
         }
+
+        // Once the local transaction is over, the next one may join again.
         if ends || self.link.state.autocommits() {
             self.may_have_written = false;
             self.tx.binding.end_local_transaction();

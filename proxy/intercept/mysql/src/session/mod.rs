@@ -122,7 +122,8 @@ impl Session {
                 self.link.resource.backend.request_probe();
             }
         }
-        // A load balancer may cut the connections of a proxy that drains.
+        // If the session has announced an *owner*, the process that will decide some global transactions, its end may mean that
+        // the owner has died. That does not hold while the proxy drains, because a load balancer may then cut its connections.
         if !stop.is_cancelled() {
             Box::pin(
                 self.tx.binding.owners.session_ended(&mut self.link.client, &mut self.link.server.packets),
@@ -145,9 +146,14 @@ impl Session {
             Box::pin(self.link.resource.backend.wake()).await;
         }
         let Some((length, _)) = packet::header(self.link.client.arrived()) else { return Ok(()) };
+
+        // A large command counts against the proxy's memory budget.
         if length >= WHOLE_COMMAND {
             Box::pin(self.link.charge_command()).await?;
         }
+
+        // The previous command may have changed the settings. This one may name a prepared statement by an id of the proxy, which
+        // must become the server's id.
         self.link.settings.take_effect();
         self.link.resolve_handle(length).await?;
 
@@ -157,6 +163,8 @@ impl Session {
             && !self.tx.binding.is_bound()
             && !changes_user(&mut self.link.client).await?
         {
+            // The proxy may never look into this command, so it must assume the worst of its effect on the transaction and its
+            // tables.
             self.link.send_deferred_begin().await?;
             self.link.transaction_start.forget();
             self.tx.used.uses_any();
@@ -178,6 +186,8 @@ impl Session {
 
     /// Runs a large untagged command without analysing it. Returns false if it must be analysed instead.
     async fn stream_large(&mut self, length: usize) -> Result<bool, End> {
+        // `Held` means that the command must be analysed. Otherwise it is streamed without a check (`Passed`), is streamed and
+        // checked as if it had written every table (`Guarded`), or runs while global transactions are kept out (`Fenced`).
         let large = classify_large(&mut self.link, length, self.reads.are_checked()).await?;
         let is_statement = self.link.client.arrived()[packet::HEADER] != command::STMT_SEND_LONG_DATA;
         if !matches!(large, Large::Held) {

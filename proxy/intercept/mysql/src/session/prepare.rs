@@ -47,6 +47,8 @@ pub(crate) async fn prepare(
             return link.fail(&failure).await;
         }
     };
+
+    // `comments` is `None` if the text cannot get a handle. It then has its own statement on the server.
     let comments = Comments::of(sql.text(), &carried).filter(|_| link.statements.has_room_for_handle());
 
     // The server may have to prepare another text than the client's: a placeholder for a control statement, a text with the
@@ -85,7 +87,7 @@ fn control_of(sql: &Sql) -> Result<Option<Control>, ClientError> {
     }
 }
 
-/// What the columns of a statement's result follow from.
+/// What the columns of a statement's result depend on. A stored reply to its PREPARE is repeated only while that is unchanged.
 async fn column_source(link: &Link, plan: &Plan) -> ColumnSource {
     let generation = link.mysql.catalog.generation();
     let unknown = || ColumnSource::Unknown { at: Instant::now(), generation };
@@ -142,6 +144,9 @@ async fn prepare_shared(
 ) -> Result<(), End> {
     let source = column_source(link, plan).await;
     let mut found = link.statements.find_shared(&text, comments, &source);
+
+    // `then` has the *epochs* at which the shared statement was prepared: counters of possible changes to the session's settings.
+    // If they have advanced, the statement serves only if its text still means the same.
     if let Some((_, then)) = found.filter(|(_, then)| *then != link.settings.epochs()) {
         let now = link.settings().await?;
         found = found.filter(|_| link.settings.means_the_same(&text, then, &now));

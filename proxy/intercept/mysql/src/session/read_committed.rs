@@ -1,10 +1,11 @@
 //! Decides what must be checked of a statement's reads, unless its session is at `read_uncommitted`.
 //!
-//! Where a statement uses views or routines, any row counts of the tables that its names can reach. If those are uncertain,
-//! all tables count.
+//! Where a statement uses views or routines, the check covers the tables that its names can reach through them. If those are
+//! uncertain, it covers all tables.
 //!
-//! The result is a `Reading`: the rows that the statement reads, and whether it can run again. *The variable* below is
-//! `@atone_isolation`, by which a session chooses its level.
+//! The result is a `Reading`: the rows that the statement reads, and whether it can run again. The two flags of `Reading::new`
+//! say that it `calls` functions which may write, and that it `repeats` harmlessly. *The variable* below is `@atone_isolation`,
+//! by which a session chooses its level.
 //!
 //! A statement's `ReadKind` says how it returns rows: a plain `Read`, one that `Locks`, one that `Keeps` its result in the
 //! session as by INTO, a statement that `Copies` rows as CALL and CREATE TABLE … AS may, an EXECUTE (`Executes`), or `Other`.
@@ -125,6 +126,8 @@ pub(crate) async fn plan_check(
         }
         Body::Text | Body::Control(_) | Body::Missing | Body::Oversized => return Ok(None),
     };
+
+    // A text that has the word `atone` may set the variable, or be addressed to the proxy itself.
     if let Some(mentions) = statement.plan().mentions() {
         // The statement may set the variable without changing any other setting.
         let names_setting = statement.plan().may_name_isolation();
@@ -153,7 +156,7 @@ pub(crate) async fn plan_check(
         return Ok(None);
     }
 
-    // Find the session's level.
+    // Find the session's level. `invalid_setting` is the error for a variable whose value names no level.
     let invalid_setting = match wanted_isolation(link, reads).await {
         Ok(Isolation::ReadUncommitted) => return Ok(None),
         Ok(Isolation::ReadCommitted) => None,
@@ -193,6 +196,8 @@ pub(crate) async fn plan_check(
         let reads = plan.facts().returns != ReadKind::Other && !plan.starts_with(&["SET"]);
         return if reads { Err(failure.into()) } else { Ok(None) };
     }
+
+    // In a double-byte character set the lexer may misread the text, so only a search for the word SELECT is reliable.
     if !sql.is_readable() {
         return if plan.says(b"SELECT") { unknown() } else { Ok(None) };
     }
@@ -220,9 +225,12 @@ pub(crate) async fn plan_check(
     let statement = executed.as_ref().unwrap_or(statement);
     let plan = executed.as_ref().map_or(plan, Statement::plan);
     let kind = plan.facts().returns;
+
+    // Settle the kinds that need no check, and those whose rows cannot be narrowed down.
     let writes = plan.facts().class == Class::Write || kind == ReadKind::Copies;
     match kind {
-        // It was prepared in another schema, so only the tables that a write can reach are known.
+        // The kind is still `Executes` if the prepared text is unknown, or was prepared under other settings. For a write in a
+        // known schema, the tables that it can reach are known. Anything else may read any table.
         ReadKind::Executes
             if executed_in(link, plan, &settings).is_some_and(|(sql, _)| sql.plan.is_write()) =>
         {
@@ -230,10 +238,11 @@ pub(crate) async fn plan_check(
             return Ok(Some(Reading { writes: true, level, ..Reading::new(xid, rows, false, false) }));
         }
         ReadKind::Executes => return unknown(),
-        // A handler may have any name.
+        // `HANDLER … READ` may use an alias, which does not show the table.
         ReadKind::Keeps if plan.starts_with(&["HANDLER"]) => return unknown(),
         ReadKind::Other if !writes => return Ok(None),
-        // In a global transaction a locking read takes global locks or is refused.
+        // In a global transaction a locking read takes global locks or is refused. Outside one, its locked rows are checked for
+        // global locks, which suffices if it returns no others (`only_locks`).
         ReadKind::Locks if xid.is_some() || only_locks(link, command, &sql, &settings) => return Ok(None),
         // The client has asked for uncommitted rows.
         ReadKind::Read | ReadKind::Keeps if level == NamedLevel::ReadUncommitted => return Ok(None),
@@ -264,7 +273,8 @@ pub(crate) async fn plan_check(
     // and would hide a new function of that name.
     let calls = plan.starts_with(&["CALL"]) || calls_writers(link, &statement.sql).await?;
 
-    // Decide whether it can run again, and whether it must wait before it runs.
+    // Decide whether it can run again, and whether it must wait before it runs. A rollback does not take back what it has stored
+    // in the session or in variables. A parameter that was sent as long data is gone after the first run.
     let assigns = plan.says(b":=");
     let has_lasting_effect =
         kind == ReadKind::Copies || kind == ReadKind::Keeps || writes && (calls || assigns);
@@ -298,13 +308,16 @@ async fn reading_of_call(
         && !statement.sql.is_guessed()
         && statement.sql.text().iter().all(|byte| byte.is_ascii() && !b"'\"".contains(byte));
     let is_wanted = is_plain_call && link.settings.current().is_none();
+
+    // This shortcut is needed only while the real settings are unknown.
     let Some(settings) = link.predicted_in_known_schema().filter(|_| is_wanted) else { return Ok(None) };
     let reach = reach_by(link, &settings, statement).await;
     let rows = RowsRead::through_code(link, &settings, statement, reach).await?;
     Ok(Some(Reading { writes: true, ..Reading::new(xid, rows, true, false) }))
 }
 
-/// Whether a statement is certainly neither a read nor a write, as COMMIT is.
+/// Whether a statement is certainly neither a read nor a write, as COMMIT is. It is not certain if the text was lexed under
+/// guessed settings, or may have several statements.
 fn uses_no_rows(statement: &Statement) -> bool {
     let Statement { sql, .. } = statement;
     let is_certain = !sql.is_guessed() && sql.is_readable() && !sql.plan.may_be_multi_statement();
@@ -331,6 +344,8 @@ async fn writes_without_reading(link: &mut Link, statement: &Statement) -> Resul
     if plan.is_write() && !runs_stored_code(link, &settings, &plan).await {
         return Ok(true);
     }
+
+    // Its triggers or procedures must search no table. A *search* is a condition by which stored code chooses rows.
     let reads = Box::pin(link.mysql.reads_reached(objects, settings.lowercase_schema(), plan.code())).await;
     Ok(objects.all.iter().all(|name| name.is_ascii())
         && matches!(reads, Ok(Searches::Listed(searches)) if searches.is_empty()))

@@ -36,13 +36,15 @@ fn may_take_snapshot(plan: &Plan) -> bool {
 pub(super) fn before_statement(link: &Link, tx: &mut Transaction, plan: &Plan, reads: bool) {
     // Without autocommit, a first statement that has failed may have opened a transaction that no reply has shown.
     let has_ended = !link.state.in_transaction() && (link.state.autocommit() || tx.snapshot.is_taken());
+
+    // A new transaction has no snapshot yet. An error that nobody has examined may have ended the old one.
     if has_ended || link.transaction_start.is_first(true) {
         tx.snapshot = KeptSnapshot::default();
     } else if link.state.unverified_error().is_some_and(|code| ENDS_TRANSACTION.contains(&code)) {
         tx.snapshot.may_have_ended();
     }
     match plan.role() {
-        // One that is killed may not end the transaction.
+        // These end the transaction, but not if they are killed. So that is certain only in `after_statement`.
         Role::Begin | Role::Commit | Role::Rollback => tx.snapshot.may_have_ended(),
         // A procedure may commit.
         Role::Write if !plan.is_write() => tx.snapshot.may_have_ended(),

@@ -87,6 +87,9 @@ impl CheckedRows {
         self.due_at = 2 * held.len();
         let undecided = &self.resource.undecided;
         let Some(window) = self.window else { return Vec::new() };
+
+        // Nothing passes while an undecided change concerns the read, or once the reader's own global transaction has rolled
+        // back.
         if !self
             .rows
             .finding(undecided, self.xid, window, RowLocks::None)
@@ -95,6 +98,8 @@ impl CheckedRows {
         {
             return Vec::new();
         }
+
+        // A value from one of its tables in the first row shows that the snapshot is taken. The rest then needs no check.
         if self.is_one_block && self.rows.has_snapshot_in(&self.start, self.capabilities, self.format) {
             (self.is_open, self.due_at) = (true, 0);
             return std::mem::take(held);
@@ -135,7 +140,7 @@ impl Filter for CheckedRows {
 pub(super) struct RetypedRows {
     /// `None` once a row could not be converted.
     retyper: Option<Retyper>,
-    /// Its snapshot is pinned, so no check follows.
+    /// Rows may leave before the reply ends. That is so if the read's snapshot is pinned, so that no check follows it.
     streams: bool,
     /// The sequence id after the packets that the client has got, if it has any.
     pub next_sequence: Option<u8>,

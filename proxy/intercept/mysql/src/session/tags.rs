@@ -70,7 +70,8 @@ pub(crate) async fn read_tags(
     tags: &mut Tags,
     command: Command,
 ) -> Result<(Command, Option<Sql>), End> {
-    // Find its query attributes, and remove them if the server has none. `sent` is `None` if they are malformed.
+    // Find its query attributes, and remove them if the server has none. `sent` has the name and value of each, and is `None` if
+    // they are malformed.
     let payload = command.payload.clone();
     let code = command.code();
 
@@ -88,6 +89,7 @@ pub(crate) async fn read_tags(
         command::STMT_EXECUTE
             if tags.removes_attributes || tags.client_attributes && mentions_atone(&payload) =>
         {
+            // `long` says of each parameter whether it was sent ahead as long data, and so has no value in this command.
             let unknown = || vec![false; attributes::value_count(&payload)];
             let long = link.statements.long_parameters(&payload).unwrap_or_else(unknown);
             sent = attributes::of_execution(&payload, &long);
@@ -99,6 +101,8 @@ pub(crate) async fn read_tags(
         }
         _ => {}
     }
+
+    // If the attributes stay, the secrets of their xids are masked.
     let masked = || without_secrets_in_attributes(&payload, sent.as_deref()?);
     let mut command = plain.or_else(masked).map_or(command, Command::new);
 
@@ -132,6 +136,9 @@ pub(crate) async fn read_tags(
                 binding.activity().note_trace(trace);
                 tags.gateway_trace = gateway_trace(trace);
             }
+
+            // A tag is *explicit* if it is given as `atone_xid`. Any other has come with a trace, which background work may
+            // inherit.
             carried.explicit |= sent.iter().any(|(name, _)| carrier::is_explicit(name));
             carried
                 .tags
@@ -220,6 +227,8 @@ pub(crate) async fn inspect_large(
     let tagged = may_carry_xid(frames)
         || boundaries.any(|at| may_carry_xid(&seam(at)))
         || executes && !link.statements.carried(&frames[HEADER..]).tags.is_empty();
+
+    // A statement that has an xid must be analysed, and so must one whose account `require_xid` concerns.
     if tagged || binding.joined().is_some() || !matches!(required(link).await?, Required::Nothing) {
         if size <= STATEMENT_LIMIT {
             return Ok(LargeCommand::Inspected);

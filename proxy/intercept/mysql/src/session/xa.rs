@@ -35,7 +35,8 @@ pub(crate) async fn follow_xa(
     if !open {
         (tx.beginning.has_read, tx.beginning.pinned) = (false, false);
     }
-    // Most statements outside global transactions end here.
+    // Most statements end here: an autocommit read or write changes nothing in `tx.beginning`, unless SET TRANSACTION has chosen
+    // a level for it.
     let plain = !plan.may_be_multi_statement() && (plan.is_read() || plan.is_write());
     if plain && link.state.autocommits() && tx.beginning.level.is_none() {
         return Ok(());
@@ -60,7 +61,7 @@ pub(crate) async fn follow_xa(
     }
     let class = &plan.facts().class;
     start_or_end_xa(link, tx, plan, written).await?;
-    // In autocommit a write takes its level from the server, and uses it up.
+    // The level from SET TRANSACTION holds for one transaction. An autocommit statement that uses a table is that transaction.
     if link.state.autocommits() && (*class == Class::Write || *class == Class::Read && plan.may_read_table())
     {
         tx.beginning = Beginning::default();
@@ -80,17 +81,21 @@ async fn start_or_end_xa(
 
     // `starts` says that the statement uses rows, and `commits` that it commits the open transaction.
     let (starts, commits) = match class {
+        // The server refuses ROLLBACK in an XA transaction, so the proxy rolls that back first.
         Class::Rollback(_) if link.server.xa().is_some() => return Ok(tx.roll_back(link).await?),
         Class::Begin | Class::Commit(_) => (false, true),
+        // Turning autocommit on commits the open transaction.
         Class::Autocommit(on) => (false, *on && !link.state.autocommit()),
         Class::Write => (true, false),
         Class::Read | Class::Set => (plan.may_read_table(), false),
+        // A call that carries data, such as `atone_publish`, writes to one of the proxy's tables in this transaction.
         Class::Control(control) => (control.function.carries_data(), false),
         // The session has left its global transaction, so DDL is not refused.
         Class::Unsupported(_) if link.server.xa().is_some() && !tx.binding.is_bound() => {
             let ends = matches!(kind, Kind::Commits(Commits::Perhaps | Commits::AndLock) | Kind::Ddl(_));
             (false, ends && plan.may_commit())
         }
+        // A CALL, a LOAD DATA or a write that cannot be captured runs in an XA branch.
         Class::Unsupported(_) => (is_never_captured(link.resource.backend.mode(), plan), false),
         Class::Empty
         | Class::Rollback(_)
@@ -99,6 +104,8 @@ async fn start_or_end_xa(
         | Class::Release(_)
         | Class::Use => (false, false),
     };
+
+    // A branch that has writes commits through phase one, which ends its XA transaction. Only one without is committed here.
     if starts && !link.state.autocommits() {
         start_xa(link, tx, written).await
     } else if commits && tx.branch.as_ref().is_none_or(|branch| branch.is_empty()) {
@@ -116,6 +123,8 @@ async fn commit_xa(link: &mut Link, tx: &mut Transaction) -> Result<(), Stop> {
     if let Check::Failed(failure) = check_so_far(link, tx).await? {
         return Err(failure.into());
     }
+
+    // These are `XA END` and `XA COMMIT … ONE PHASE`.
     let end = link.server.xa().map(|xa| xa.end(false, false)).unwrap_or_default();
     let results = link
         .server

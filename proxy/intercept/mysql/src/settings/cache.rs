@@ -1,7 +1,7 @@
 //! Predicts a session's settings after a SET, a USE or a new connection.
 //!
-//! Pools send the same statements on every connection, so the last result is usually right. A local write is
-//! planned with the prediction and confirms it in its own round trip. Nothing else relies on it.
+//! Pools send the same statements on every connection, so the last result is usually right. A local write is planned with the
+//! prediction and confirms it in its own round trip. The check of reads uses a prediction only if its default schema is certain.
 //!
 //! The *fingerprint* of some settings is their values in one string. The cache maps a fingerprint, and the statements that have
 //! run since, to the settings that resulted.

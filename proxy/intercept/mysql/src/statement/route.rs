@@ -107,8 +107,11 @@ pub(crate) enum Route {
 }
 
 impl Route {
-    /// Whether the driver must check a write on this route for a stale save before its stage begins. That holds unless the stage
-    /// does it after its wait for rows, another route follows, or the statement does not run.
+    /// Whether the driver must check a write on this route for a *stale save* before its stage begins. A stale save overwrites a
+    /// commit that the session has not seen, because one of its reads was given a before image.
+    ///
+    /// The driver need not if the stage makes that check after its wait for rows, if another route follows, or if the statement
+    /// does not run.
     pub(crate) fn runs_unplanned_write(&self) -> bool {
         !matches!(
             self,
@@ -164,7 +167,9 @@ pub(crate) fn route(statement: &Statement, state: RouteState<'_>) -> Route {
         (Scope::Local, ..) if !state.checks_writes => RELAY,
         (Scope::Local, _, Body::Oversized) if executes => Route::Oversized,
         (Scope::Local, _, Body::Text) if executes || code == command::QUERY => {
+            // If the transaction has writes or table locks, a statement such as COMMIT gets `Full` too.
             match plan.inspection(state.has_writes || state.tables_locked) {
+                // Even a read without a call may reach a function through a view.
                 Inspection::None if state.views_call && plan.is_read() => Route::Read(Effect::None),
                 Inspection::None if plan.may_lock() => Route::LockingRead,
                 Inspection::None => RELAY,
@@ -174,6 +179,8 @@ pub(crate) fn route(statement: &Statement, state: RouteState<'_>) -> Route {
                 }
                 // From here on, the text may be a multi-statement. One that the lexer may misread cannot be split.
                 Inspection::Full if state.unreadable.is_some() => Route::Unparsed,
+                // No part writes or ends the transaction, except through a function or view. The text is split only if it names
+                // one that writes or locks.
                 Inspection::Full if plan.needs_no_split(state.has_writes, state.tables_locked) => {
                     Route::BySideEffect(Box::new([RELAY, in_local(statement, state, true)]))
                 }
@@ -214,6 +221,8 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
         return Route::Split(parts);
     }
     match class {
+        // `Unsupported` is whatever may write in a way that cannot be captured. `ends_plainly` says that the text is one
+        // statement.
         Class::Unsupported(_) if plan.starts_with(&["CALL"]) && plan.ends_plainly() => Route::Call,
         _ if is_never_captured(state.mode, plan) => Route::Uncaptured,
         Class::Write if state.stale => refuse(PREPARED_BEFORE),
@@ -258,6 +267,7 @@ fn when_aborted(class: &Class, why: &ClientError, call: impl Fn(&Control) -> Rou
     let ends = |route| Route::EndsAborted(Box::new(route));
     match class {
         Class::Rollback(_) | Class::Begin => ends(RELAY),
+        // A COMMIT ends it too, but fails, because its writes are gone.
         Class::Commit(_) => ends(Route::Refuse(why.clone())),
         Class::Control(control) if matches!(control.function, Function::Rollback | Function::Leave) => {
             ends(call(control))
@@ -293,14 +303,17 @@ fn in_local(statement: &Statement, state: RouteState<'_>, may_split: bool) -> Ro
     } else if may_split && !defines && !plan.ends_plainly() {
         return Route::Unparsed;
     }
+
+    // `committing` is the route of a statement that commits and may also evaluate a query. All other kinds return here.
     let committing = match plan.facts().kind.clone() {
         Kind::Ddl(taken) => Route::Ddl(taken),
-        // Of the routines, only a trigger's definition concerns a table.
+        // A routine's definition commits, but runs none of its body. That of a trigger concerns a table, and is `Ddl`.
         _ if defines => Route::CheckAndCommit(Commits::Perhaps),
         Kind::Commits(how @ (Commits::Perhaps | Commits::AndChain)) => Route::CheckAndCommit(how),
         Kind::Commits(how) => return Route::CheckAndCommit(how),
         Kind::Inert => return RELAY,
         Kind::Read => return Route::Read(Effect::None),
+        // Under LOCK TABLES a write is not captured, but checked by table.
         Kind::Write if !state.tables_locked => return Route::Write,
         Kind::Write | Kind::Unparsed => return Route::Unparsed,
         Kind::Rollback => return Route::Rollback,
@@ -313,6 +326,7 @@ fn in_local(statement: &Statement, state: RouteState<'_>, may_split: bool) -> Ro
     let guarded = if state.tables_locked { Route::Unparsed } else { Route::Fenced };
     match plan.computes() {
         false => committing,
+        // `may_lock` is a rough search of the text, and `is_surely_free` rules out some of its false alarms.
         true if plan.may_lock() && !plan.is_surely_free() => guarded,
         true => Route::BySideEffect(Box::new([committing, guarded])),
     }

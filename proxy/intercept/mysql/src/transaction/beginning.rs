@@ -31,10 +31,13 @@ impl Beginning {
         let class = &plan.facts().class;
         match class {
             Class::Begin => {
+                // WITH CONSISTENT SNAPSHOT takes the snapshot at once. The level is for this new transaction only if none was
+                // open.
                 let has_read = plan.says(b"SNAPSHOT");
                 *self = Self { level: self.level.filter(|_| !open), has_read, ..Self::default() };
             }
             Class::Commit(next) | Class::Rollback(next) => {
+                // AND CHAIN begins the next transaction at the same level.
                 *self = Self { level: self.level.filter(|_| *next == Completion::Chain), ..Self::default() };
             }
             Class::Set if !open => self.level = level(plan.text(), plan.mode()).or(self.level),

@@ -19,9 +19,10 @@ pub(crate) struct MySqlBranch {
     pub assumed_columns: BTreeSet<usize>,
     /// The time zone for the undo record. The commit fills this in.
     pub time_zone: Option<String>,
-    /// The session's time zones at its writes.
+    /// The session's time zones at its writes. The commit needs them if a table has an expression that depends on the time zone.
     pub write_zones: Vec<Arc<str>>,
-    /// The distances between generated keys that its INSERTs have used.
+    /// The values of `auto_increment_increment` from which the generated keys of its INSERTs were derived. If the server has
+    /// another when the rows are read, the keys are unproven.
     pub steps: BTreeSet<u64>,
     /// The keys by which an INSERT's rows are read may be those of other rows, so the commit must confirm that the rows are new.
     pub has_unproven_keys: bool,

@@ -212,7 +212,8 @@ impl Transaction {
         }
         link.state.error_handled();
         let open = link.state.in_transaction();
-        // Without autocommit the first statement opens a transaction, which its error does not show.
+        // Find out whether the proxy's deadlock monitor has killed the statement. Without autocommit the first statement opens a
+        // transaction, which its error does not show.
         if let Some(failure) =
             link.server.interrupts.deadlock_handled().filter(|_| open || !link.state.autocommit())
         {
@@ -234,9 +235,13 @@ impl Transaction {
         error: ServerError,
         autocommit: bool,
     ) -> Result<(), End> {
+        // An autocommit write runs in a transaction of the proxy, which must end. `TOO_LARGE` says that the proxy's query has
+        // exceeded `max_allowed_packet`.
         if autocommit || error.code == TOO_LARGE {
             return report_failure(link, error, None, autocommit).await;
         }
+
+        // An error such as a duplicate key rolls back only the statement. Any other may have ended the transaction.
         if !UNDOES_ITSELF.contains(&error.code) {
             self.check_after_error(link, error.code).await?;
         }

@@ -20,12 +20,12 @@ pub(crate) struct WriteSet {
 /// What one statement wrote.
 #[derive(Clone)]
 pub(crate) enum WriteEntry {
-    /// Rows by their old keys. `again`: their unique values must be read again. `linked`: their references
-    /// may have changed.
+    /// Rows that were read with the write. With `again`, the check reads them once more, for their new unique values. `linked`
+    /// says that the values of their foreign keys may have changed, which have global locks too.
     Rows { entry: Arc<Entry>, rows: Vec<Captured>, linked: bool, again: bool },
     /// Inserted rows, as key literals.
     Inserted { entry: Arc<Entry>, keys: Vec<Vec<String>> },
-    /// The keys are unknown. The statement has written those rows of these tables on which it has left this trace.
+    /// The keys are unknown. The check finds the statement's rows in these tables by their `Trace`: they are changed, or locked.
     Unknown(Reach, Trace),
     /// Exactly these keys.
     Keys(Locks),
