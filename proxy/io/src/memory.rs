@@ -31,8 +31,8 @@ const BYTES_PER_ROW: usize = 1 << 10;
 /// The budget of this process.
 pub static BUDGET: LazyLock<Budget> = LazyLock::new(|| Budget::new(usize::MAX));
 
-/// The undos that run at once share this many equal parts of the budget. With a budget of 1,024 MiB a part is 1 MiB, so the undo
-/// of a record of 10 MiB takes 60 parts.
+/// The budget is divided into this many equal parts, which the undos that run at once must share. With a budget of 1,024 MiB a
+/// part is 1 MiB, so the undo of a record of 10 MiB takes 60 parts.
 const UNDO_SHARES: usize = 1 << 10;
 /// How long an undo waits for the memory of running statements.
 const STATEMENTS_END_WITHIN: Duration = Duration::from_secs(2);
@@ -178,6 +178,7 @@ impl Charge {
     /// Raises the charge to this size, if the budget has room. It never lowers it.
     #[inline]
     pub fn raise_to(&mut self, bytes: usize) -> Result<(), Exhausted> {
+        // `bytes / MIB * MIB` rounds down to whole MiB.
         if bytes < self.bytes + MIB { Ok(()) } else { self.try_to_add(bytes / MIB * MIB - self.bytes) }
     }
 

@@ -30,7 +30,7 @@ pub struct Panics {
 }
 
 impl Panics {
-    /// Whether the proxy depends on this task, and it has panicked just now.
+    /// Whether a task that must keep running has had to be restarted within the last `RECOVERY`.
     pub fn is_failing(&self) -> bool {
         self.restarted.is_some_and(|at| at.elapsed() < RECOVERY)
     }
@@ -56,7 +56,7 @@ pub fn spawn(name: &'static str, task: impl Future<Output = ()> + Send + 'static
     spawn_boxed(name, Box::pin(task));
 }
 
-/// It is not generic, so the runtime's code for a task is compiled once, and with this crate's optimisation.
+/// The body of `spawn`. It is not generic, so the runtime's code for a task is compiled once, and with this crate's optimisation.
 fn spawn_boxed(name: &'static str, task: BoxFuture<'static, ()>) {
     tracker().spawn(contain(name, task).map(move |_| tracing::trace!(name, "task ended")));
 }

@@ -21,6 +21,8 @@
 //!   which a snapshot was taken. The view has a *gap* if it has missed a part of the window, as in an election.
 //! * A `Question` asks the view for the branches that such a snapshot may include. It has a *part* for each use of a table.
 //! * A *suspect* is one of those branches, together with its undo record. An `Effect` is what it did to one row.
+//! * `Changes::Visible` asks for all changes but counter updates. It includes a transaction that has committed several branches,
+//!   of which the snapshot may have only some.
 //! * A change *concerns* the read unless there is a *proof* that it cannot affect the result (`proof`).
 //!
 //! `planted` is true only in test builds, which plant a bug to show that the tests find it.
@@ -185,6 +187,8 @@ impl CommittedRead<'_> {
             view.seen_in(window, self.reader.xid, Changes::Visible, &[RowSet::whole(ANY_TABLE)].into_iter())
         };
         let view = self.undecided.view();
+
+        // With a leader, wait until the view is confirmed to be current. Without one, take it as it is.
         let seen = if self.undecided.coordinator().connected() {
             view.read_confirmed(all_branches).await.ok()
         } else {
@@ -199,7 +203,8 @@ impl CommittedRead<'_> {
         let branches = self.branches_in(snapshot.window()).await?;
         let unsure = branches.iter().filter(|seen| snapshot.is_unsure_of(seen)).map(|seen| seen.branch.id);
         let unsure = Vec::from_iter(unsure);
-        // Without a leader, a missing record may be that of a commit.
+        // A commit deletes its undo records too. Without a leader the proxy may not have heard of that commit, so a missing
+        // record would prove nothing.
         let may_tell = self.undecided.coordinator().connected() && (1..=MAX_ROWS).contains(&unsure.len());
         if may_tell { Ok(unsure) } else { Err(NoImages::UNSURE) }
     }
@@ -212,7 +217,8 @@ impl CommittedRead<'_> {
         let window = snapshot.window();
         let mut siblings = self.branches_in(window).await?;
 
-        // A row's oldest change has the image to show, if the snapshot certainly lies within the time of its global lock.
+        // A row that the reader's transaction has changed keeps that version. For any other, its oldest change has the image to
+        // show, if the snapshot certainly lies within the time of its global lock.
         let treatment = |key: &LockKey, versions: &[Version<'_>]| match () {
             () if snapshot.changed.contains(key) => Treatment::Keep,
             () if snapshot.has_images_of(&versions[0].suspect.seen) => Treatment::Replace,
@@ -233,6 +239,8 @@ impl CommittedRead<'_> {
         let images =
             self.undecided.images(&Vec::from_iter(siblings.iter().map(|seen| seen.branch.clone()))).await;
         for (seen, images) in siblings.into_iter().zip(images) {
+            // Without its record, any row of the branch counts as changed. A branch that has never committed locally has changed
+            // none.
             let record = match images {
                 Images::Known(record) | Images::Undone(Some(record)) => Some(record),
                 Images::Absent | Images::Undone(None) | Images::Unreadable => None,
@@ -286,6 +294,8 @@ impl CommittedRead<'_> {
                 None => suspects.push(known.clone()),
             }
         }
+
+        // Drop the branches whose undo records the snapshot was found not to have. It has none of their changes either.
         suspects.retain(|suspect| !snapshot.lacks(&suspect.seen));
         suspects.sort_by_key(|suspect| suspect.seen.registered_at);
 
@@ -351,8 +361,8 @@ impl CommittedRead<'_> {
                 guess.rows.entry(entry.name.clone()).or_default().push(old_row(&versions)?);
                 guess.branches.extend(versions.iter().map(|version| version.suspect.seen.branch.id));
 
-                // Only a change from before the read counts as stale. A single database also lets a change that
-                // begins after a read overtake it.
+                // Remember the hidden changes, which the reader must not overwrite later. Only those from before the read count.
+                // In a single database too, a read does not see a change that begins after it.
                 let earlier =
                     versions.iter().filter(|version| version.suspect.seen.registered_at <= self.arrived);
                 guess.stale.extend(earlier.filter_map(|Version { suspect, index, .. }| {
@@ -390,6 +400,8 @@ fn versions_of<'s>(
             rows.entry(&effect.row.canonical).or_default().push(Version { suspect, index, effect });
         }
     }
+
+    // A key without a change here was changed under another table's name, as in a partition.
     if rows.len() == keys.len() { Ok(rows) } else { Err(NoImages::TABLE) }
 }
 

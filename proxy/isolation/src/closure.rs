@@ -15,9 +15,10 @@ use tokio::{sync::watch, time::Instant};
 
 /// The longest wait of a statement that runs whether or not the holders have finished.
 pub const OPTIONAL_WAIT: Duration = Duration::from_secs(2);
-/// How long a closure lasts that only spares its session conflicts. It may hold up transactions that would have had none.
+/// How long a closure lasts whose only purpose is to spare its session conflicts. It is brief, because it may hold up
+/// transactions that would have had none.
 pub const BRIEF_CLOSURE: Duration = Duration::from_secs(5);
-/// How often it is sent again, because a new leader does not know of it.
+/// How often a closure's reservation is sent again, because a new leader does not know of it.
 const RENEW: Duration = Duration::from_secs(5);
 
 /// Whom a drain waits for.
@@ -85,6 +86,8 @@ impl Closure {
             wait: Duration::ZERO,
         };
         let reservation = Reservation { coordinator: coordinator.clone(), request };
+
+        // The task `keep` holds and renews a copy of the request. Its fence keys close the tables.
         let (kept, (reopens, watched)) = (reservation.another(), watch::channel(None));
         kept.hold();
         tasks::spawn("closure", keep(kept, watched));

@@ -83,7 +83,7 @@ impl QueuedDdl {
         self.closure.reopen_in(HEAD_START);
     }
 
-    /// Like [`Self::run_online`], but the head start begins again while the statement `is_blocked` by a table lock, for at most
+    /// Like [`Self::run_online`], but the `HEAD_START` begins again while the statement `is_blocked` by a table lock, for at most
     /// `wait`. A write would queue behind it in the database anyway, with a plan for the old definition.
     pub async fn run_online_once_locked<F: Future<Output = bool>>(
         &self,
@@ -144,7 +144,8 @@ impl QueuedDdl {
         self.reopen().await;
     }
 
-    /// Like `end`, but before the transaction of the DDL ends.
+    /// Like `end`, but the value lives on until the DDL's transaction ends. Dropping it then tells the proxies to read their
+    /// catalogs again.
     #[dyn_future]
     pub async fn reopen(&mut self) {
         if let Some(fence) = self.fence.take() {
@@ -158,6 +159,8 @@ impl QueuedDdl {
 #[dyn_future]
 pub async fn raise_fence(site: FenceSite, wait: Duration, interrupt: Interrupt) -> Result<Fence, CallError> {
     let begun = Instant::now();
+
+    // Try without closing the tables first. If a global lock is in the way and time is left, queue like DDL.
     let refusal = match site.try_raise(wait).await {
         Ok(holder) => return Ok(site.keep_raised(holder, interrupt, Victim::Statement)),
         Err(refusal @ CallError::Refused(_)) if begun.elapsed() < wait => refusal,
@@ -279,6 +282,7 @@ impl DdlWatch {
     pub fn mentioned_in(&self, text: &[u8]) -> Vec<Mentioned> {
         self.refresh();
         let mentioned = |(table, since): (String, Instant)| {
+            // A name without a dot is `FENCE`, which stands for the whole database.
             let (is_named, is_qualified) = match table.split_once('.') {
                 Some((schema, name)) => (has_word(text, name), has_word(text, schema)),
                 None => (table == FENCE && USING_TABLES.iter().any(|word| has_word(text, word)), true),
@@ -297,6 +301,7 @@ pub fn keys_to_await(
     is_ahead: impl Fn(&Mentioned) -> bool,
     reservations: &mut Reservations,
 ) -> Locks {
+    // `later` are the tables whose DDL comes after this transaction, and `earlier` those whose DDL comes first.
     let (later, earlier): (Vec<_>, Vec<_>) = tables.into_iter().partition(is_ahead);
     let keys = |tables: Vec<Mentioned>| Locks {
         shared: tables.iter().map(|one| LockKey::fence(&one.table, false)).collect(),

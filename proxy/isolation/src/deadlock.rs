@@ -283,7 +283,8 @@ impl DeadlockMonitor {
         }
     }
 
-    /// The pairs of a waiting connection and its blocker, which may stand for prepared branches.
+    /// The pairs of a waiting connection and its blocker. A blocker is a connection id, or the made-up number that stands for the
+    /// prepared XA branches of one global transaction.
     async fn waits(&self, backend: &Backend) -> Result<Vec<(u64, u64)>, BackendError> {
         let mut waits = backend.row_lock_waits().await?;
         let mut prepared = BTreeMap::new();
@@ -315,6 +316,9 @@ impl DeadlockMonitor {
     /// Reports new waits and those due again. Statements that ended during the query are left out.
     fn report_waits(&self, long: &BTreeMap<u64, (Xid, Instant)>, mut waits: BTreeMap<u64, Waiting>) {
         let mut state = self.state();
+
+        // A long statement's wait counts only if the same statement still runs. Other connections are not tracked here, so their
+        // waits stay.
         waits.retain(|connection, _| match long.get(connection) {
             Some(same) => {
                 state.running.get(connection).is_some_and(|s| (s.xid, s.since) == (same.0, Some(same.1)))

@@ -136,6 +136,8 @@ impl Duplicate {
         // if the table has partitions, whose rows have the partition's name in an undo record. The lock keys alone then decide.
         let depth =
             if columns.is_some() && !self.entry.may_share_rows() { Depth::Images } else { Depth::Keys };
+
+        // `Storable` stands for all changes except counter updates.
         let question =
             Question { xid, window: Window::since(since), changes: Changes::Storable, depth, parts: &parts };
         let met = Box::pin(examine(undecided, &NoConstants, &question, &mut BTreeSet::new())).await;

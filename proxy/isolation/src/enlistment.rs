@@ -4,7 +4,8 @@
 //! A table is *enlisted* at the coordinator before a global transaction locks rows in it, so no other table can have global
 //! locks. It *retires* from that list after an hour without one. The *lease* is the coordinator's promise that this proxy's list
 //! of those tables is complete for a short time. A write that is *admitted* under the lease runs *unchecked*. A write *reaches*
-//! its own table and those that foreign keys connect it with (`Neighborhood`).
+//! its own table and those that foreign keys connect it with (`Neighborhood`). The list has each table's name in lower case and
+//! without its schema (`enlisted_name`).
 //!
 //! A table may be enlisted while an unchecked write on it still runs. That table is *busy*, and each renewal of the lease reports
 //! the busy tables. The first global write to a table waits until it is no longer busy.

@@ -239,6 +239,7 @@ pub async fn examine(
     };
     let rows = rows_met(&suspects, constants, question);
 
+    // A branch is harmless if the statement has met none of its rows.
     let met = BTreeSet::from_iter(rows.iter().map(|row| row.branch));
     harmless.extend(suspects.iter().map(|suspect| suspect.seen.branch.id).filter(|id| !met.contains(id)));
     Met::of(rows)
@@ -271,6 +272,9 @@ pub(crate) async fn examine_read(
             met => return met,
         },
     };
+
+    // Without a leader, the undo table shows which branches may be undecided. The read cannot wait for them, so it passes only if
+    // it has met none of their rows.
     match Box::pin(undecided.suspects_without_leader(question, error.clone())).await {
         Ok(suspects) if rows_met(&suspects, constants, question).is_empty() => Met::Nobody,
         Ok(_) => Met::Unknown(Unknown::NoLeader(error)),
@@ -278,8 +282,9 @@ pub(crate) async fn examine_read(
     }
 }
 
-/// An error if the question needs a leader, and no coordinator has answered for a while. It is then not worth asking. A replica
-/// needs no leader, and neither does a question without tables, or about tables that have never had a global lock.
+/// The error to assume without asking, if the question needs a leader and no coordinator has answered for a while. `None` if it
+/// is worth asking. A replica needs no leader, and neither does a question without tables, or about tables that have never had a
+/// global lock.
 async fn outage(undecided: &UndecidedRows, question: &Question<'_>) -> Option<CallError> {
     let needs_leader = undecided.coordinator().is_in_outage()
         && !undecided.backend.is_read_only()
@@ -331,7 +336,7 @@ pub(crate) async fn confirmed_suspects(
 #[derive(Clone)]
 pub(crate) struct Suspect {
     pub seen: SeenBranch,
-    /// `None` if its images cannot be read.
+    /// The branch's undo record. `None` if its images cannot be read.
     pub record: Option<Arc<UndoRecord>>,
 }
 
@@ -371,11 +376,13 @@ async fn with_records(
     for (seen, images) in branches.into_iter().zip(source.images(&listed).await) {
         match images {
             Images::Known(record) => suspects.push(Suspect { seen, record: Some(record) }),
+            // The undo table shows an undo that the view may not have yet.
             Images::Undone(record) => {
                 suspects.push(Suspect { seen: SeenBranch { state: BranchState::Undone, ..seen }, record })
             }
             Images::Absent if seen.state == BranchState::Undecided => drop(missing.insert(seen.branch.id)),
             Images::Absent | Images::Unreadable => suspects.push(Suspect { seen, record: None }),
+            // The branch was kept from committing locally, so it has changed no row.
             Images::NeverCommitted => {}
         }
     }

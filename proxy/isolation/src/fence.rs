@@ -156,6 +156,9 @@ impl FenceSite {
         let xid = coordinator.new_xid(Duration::ZERO, false);
         let branch = ids::branch();
         coordinator.begin(xid, &format!("fence of connection {}", self.session), LEASE).await?;
+
+        // A written table gets the full fence. One that is only referenced gets the weaker kind, which concerns only which rows
+        // exist.
         let shared = match &self.reach {
             Reach::Tables(Tables { written, referred }) => {
                 let referred = referred.difference(written).map(|table| LockKey::fence(table, true));

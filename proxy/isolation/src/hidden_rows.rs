@@ -81,11 +81,13 @@ impl TableUses {
                     .iter()
                     .filter_map(|row| Some((&*record.tables[row.table as usize], row.after.as_ref()?)));
                 let own = rows.filter(|(shape, _)| table.entry.is(shape));
+
+                // `Match` is ordered as no, perhaps, yes. Keep the best match among this branch's rows.
                 matches.extend(own.map(|(shape, image)| condition.matches(shape, image)).max());
             }
         }
 
-        // `Match` is ordered as no, perhaps, yes. So one row that matches decides.
+        // One row that matches decides.
         matches.into_iter().max().filter(|found| *found != Match::Perhaps).map(|found| found == Match::Yes)
     }
 

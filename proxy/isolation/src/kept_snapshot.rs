@@ -44,7 +44,7 @@ pub struct KeptSnapshot {
     statement_began: Option<Moment>,
     /// All branches of the transactions that a read has hidden.
     pub(crate) hidden: Vec<Suspect>,
-    /// The branches that the snapshot was asked about, each with whether it has their changes.
+    /// The branches whose undo records the session has looked for in the snapshot, each with whether the record was there.
     examined: BTreeMap<BranchId, bool>,
     /// The rows that the transaction has certainly changed since, and so sees in its own version.
     pub(crate) changed: KeySet,
@@ -86,8 +86,8 @@ impl KeptSnapshot {
             let view = undecided.view();
             let after = view.after_read(|view| view.has_other_branches(xid));
 
-            // The view may be late about releases. That matters only if other transactions have branches, and then
-            // the leader is asked.
+            // The view may be late about releases. That matters only if other transactions may have branches, which is what
+            // `may_be_speculative` says. The leader is then asked in the background.
             let settled = if after.may_be_speculative { view.confirm_later() } else { after.end.clone() };
             self.taken = Some(Taken { until: after.end, settled, xid });
         }
@@ -100,6 +100,7 @@ impl KeptSnapshot {
         self.examined.clear();
     }
 
+    /// Whether it is unknown if the transaction still has the snapshot that this describes.
     pub fn is_doubtful(&self) -> bool {
         self.is_doubtful
     }

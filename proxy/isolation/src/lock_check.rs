@@ -256,7 +256,8 @@ impl LockCheck<'_> {
         if self.waiter.backend.is_read_only() { Err(read_only(self.waiter.backend).into()) } else { Ok(()) }
     }
 
-    /// Finds up to `limit` globally locked rows among `rows`, whose keys are in `wanted`. It does not wait.
+    /// For SKIP LOCKED: finds up to `limit` globally locked rows among `rows`, whose keys are in `wanted`. `None` if there is
+    /// none. It does not wait.
     pub async fn held_rows(
         &mut self,
         mut wanted: LockRequest,
@@ -277,6 +278,8 @@ impl LockCheck<'_> {
             let CallError::Refused(Refusal::Conflict { key, .. }) = &*error else {
                 return Err(CheckError::Call(error));
             };
+
+            // A conflict on any other key belongs to no single row, so it cannot be skipped.
             let Some(at) = positions.remove(key) else { return Err(CheckError::Unskippable(error)) };
             wanted.locks.exclusive.remove(key);
             wanted.locks.shared.remove(key);

@@ -35,7 +35,7 @@ impl Locks {
     pub fn tables(&self) -> BTreeSet<&str> {
         let mut tables = BTreeSet::new();
         let mut previous = None;
-        // The keys of a table are neighbors.
+        // The keys are ordered by table, so only a change of table needs an insertion.
         for key in self.exclusive.iter().chain(self.shared.iter()).chain(self.counter.iter()) {
             let (table, ..) = key.identity();
             if previous.replace(table) != Some(table) {
@@ -56,7 +56,8 @@ impl Locks {
     /// The exclusive and the shared keys for the coordinator, which knows only those two modes. On the rows of a table with
     /// counters, the shared mode belongs to the counter updates. So a reader of such a row needs the exclusive mode.
     pub fn into_keys(mut self, counters: &DeclaredCounters) -> [Vec<LockKey>; 2] {
-        // The counter locks become the shared ones, and each former shared key is placed again.
+        // The counter locks become the shared ones. A former shared key becomes exclusive if it is a row of a table with
+        // counters. Fence keys and existence locks are no rows, and stay shared.
         for key in std::mem::replace(&mut self.shared, std::mem::take(&mut self.counter)) {
             let stays_shared =
                 key.is_fence() || key.index().starts_with(EXISTENCE) || !counters.covers(key.table());
@@ -140,6 +141,8 @@ impl Locks {
         let none = References::default();
         let [was, is] = [was, is].map(|row| row.map_or(&none, |row| &row.references));
         let same = |a: &Canonical, b: &Canonical| (&a.index, &a.bytes) == (&b.index, &b.bytes);
+
+        // The first pass adds the values that the row has lost, and the second those that it has gained.
         for (one, other) in [(was, is), (is, was)] {
             let stays = |key| other.referenced.iter().any(|kept| same(kept, key));
             self.exclusive

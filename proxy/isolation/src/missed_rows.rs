@@ -116,6 +116,8 @@ impl MissCheck {
                     Hidden::default()
                 }
             };
+
+        // An undo that has ended before the statement runs cannot hide anything from it.
         self.harmless.extend(hidden.undone);
         Locks { shared: hidden.keys.iter().take(MAX_KEYS).map(without_value).collect(), ..Locks::default() }
     }
@@ -127,8 +129,8 @@ impl MissCheck {
         self.hidden_now(undecided, constants).await;
     }
 
-    /// Whether an undo since this older mark may concern the statement. The view is not confirmed, since the check afterwards
-    /// covers every undo that it does not have yet.
+    /// Whether an undo since this older mark may concern the statement: one of a row with one of its keys, or of a column in its
+    /// conditions. The view is not confirmed, since the check afterwards covers every undo that it does not have yet.
     pub fn may_concern_undo_since(&self, undecided: &UndecidedRows, mark: Moment) -> bool {
         mark != self.since
             && (undecided.has_undone_key(self.keys(), mark) != Some(false)
@@ -191,6 +193,8 @@ impl MissCheck {
         let question =
             Question { xid: self.xid, window: Window::since(self.since), changes, depth, parts: &parts };
         let mut met = examine(undecided, constants, &question, &mut self.harmless.clone()).await;
+
+        // The client has not given or read these keys, so an error must not show their values.
         if let (Met::Writers(rows), Rows::Unknown) = (&mut met, &self.rows) {
             rows.iter_mut().for_each(|row| row.key = without_value(&row.key));
         }

@@ -47,6 +47,7 @@ pub(crate) struct Outage {
     begun: Notify,
 }
 
+/// What an unbroken series of lists of the undo table has shown. A *list* is one query for the ids of all its records.
 struct Lists {
     /// A moment after the first list. A snapshot from before it may have any change.
     since: Moment,
@@ -160,6 +161,7 @@ impl UndecidedRows {
         let mut suspects = Vec::new();
         let images = self.images(&Vec::from_iter(known.iter().map(|seen| seen.branch.clone()))).await;
         for (mut seen, images) in known.into_iter().zip(images) {
+            // The outer `Option` says whether the lists have its record, and the inner one when that was undone.
             match lists.records.get(&id(&seen)).map(|listed| listed.undone_at) {
                 // The view has seen it end.
                 _ if seen.state != BranchState::Undecided => {}
@@ -179,7 +181,7 @@ impl UndecidedRows {
             suspects.push(Suspect { seen, record });
         }
 
-        // Add the records that the view does not know.
+        // Add the records that the view does not know, except for the reader's own and those undone before the snapshot.
         for (&(writer, id), listed) in lists.records.iter().filter(|_| !is_in_view) {
             let is_known = self.view().peek(|view| view.has_branch(writer, id)) == Some(true);
             if Some(writer) != xid

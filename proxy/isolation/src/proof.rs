@@ -77,7 +77,8 @@ pub fn prove_harmless(
 ) -> Option<Proof> {
     let after = effect.row.after.as_ref();
 
-    // The first proof. It also covers a change that has replaced no row or no value that the statement depends on.
+    // The first proof. Some changes need no look at their columns. With `Before`, those are the ones that hide no earlier
+    // version, such as an insert. With `Both`, they are counter updates, and changes that have left the row as it was.
     let changes_nothing = match versions {
         Versions::Before => effect.hidden().is_none(),
         Versions::Both => effect.is_counter_update || effect.before == after,
@@ -278,6 +279,8 @@ impl Binder<'_> {
         let list = |values: Vec<Datum>| {
             Some(Comparison::In(values.iter().map(|value| domain.normalized(value)).collect::<Option<_>>()?))
         };
+
+        // A bound must be an integer. On MySQL it must also be small enough to be exact as a double.
         let bound = |operand: &Operand| {
             let number = domain.integer(&self.values(column, domain, [operand])?.pop()?)?;
             (domain == Domain::BigEndian || number.abs() < EXACT_AS_DOUBLE).then_some(number)
@@ -317,6 +320,7 @@ impl Binder<'_> {
         let is_in_key = self.table.unique_keys().flat_map(|key| &key.parts).any(|part| part.column == column);
         match (kind, self.table.storage(column)) {
             (ColumnKind::Number, Storage::Plain) => Some(Domain::Digits),
+            // `Scaled` is MySQL's DECIMAL.
             (ColumnKind::Number, Storage::Scaled(..)) | (ColumnKind::Temporal, _) if is_in_key => {
                 Some(Domain::Bytes)
             }

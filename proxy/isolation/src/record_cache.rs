@@ -28,7 +28,7 @@ const MIN_CACHE_BYTES: u64 = 64 << 20;
 /// The size of the largest record that is cached.
 const MAX_RECORD_BYTES: u64 = MIN_CACHE_BYTES / 8 * 7;
 const EXPECTED_RECORDS: usize = 1_000;
-/// A record with more rows than this is large.
+/// A record with more rows than this is *large*, and is dropped `LARGE_RETENTION` after its branch's end.
 const LARGE_ROWS: usize = 10_000;
 /// How long a large record outlasts its branch.
 const LARGE_RETENTION: Duration = Duration::from_secs(60);

@@ -58,7 +58,7 @@ pub struct Reservations {
     superseded: Vec<Ticket>,
     /// The tables that are closed for a running statement with too many keys.
     closure: Option<Closure>,
-    /// The running statement takes the first rows in some order, as the workers of a queue do.
+    /// The running statement takes the first rows in some order, as the workers of a queue do with `ORDER BY id LIMIT 1`.
     takes_first_rows: bool,
     /// The next request replaces one for other first rows. See [`Reserve::keeps_turn`].
     keeps_turn: bool,
@@ -188,6 +188,9 @@ impl Reservations {
         self.expected.locks.subtract(old);
         let position = position.min(self.position());
         self.superseded.extend(self.expected.tickets.drain(position..));
+
+        // `dropped` has the old keys that are not wanted any more. If that is all of them, there is no place in the queue to
+        // protect.
         if dropped == *old {
             self.coordinator.release(std::mem::take(&mut self.superseded));
         }
@@ -204,6 +207,8 @@ impl Reservations {
             wanted.subtract(&self.entered.locks);
             wanted.subtract(&self.expected.locks);
         }
+
+        // Nothing is new, or the limit is reached. Keys beyond it get no reservation, and the check after the statement decides.
         if locks.is_empty() && parents.is_empty() || self.expected.locks.len() >= MAX_KEYS {
             return Progress::Granted { waited: false };
         }
@@ -224,6 +229,7 @@ impl Reservations {
         };
         match reserving {
             Reserving::Contended(request) => Box::pin(self.queue(request)).await,
+            // The view shows no other session that wants the keys, so the reservation was taken without a wait.
             Reserving::Held => Progress::Granted { waited: false },
         }
     }
@@ -245,6 +251,8 @@ impl Reservations {
             Call::Answered(answer) => return Progress::of(answer),
             Call::Waiting(answer) => answer,
         };
+
+        // The statement waits at the leader and not for a row lock, so the deadlock monitor need not query the database for it.
         self.monitor.set_paused(self.session, true);
         let brief = tokio::time::timeout(BRIEF_WAIT, &mut answer).await;
         self.monitor.set_paused(self.session, false);
@@ -361,6 +369,8 @@ impl Queued {
     /// granted after others had them. It is false if the wait was given up, and the check after the statement then decides.
     pub async fn wait(self: Box<Self>, begun: Instant, limit: Duration) -> Result<bool, Box<Refusal>> {
         let Self { request, answer, coordinator, monitor } = *self;
+
+        // The session does not wait. It keeps its reservation, and runs.
         if limit.is_zero() {
             coordinator.hold(request);
             return Ok(false);
@@ -385,7 +395,7 @@ impl Queued {
 }
 
 /// Turns the leader's answer into whether the request has waited, or a refusal that ends the statement. Other failures are left
-/// to Register and the lock check.
+/// to the branch's registration or to the lock check.
 fn outcome(answer: Result<bool, CallError>) -> Result<bool, Box<Refusal>> {
     match answer {
         Ok(waited) => Ok(waited),

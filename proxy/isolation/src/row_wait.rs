@@ -17,6 +17,9 @@
 //! global locks. A statement's *given* keys are those whose values its text has, as in `WHERE id = 7`.
 //!
 //! A *counter update* only adds to declared counter columns. Several transactions may hold its lock at once, and it hides no row.
+//!
+//! A statement has a *limit* if it takes only the first rows in some order, as `… ORDER BY id LIMIT 1 FOR UPDATE` does. A wait
+//! may then give it entirely other rows, so it gets more rounds.
 
 use super::{
     examine::{Met, Unknown},
@@ -105,7 +108,9 @@ pub struct RowWait<'a> {
     /// The statement's conditions on the tables whose rows it locks. Empty if no row can be hidden from it.
     pub conditions: TableUses,
     pub constants: &'a dyn Constants,
+    /// Whether it inserts, updates, deletes or shares its rows.
     pub intent: Intent,
+    /// The mode in which it locks its rows.
     pub mode: LockMode,
     /// With NOWAIT it reserves nothing, and fails if a matching row is hidden.
     pub is_nowait: bool,
@@ -146,9 +151,11 @@ impl LockMode {
 }
 
 impl RowWait<'_> {
-    /// Whether the statement's transaction has a counter lock on the row that the statement names. No change can be
-    /// hidden there, so if the row does not match, it needs no exclusive lock. Two transactions with that counter
-    /// lock that both asked for one would deadlock.
+    /// Whether the statement's transaction has a counter lock on the row that the statement names. No change can be hidden there,
+    /// so if the row does not match, the statement needs no exclusive lock.
+    ///
+    /// Asking for one could deadlock. For example, two transactions have each added to the counter in row 7, and each then runs
+    /// `DELETE … WHERE id = 7 AND n = 0`. Each would wait for the other's counter lock, although neither deletes the row.
     async fn shares_its_row(&self, reservations: &Reservations) -> bool {
         let keys = &self.given.exclusive;
         if !self.mode.may_spare_counter(self.intent) || !reservations.may_be_counter(&self.given) {
@@ -208,6 +215,8 @@ impl RowWait<'_> {
                 waiter.reservations().close_tables(locks.tables()).await;
             }
 
+            // After a wait other rows may match, so the next round reads them again. The last round goes on to the hidden rows
+            // anyway.
             let next = self.reserve_visible_rows(waiter, &mut progress, locks, since).await?;
             if next == Next::ChooseAgain && round < rounds {
                 continue;
@@ -223,6 +232,7 @@ impl RowWait<'_> {
 
     /// Step 1: the keys that the statement gives, and those of the rows that match now.
     async fn read_keys<W: Waiter>(&self, waiter: &mut W, progress: &mut Progress) -> Result<Locks, W::Stop> {
+        // With NOWAIT nothing is reserved, so a statement that gives all its keys needs no query.
         let read = if self.is_nowait && self.names_all_rows {
             Some(Locks::default())
         } else {

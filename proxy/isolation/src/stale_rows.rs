@@ -65,6 +65,8 @@ pub(crate) struct StaleRow {
 impl StaleRow {
     /// The change of the row with this `index` among the rows of the writer's undo record.
     pub(crate) fn new(writer: Xid, record: Arc<UndoRecord>, index: usize) -> Self {
+        // The first change of the row has its before image. If that change has moved another row to this key, the row did not
+        // exist before, and has none.
         let first_change = record
             .changes
             .iter()

@@ -121,7 +121,7 @@ impl Turn {
         self.failed_on = None;
     }
 
-    /// Whether a statement has just failed, and has not succeeded since.
+    /// Whether one of the session's statements has failed within the last `RETRY_TIME`, and has not succeeded since.
     pub fn expects_retry(&self) -> bool {
         self.own.as_ref().is_some_and(|(_, streak)| streak.last.elapsed() < RETRY_TIME)
     }

@@ -124,10 +124,12 @@ impl TableUses {
         Self { tables: uses.into_iter().filter_map(saved).collect(), ..Self::default() }
     }
 
-    /// The tables of a statement that reads nothing but these, and is checked as soon as it has run.
+    /// The description of a read that uses only these tables, and is checked as soon as it has run. Each item is one use of a
+    /// table in its text, with that table's catalog entry.
     pub fn read<'a>(uses: impl IntoIterator<Item = (TableUse<'a>, Arc<Entry>)>) -> Self {
         let used = |(place, entry): (TableUse<'_>, Arc<Entry>)| {
-            // A partition's bounds may depend on any column.
+            // Collect the columns that it reads. In a partition or a table with partitions all count, because the bounds may
+            // depend on any column.
             let table = entry.table.as_ref().ok().filter(|_| !entry.may_share_rows());
             let columns = table
                 .and_then(|table| place.read_columns(table, &entry.generated_columns()))

@@ -132,7 +132,7 @@ impl UndecidedRows {
         self.backend.name()
     }
 
-    /// Whether a coordinator is connected that knows this database.
+    /// Whether a coordinator is connected that knows this database. None knows a replica.
     fn can_list(&self) -> bool {
         self.coordinator.connected() && !self.backend.is_read_only()
     }
@@ -147,8 +147,8 @@ impl UndecidedRows {
         self.view.peek(|view| view.has_holders(table, xid)).unwrap_or(false)
     }
 
-    /// Whether a read that began at `since` has certainly met no undecided row, by the `names` of its tables alone. False if that
-    /// cannot be shown. See [`Database::is_quiet`].
+    /// Whether a read that began at `since` was *quiet*: the `names` of its tables alone show that it has met no undecided row.
+    /// False if that cannot be shown. See [`Database::is_quiet`].
     pub async fn was_quiet(&self, since: Moment, xid: Option<Xid>, names: &[String]) -> bool {
         let is_quiet = |view: &Database| view.is_quiet(since, xid, names);
         if let Some(is_quiet) = self.view.read_leased(is_quiet) {
@@ -429,7 +429,7 @@ impl UndecidedRows {
         if status == "GUARD" {
             return Images::NeverCommitted;
         }
-        // An undo keeps a record only if it has one part.
+        // After an undo, the record is kept only if it is small enough for one row of the undo table. So it may be missing here.
         let record = signer.decode(parts).ok().map(Arc::new);
         if let Some(record) = &record {
             self.records.insert_stored(branch.xid, branch.id, record.clone());

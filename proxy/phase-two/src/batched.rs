@@ -20,11 +20,12 @@ use atone_undo_log::{
 };
 use std::sync::Arc;
 
-/// Larger branches gain more from merged statements.
+/// The most changes of a branch that is undone here. A larger one gains more from the stepwise undo, which merges similar steps
+/// into one statement.
 const MAX_CHANGES: usize = 32;
 const MAX_BYTES: usize = 128 << 10;
 
-/// The entries of the record's tables, if it can be undone in batches.
+/// The entries of the record's tables. `None` if the record needs the stepwise undo.
 pub(crate) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Vec<Arc<Entry>>> {
     let bytes: usize = record.changes.iter().filter_map(|change| change.before.as_ref()).map(Row::size).sum();
 
@@ -43,7 +44,8 @@ pub(crate) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Ve
         let table = entry.restorable().ok()?;
 
         // The stepwise undo is needed to verify values that depend on the session, to count the rows of a table without a key, to
-        // adapt the record to an altered table, and to keep a step from cascading to other rows.
+        // adapt the record to an altered table, and to keep a step from cascading to other rows. No step cascades if the branch
+        // has only updated rows, and has changed no referenced value (`keeps_keys`).
         if entry.depends_on_session()
             || table.is_keyless()
             || Shape::of(table) != **shape
@@ -67,16 +69,19 @@ pub(crate) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Ve
 /// Whether the undo of a table may violate a foreign key or a deferrable key. PostgreSQL checks those by triggers, so it does not
 /// check them while triggers are suppressed.
 fn needs_trigger_checks(record: &UndoRecord, at: usize, entry: &Entry) -> bool {
+    // Without the list of the table's foreign keys, any may be violated.
     let (Some(keys), Ok(table)) = (&entry.suppressible_foreign_keys, &entry.table) else { return true };
     if entry.has_deferrable_keys() {
         return true;
     }
+
+    // Collect this table's columns in the foreign keys from it and to it. The undo is safe if the branch has changed none.
     let referencing = keys.parents.iter().flat_map(|key| &key.columns).map(|(own, _)| own);
     let referenced = keys.children.iter().flat_map(|key| &key.columns).map(|(_, own)| own);
     let stored = |name: &String| table.columns.iter().position(|column| column.name == *name);
     match referencing.chain(referenced).map(stored).collect::<Option<Vec<_>>>() {
         Some(columns) => !columns.is_empty() && !keeps_columns(record, at, &columns),
-        // An image does not show a generated column.
+        // One of them is a generated column. An image does not show whether that has changed.
         None => true,
     }
 }
@@ -127,6 +132,8 @@ async fn attempt(
     if record.rebase(&current, declared).is_err() {
         return Ok(false);
     }
+
+    // Any other verdict is a dirty write or a damaged record, which the stepwise undo reports.
     let Verdict::Undo(steps) = reverse(&record, &tables, &current) else { return Ok(false) };
     let Ok(steps) = statements(&record, &tables, &steps) else { return Ok(false) };
 
@@ -136,6 +143,8 @@ async fn attempt(
     if is_assumed && in_order(&record, taken.before).as_ref() != Some(&current) {
         return Ok(false);
     }
+
+    // Each row must now equal its *first image*, which is its state before the branch.
     let restored = in_order(&record, taken.after);
     Ok(restored.is_some_and(|rows| rows.iter().map(Option::as_ref).eq(record.first_images())))
 }

@@ -24,6 +24,8 @@ impl Undo<'_> {
         if !entries.iter().flat_map(|entry| entry.zoned_expressions()).any(|one| one.reads_zone()) {
             return Ok(());
         }
+
+        // `kept` is an expression whose result depends on the zone, and is stored in a row or an index.
         let kept = entries.iter().find_map(|entry| {
             Some((entry, entry.zoned_expressions().iter().find(|one| one.is_kept_by_zone())?))
         });

@@ -138,7 +138,7 @@ impl Found {
             };
             let state = match state(&images) {
                 _ if !is_known => "unknown",
-                // Without a key, a missing copy blocks the undo.
+                // In a table without a key, a row that the branch has added and that is gone again blocks the undo.
                 "as_before" if row_entry.key.is_empty() => "deleted",
                 state => state,
             };

@@ -6,6 +6,8 @@
 //!
 //! Only one proxy of a database need do most of the periodic work. A loop therefore calls `await_upkeep` before each round, which
 //! waits until this proxy has such work. `await_wake` waits while the database is *dormant*, because nobody uses it.
+//!
+//! `on_each_primary` starts a loop anew whenever the database's primary changes. `on_this_primary` gives its work up then.
 
 use super::{
     LIMIT, forget,

@@ -144,6 +144,8 @@ async fn watch_waiting(backend: &Backend, coordinator: &Client) {
                 Ok(xid) => coordinator.status(xid).await,
                 Err(_) => Ok(None),
             };
+
+            // `Ok(None)` means that the coordinator does not know the xid. After an error, the next round asks again.
             let settlement = match status {
                 Ok(Some((TxStatus::Active, _))) => continue,
                 Ok(Some((TxStatus::Committed, _))) => Settlement::Deliver,

@@ -134,6 +134,8 @@ fn result_of(backend: &Backend, found: &Found, remedy: Remedy) -> Result<Vec<Opt
     let tables = Vec::from_iter(entries.iter().flat_map(|entry| entry.table.clone()));
     let mut record = found.record.clone();
     remedy::adjust(backend, &mut record, &entries, &found.current, remedy);
+
+    // Both plan the undo's steps. `reverse` stops at a dirty row, and `force` overwrites it.
     let plan = if remedy == Remedy::Restore { force } else { reverse };
     match plan(&record, &tables, &found.current) {
         Verdict::Undo(steps) => {

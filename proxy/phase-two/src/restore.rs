@@ -40,7 +40,7 @@ const MEMORY_WAIT: Duration = Duration::from_secs(10);
 /// While other tasks are queued, an undo gives its place up after this time.
 const GIVE_WAY_AFTER: Duration = Duration::from_millis(250);
 
-/// The most branches that a transaction may have.
+/// The most branches that a transaction may have. It bounds the lookup of its entries in the lasting record.
 const MAX_BRANCHES: usize = 10_000;
 
 /// How an attempt ended.
@@ -96,7 +96,8 @@ pub(crate) async fn restore(
         let mut tx = backend.begin().await?;
         let (primary, session) = (tx.primary().clone(), tx.session());
 
-        // Two watchers run beside the undo, and matter only if it is slow.
+        // Two watchers run beside the undo, and matter only if it is slow. The first notes the sessions that block it. The second
+        // ends it if other tasks wait for its place.
         let look_for_blockers = async {
             tokio::time::sleep(LOOK_AFTER).await;
             // The list only explains the delay to operators, so an error leaves it empty.
@@ -172,12 +173,15 @@ async fn undo_without_commit(
             return Ok(Attempted::NeedsMemory);
         };
         let parts = tx.parts(xid, branch).await?;
+
+        // Charge the images by the size that the record's first part claims, before they are decoded.
         let _images =
             undo_charge(parts.first().and_then(|(_, first)| claimed_size(first)).unwrap_or(0)).await;
         let (record, environment) = signer.decode_with_environment(parts).map_err(Stop::Blocked)?;
         let _keys = Charge::forced(for_images(record.rows.len(), 0));
 
-        // Step 3: restore the rows. The environment has the writer's settings that its tables' expressions depend on.
+        // Step 3: restore the rows. The environment has the writer's settings that its tables' expressions depend on. A record
+        // that has one needs the stepwise undo.
         if !environment.is_empty() {
             tx.adopt(&environment).await?;
         } else if method == Method::BatchedIfPossible

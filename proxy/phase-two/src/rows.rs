@@ -91,6 +91,8 @@ pub(crate) async fn adapt_table(
         .map_err(Clone::clone)
         .and_then(|table| Ok((table, record.adapt(at, table, dropped)?)));
     let altered = |why: String| Ok(Err(format!("table {name} was altered: {why}")));
+
+    // `used` has the index in the table of each of the record's columns. Usually those are all its columns, in order.
     let (table, used) = match adapted {
         Ok((table, used)) if used.iter().copied().eq(0..table.columns.len()) => return Ok(Ok(entry)),
         Ok(adapted) => adapted,

@@ -205,6 +205,9 @@ async fn perform(
         Probe::Committed => (TaskOutcome::Committed, primary),
         Probe::Guarded | Probe::Undone => (TaskOutcome::Guarded, primary),
     };
+
+    // `Resolve` finds out whether a branch has committed locally. `Restore` and `Keep` are an operator's remedies for a blocked
+    // undo. `Release` and `Discard` settle the transaction's messages in the outbox, and `Forget` deletes an undo record.
     let result = match task.kind {
         TaskKind::Resolve => resolve(backend, xid, branch).await.map(resolved),
         TaskKind::ResolveXa => xa::resolve(backend, xid, branch).await.map(resolved),

@@ -73,9 +73,11 @@ impl Undo<'_> {
             // if none succeeds.
             let (mut later, mut waiting, mut refusal) = (Vec::new(), BTreeSet::<usize>::new(), None);
             let count = pending.len();
+
+            // `deleted_next` has the rows whose next step deletes them. A cascade may reach those, unless the strategy is plain.
             let mut deleted_next =
                 if how == Strategy::Plain { BTreeSet::new() } else { rows_deleted_next(&pending) };
-            // `singly` counts the next steps that could not be merged.
+            // `singly` counts the next steps that must run one by one, because their merged statement has not worked.
             let (mut rest, mut singly) = (pending.into_iter(), 0);
             loop {
                 // Try to run the next steps as one statement.
@@ -96,6 +98,8 @@ impl Undo<'_> {
                     later.push(step);
                     continue;
                 }
+
+                // `why` is the reason to postpone the step: a cascade that it would set off, or a key that it has violated.
                 let why = match self.cascade(record, entries, &step, how, &deleted_next).await? {
                     Some(why) => Some(Stop::Blocked(why)),
                     None => self.step(record, entries, &step, how).await?,
@@ -168,6 +172,7 @@ impl Undo<'_> {
             }
         }
 
+        // On PostgreSQL, a step on a table with triggers is always quiet, so that they do not fire.
         let quiet = entry.suppressible_foreign_keys.is_some() && entry.has_suppressed_triggers();
         match self.tx.take(entry, &statement, quiet).await {
             Ok(()) => {
@@ -274,6 +279,8 @@ impl Undo<'_> {
             return Ok(None);
         }
         let (Some(from), Ok(table)) = (step.from.as_deref(), &entry.table) else { return Ok(None) };
+
+        // A DELETE may cascade if it reaches only rows that the undo deletes anyway.
         if how != Strategy::Plain
             && step.to.is_none()
             && !entry.cascades.is_empty()

@@ -7,6 +7,9 @@
 //! An `Order` has that remedy, and perhaps the *digest* of the rows that the operator has previewed. The remedy `Restore`
 //! *forces* the undo over dirty writes. A *step* reverses one change of a row (`steps`). The `Environment` has the writer's
 //! settings on which the tables' expressions depend, such as the time zone.
+//!
+//! A row's *first image* is its state before the branch. *Copies* are equal rows of a table without a key. A `Difference` is a
+//! row that does not equal its first image after the steps.
 
 use super::{
     copies::Copies,
@@ -88,6 +91,8 @@ impl Undo<'_> {
         if found.is_some() {
             remedy::adjust(backend, &mut record, &entries, &current, order.remedy);
         }
+
+        // `reverse` stops at a dirty row, and `force` overwrites it.
         let plan = if forced { force } else { reverse };
         let steps = match plan(&record, &tables, &current) {
             Verdict::Undo(steps) => steps,
@@ -101,9 +106,12 @@ impl Undo<'_> {
             resolution = Some((order.summary(remedy::in_words(&direct_writes)), rows));
         }
 
-        // Take the steps. Rows without a key cannot be read back, so their copies are counted before and after.
+        // Take the steps, unless one would fire a trigger with effects beyond its own row. Rows without a key cannot be read
+        // back, so their copies are counted before and after.
         triggers::check(&record, &entries, &steps, backend.rules())?;
         if entries.iter().any(|entry| !entry.triggers.is_empty()) {
+            // On MySQL the undo fires triggers. Set the variable by which they recognize an undo, and give them the writer's time
+            // zone.
             self.tx.announce_undo(record.time_zone.as_deref()).await?;
         }
         let mut expected_copies = Vec::new();

@@ -17,6 +17,7 @@ use tokio_util::io::poll_read_buf;
 /// Bytes buffered per direction before its source is paused.
 const HELD: usize = 256 << 10;
 
+/// What one step of the relay has done. The counts are bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
     /// Bytes arrived from the first side.

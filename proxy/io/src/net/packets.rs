@@ -304,6 +304,8 @@ impl Packets {
             self.buffer.advance(HEADER);
             return Ok(Packet { sequence, payload: self.take(length) });
         }
+
+        // Otherwise join its frames. A frame below the maximum length is the last.
         let mut whole: Option<BytesMut> = None;
         loop {
             self.fill_to(HEADER).await?;

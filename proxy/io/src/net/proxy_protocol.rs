@@ -52,7 +52,7 @@ pub(super) fn refuse_header(first: &[u8]) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected PROXY header"))
 }
 
-/// Neither database protocol starts with these four bytes.
+/// Whether these first bytes begin a PROXY header of either version. Neither database protocol starts with the same four bytes.
 fn is_header(first: &[u8]) -> bool {
     first.starts_with(b"PROX") || first.starts_with(&v2::PROTOCOL_PREFIX[..4])
 }

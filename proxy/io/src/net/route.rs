@@ -120,7 +120,7 @@ impl Route {
                     .unwrap_or(peer);
                 Some((Origin::of(real), real))
             }
-            // A plain health check.
+            // The peer has closed without a header, as a plain health check does. That is not worth a warning.
             Err(error)
                 if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) =>
             {

@@ -113,7 +113,8 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         if self.mode >= SslMode::VerifyCa {
             let parsed = ParsedCertificate::try_from(certificate)?;
-            // PostgreSQL's manual makes a self-signed certificate its own CA. webpki refuses a CA as a server.
+            // PostgreSQL's manual makes a self-signed certificate its own CA, and webpki refuses a CA's certificate for a server.
+            // So a certificate that is itself among the trusted ones needs no chain. Only its dates are checked.
             if !self.trusted.iter().any(|trusted| **trusted == **certificate) {
                 verify_server_cert_signed_by_trust_anchor(
                     &parsed,

@@ -35,7 +35,7 @@ pub fn split_off_columns(frames: &[u8], count: usize, is_binary: bool, deprecate
     let kept = total.checked_sub(count).filter(|_| first.0.is_empty())?;
     split.push(|payload| put_lenenc(payload, kept as u64));
 
-    // Their definitions. Only a binary row needs the types, which end six bytes before each definition does.
+    // Their definitions. Only a binary row needs the types. The type is the sixth byte from the end of a definition.
     let mut types = Vec::new();
     for column in 0..total {
         let definition = next_payload(&mut rest)?;

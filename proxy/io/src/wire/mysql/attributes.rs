@@ -91,7 +91,8 @@ pub fn value_count(payload: &[u8]) -> usize {
     counted(payload, 1).map_or(0, |(_, sent)| sent.min(usize::from(u16::MAX)))
 }
 
-/// What follows the value count of an execution, and that count.
+/// Reads the number of values in an execution, and returns it with a reader for what follows. The number is sent only if the
+/// statement has `parameters`, or if the flag `COUNT_AVAILABLE` is set.
 fn counted(payload: &[u8], parameters: usize) -> Option<(PayloadReader<'_>, usize)> {
     let mut reader = PayloadReader(payload.get(EXECUTE_HEAD..)?);
     let has_count = parameters > 0 || payload[FLAGS] & COUNT_AVAILABLE != 0;

@@ -30,7 +30,7 @@ pub enum Legs {
 pub struct Method {
     name: Vec<u8>,
     nonce: Vec<u8>,
-    /// The server requested full authentication.
+    /// The server has requested full authentication, in which the client sends the password itself.
     whole: bool,
     /// A password that waits for the server's key.
     held: Option<Vec<u8>>,

@@ -87,7 +87,7 @@ struct Outgoing {
     next_packet: u8,
     /// The last frame looks like the end of a result that another follows.
     between_results: bool,
-    /// The last frame requests a file, if the client speaks next.
+    /// The last frame starts like a request for a file. A row may start with the same byte, so `decode` decides.
     requests_file: bool,
 }
 

@@ -34,7 +34,7 @@ pub enum Param {
     Text(Vec<u8>),
     /// A string of bytes.
     Blob(Vec<u8>),
-    /// A date or time, as a literal's text with its keyword.
+    /// A date or time: the keyword of its literal, such as `DATE`, and the text between the quotes.
     Temporal(&'static str, String),
     /// A parameter of the type DATE that has a time too. Some servers ignore that time.
     DateWithTime(String),
@@ -100,8 +100,8 @@ impl Param {
         }
     }
 
-    /// The literal for LIMIT, which allows only digits. Drivers bind any type, and the server converts it to
-    /// a number.
+    /// The literal for a parameter in LIMIT, which allows only digits. Drivers bind any type there, and the server converts it to
+    /// a number. A value that is no whole number keeps its ordinary literal.
     pub fn count(&self, charset: &str) -> String {
         let digits = match self {
             Self::Text(bytes) | Self::Blob(bytes) => std::str::from_utf8(bytes).ok().map(str::trim),

@@ -109,7 +109,7 @@ pub struct Tracker {
     out_params: bool,
     /// Rows so far.
     pub rows: u64,
-    /// The offset of the last inspected frame, in the bytes of the last call.
+    /// The offset of the last frame that began a payload, in the bytes of the last call of `advance`.
     pub last: usize,
     /// The offsets of status flags, in the bytes of the last call.
     pub statuses: Vec<usize>,

@@ -159,6 +159,8 @@ impl<'a> ResultColumn<'a> {
             .map(Cow::Borrowed);
         };
         let number = reader.number(size)?;
+
+        // For a signed column, the two shifts extend the sign to 64 bits.
         let unused_bits = 64 - 8 * size;
         let digits = if self.flags & UNSIGNED == 0 {
             ((number << unused_bits).cast_signed() >> unused_bits).to_string()
@@ -184,6 +186,8 @@ impl ResultSet<'_> {
             RowFormat::Binary if nulls[bit / 8] & (1 << (bit % 8)) != 0 => Some(None),
             RowFormat::Binary => column.binary_value(&mut reader).map(Some),
         };
+
+        // The first column has bit 2 of the bitmap.
         (2..).zip(&self.columns).map(value).collect()
     }
 }

@@ -100,7 +100,8 @@ fn is_convertible(from: &ResultColumn<'_>, to: &ResultColumn<'_>) -> bool {
         // A text row has the leading zeros of ZEROFILL, and the conversion neither adds nor removes them.
         (is_whole_number(to) || to.kind == BIT) && from.is_zero_filled() == to.is_zero_filled()
     } else if is_string(from) {
-        // A JSON column is described as binary, and always has UTF-8. A JSON expression has the character set of the session.
+        // The collations must be equal, except for JSON. A JSON column is described as binary, and always has UTF-8. A JSON
+        // expression has the character set of the session, which must then be utf8mb4. These are the ids of its collations.
         let is_utf8mb4 = matches!(from.collation, 45 | 46 | 224..=247 | 255..=323);
         is_string(to) && (from.collation == to.collation || to.kind == JSON && is_utf8mb4)
     } else {

@@ -65,6 +65,8 @@ pub fn effect(text: &[u8]) -> Effect {
     if holds_semicolon(inner) {
         return Effect::Everything;
     }
+
+    // A query may stand in parentheses.
     let mut unwrapped = text.trim_ascii_start();
     while let Some(inside) = unwrapped.strip_prefix(b"(") {
         unwrapped = inside.trim_ascii_start();
@@ -74,6 +76,8 @@ pub fn effect(text: &[u8]) -> Effect {
         return Effect::None;
     }
     let is = |other: &[u8]| word.eq_ignore_ascii_case(other);
+
+    // Neither `autocommit` nor a transaction's READ ONLY is among the settings that the proxy queries.
     if is(b"SET") && (sets_one(text, "autocommit") || sets_one(text, "transaction")) {
         return Effect::None;
     }
@@ -83,7 +87,8 @@ pub fn effect(text: &[u8]) -> Effect {
     if is(b"SET") || is(b"USE") {
         return Effect::Reading;
     }
-    // DROP may remove the default schema. EXECUTE and version comments may do anything.
+    // DROP may remove the default schema. EXECUTE may do anything, and so may a version comment, which leaves the first word
+    // empty. Any other statement, such as CREATE or CALL, may make a temporary table.
     if is(b"") || is(b"EXECUTE") || is(b"DROP") { Effect::Everything } else { Effect::TemporaryTables }
 }
 

@@ -41,8 +41,8 @@ impl Pending {
         self.skipping
     }
 
-    /// Stops waiting for the client's Sync. Returns whether the server is discarding messages. If so, the caller must send that
-    /// Sync and read its reply.
+    /// Stops waiting for the client's Sync after an error. Returns whether the server is discarding messages. If so, the caller
+    /// must send that Sync and read its reply.
     pub fn give_up(&mut self) -> bool {
         std::mem::take(&mut self.skipping)
     }
@@ -67,6 +67,7 @@ impl Pending {
             b'c' | b'f' if self.copying => self.copying = false,
             // The server ignores it if the COPY has already failed and been answered.
             b'c' | b'f' if self.sent.is_empty() => {}
+            // The COPY has not begun yet. `copy_in` or a ReadyForQuery removes this entry.
             b'c' | b'f' => self.sent.push_back(tag),
             _ => {}
         }
@@ -82,6 +83,7 @@ impl Pending {
             b'T' | b'n' => self.pop(b'D'),
             b'C' | b'I' | b's' => self.pop(b'E'),
             b'E' => {
+                // If no message is left, the Sync that ends the skipping has not been sent yet.
                 self.skip_to_sync();
                 self.skipping = self.sent.is_empty();
             }
@@ -90,12 +92,14 @@ impl Pending {
             b'Z' => {
                 // An error outside any client message makes the server discard nothing.
                 self.skipping = false;
+
+                // ReadyForQuery completes everything up to the oldest Query, FunctionCall or Sync.
                 while let Some(tag) = self.sent.pop_front() {
                     if matches!(tag, b'Q' | b'F' | b'S') {
                         break;
                     }
                 }
-                // The end of COPY data that was sent after an error.
+                // A CopyDone or CopyFail that follows belongs to a COPY that has failed, and gets no reply.
                 while self.sent.front().is_some_and(|tag| matches!(tag, b'c' | b'f')) {
                     self.sent.pop_front();
                 }

@@ -7,7 +7,7 @@
 use super::{HEADER, build, row};
 use std::borrow::Cow;
 
-/// What a RowDescription has between a column's name and its format.
+/// The number of bytes that a RowDescription has between a column's name and its format.
 const COLUMN_ATTRIBUTES: usize = 16;
 
 /// In binary format, a record begins with the number of its fields and the type of the first.
