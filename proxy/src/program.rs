@@ -53,6 +53,7 @@ const THREAD_STACK: usize = 8 << 20;
 
 /// Runs `atone-proxy` with the arguments of this process.
 pub fn main() -> ExitCode {
+    // Only for tests. The SQL analysis then treats each query that names a table as unreadable, to show that this is safe.
     if cfg!(debug_assertions) && std::env::var_os("ATONE_BLIND_OUTLINE").is_some() {
         atone_proxy_database::blind_queries();
     }

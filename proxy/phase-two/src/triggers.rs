@@ -6,6 +6,8 @@
 //! A *step* of the undo goes `from` a row as it is `to` its before image. Without the first it is an INSERT, and without the
 //! second a DELETE. A trigger *advances* a column if it sets it to the current time or increases it by a constant. Such a column
 //! cannot be restored, so it is not compared.
+//!
+//! An `Entry` is a table's definition in the catalog. `entries` has one for each table of the undo record, in the record's order.
 
 use super::stop::Stop;
 use atone_proxy_config::WriteRules;
@@ -26,9 +28,13 @@ pub(crate) fn check(
 ) -> Result<(), Stop> {
     for step in steps {
         let entry = &entries[record.rows[step.rows[0]].table as usize];
+
+        // These are the triggers that the undo fires. There are none on PostgreSQL.
         if entry.analyzed_triggers().is_empty() {
             continue;
         }
+
+        // Find the statements that this step runs, and so the triggers that it fires.
         let events: &[Verb] = match (&step.from, &step.to) {
             (None, _) if entry.columns_set_in_undo(Verb::Insert).is_empty() => &[Verb::Insert],
             // A trigger sets columns of the inserted row, so `correction` follows with an UPDATE.
@@ -36,6 +42,9 @@ pub(crate) fn check(
             (_, None) => &[Verb::Delete],
             (Some(_), Some(_)) => &[Verb::Update],
         };
+
+        // A trigger is *unverifiable* if it writes rows that were not captured, or changes the key of its own row. The final
+        // comparison with the before images would not see that.
         if let Some(why) = events.iter().find_map(|event| entry.unverifiable_trigger(*event, rules)) {
             return Err(Stop::Blocked(format!(
                 "table {} has triggers now, which the undo would fire: {why}",
@@ -63,12 +72,13 @@ pub(crate) struct Difference<'r> {
     /// The index of the row in the record.
     row: usize,
     before: Option<&'r Row>,
-    /// Empty if the row is missing, or should be.
+    /// The columns that differ. It is empty if the row is missing, or exists although it should not.
     columns: BTreeSet<usize>,
 }
 
 impl<'r> Difference<'r> {
-    /// Compares the rows that have keys, in all columns but those that triggers advance. `now` is in the record's order.
+    /// Compares the rows that have keys with their before images, in all columns but those that triggers advance. `now` has each
+    /// row of the record as the undo has left it, in the record's order, and `None` for a row that does not exist.
     pub(crate) fn all(record: &'r UndoRecord, entries: &'r [Arc<Entry>], now: &[Option<Row>]) -> Vec<Self> {
         let advanced = Vec::from_iter(entries.iter().map(|entry| entry.columns_advanced_by_triggers()));
         let mut differences = Vec::new();
@@ -91,6 +101,7 @@ impl<'r> Difference<'r> {
         differences
     }
 
+    /// Whether a trigger that the undo's UPDATE fires may set one of the differing columns.
     fn may_be_from_trigger(&self) -> bool {
         !self.entry.columns_set_in_undo(Verb::Update).is_disjoint(&self.columns)
     }

@@ -6,6 +6,9 @@
 //!
 //! The *guard* is a row in the undo table with the same key as the branch's record (`guard`). Whichever is committed first
 //! excludes the other.
+//!
+//! The `Arc<str>` in the results is the identity of the server that has answered. The *sweep* is a background task that finishes
+//! the branches which are left prepared, and deletes the rows which committed branches have left in the undo table.
 
 use super::{
     LIMIT,
@@ -27,7 +30,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 const HEURISTIC: &str = "the prepared transaction was committed outside Atone, and has no undo record. Correct its rows \
     by hand, then use --give-up";
 
-/// Finds out whether a branch is prepared, which counts as [`Probe::Committed`]. If it is not, it never will be.
+/// Finds out whether a branch is prepared. If it is, the result is [`Probe::Committed`], as for a branch with an undo record that
+/// has committed locally. If it is not, this inserts the guard, so it never will be.
 #[dyn_future]
 pub async fn resolve(
     backend: &Backend,
@@ -43,7 +47,9 @@ pub async fn resolve(
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    // Usually the first look finds it. An abandoned guard insert occupies its connection until the branch is finished.
+
+    // Usually the first read of the list finds the branch, so the guard insert starts later. If the list wins after that, the
+    // abandoned insert occupies its connection until the branch is finished.
     let guarded = async {
         tokio::time::sleep(POLL_INTERVAL).await;
         guard::resolve(backend, xid, branch).await
@@ -116,12 +122,15 @@ pub(crate) async fn roll_back(
 /// Finishes prepared branches for which no task will come, forever. A crash or failover of the database can bring back
 /// a branch that was finished.
 ///
-/// Every proxy that can prepare branches does this. The database's maintainer may have `mode = "at"`, and then lacks the privileges.
+/// Every proxy that can prepare branches does this. It is not left to the *maintainer*, the proxy that does the database's other
+/// background work, because that one may have `mode = "at"`, and then lacks the privileges.
 pub(crate) async fn sweep_loop(backend: &Backend, coordinator: &Client) {
     let (mut seen, mut reported) = (BTreeSet::new(), BTreeSet::new());
     let mut recorded = BTreeSet::new();
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
+
+        // Background tasks pause while the database is unused.
         backend.await_wake().await;
         let round = async {
             sweep(backend, coordinator, &mut seen, &mut reported).await?;
@@ -133,7 +142,8 @@ pub(crate) async fn sweep_loop(backend: &Backend, coordinator: &Client) {
     }
 }
 
-/// Deletes the rows of committed branches that the previous round has `seen` too. A proxy may have stopped before its batch.
+/// Deletes the undo table's rows of committed branches, if the previous round has `seen` them too. They are normally deleted in a
+/// batch after the commit, but a proxy may have stopped before its batch.
 async fn delete_leftover_rows(
     backend: &Backend,
     coordinator: &Client,
@@ -152,8 +162,8 @@ async fn delete_leftover_rows(
     Ok(())
 }
 
-/// One round. It leaves a branch to its task, unless the previous round has `seen` it too. `reported` has the branches that were
-/// logged as unknown to the coordinator.
+/// One round of the sweep. It finishes only the prepared branches that the previous round has `seen` too, and leaves newer ones
+/// to their phase-two tasks. `reported` has the branches that were logged as unknown to the coordinator, so each is logged once.
 async fn sweep(
     backend: &Backend,
     coordinator: &Client,

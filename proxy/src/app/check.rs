@@ -192,6 +192,8 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
     lines.push(format!(
         "note  database '{name}': to check the rights of an application's account too, add --account NAME"
     ));
+
+    // A table is fully protected unless it has a gap or is excluded. One with several gaps counts once.
     let mut named: Vec<&String> = coverage
         .gaps
         .iter()

@@ -1,5 +1,12 @@
 //! Connections to the coordinator, one per tenant. Usually there is only the unnamed default tenant.
 //! Databases are added to and removed from a connection while it is open.
+//!
+//! A *tenant* is a group of databases whose transactions are kept apart from those of other groups. A `Backend` is the service
+//! account's access to one database, and `Backends` maps names to them. A connection *announces* its databases to the
+//! coordinator, which then sends it their phase-two tasks.
+//!
+//! Each database records the cluster that serves it and a position in that cluster's log. The proxy compares a leader with that
+//! record before it trusts it, and so notices a coordinator that was started empty or restored from an old backup.
 
 use atone_protocol::{
     Resource as Announced, embedded::Embedded, log_position::LogVerifier, primaries::Evidence, tls::Tls,
@@ -19,10 +26,13 @@ use tokio_util::sync::CancellationToken;
 /// The connections of all tenants.
 pub(crate) struct Coordinators {
     pub addresses: Vec<String>,
+    /// Calls the coordinator without a socket, if it runs in this process.
     pub embedded: Option<Embedded>,
+    /// With `Creator`, only the account that has begun a transaction may commit it.
     pub commit_by: CommitBy,
     /// This proxy's client certificate.
     pub tls: Option<Arc<Tls>>,
+    /// Tells the sessions of a transaction that it is rolling back.
     pub rollback_signals: Arc<RollbackSignals>,
     pub sessions: Arc<Registry>,
     /// Closes the connections.
@@ -34,7 +44,7 @@ pub(crate) struct Coordinators {
 /// A tenant's connection.
 pub(crate) struct TenantConnection {
     pub client: Client,
-    /// What the tenant's gateways add to `atone coverage`.
+    /// Counts the writing requests that match no route of the tenant's gateways, for `atone coverage`.
     pub unrouted: Arc<UnroutedRequests>,
     /// The databases that it announces, and whose phase-two tasks it runs.
     served: watch::Sender<Backends>,
@@ -47,6 +57,9 @@ impl Coordinators {
     pub(crate) fn join(&mut self, tenant: &str, backends: Backends) -> Arc<TenantConnection> {
         if let Some(connection) = self.open.get(tenant) {
             connection.change(|served| served.extend(backends));
+
+            // The new databases have not been compared with the leader's log yet. This reopens the stream, and repeats that
+            // check.
             connection.client.reverify();
             return connection.clone();
         }
@@ -102,7 +115,8 @@ impl Coordinators {
         connection
     }
 
-    /// Gives up the leases on the views of the global locks. The other proxies' commits would wait for their end.
+    /// Gives up each connection's *lease*, the time for which it may trust its copy of the global locks. Otherwise the other
+    /// proxies' commits would wait until the leases expire.
     pub(crate) async fn return_leases(&self) {
         futures_util::future::join_all(self.open.values().map(|one| one.client.return_lease())).await;
     }
@@ -122,6 +136,8 @@ impl Coordinators {
         }
         // A dry run must not report a primary.
         resources.iter_mut().for_each(|resource| resource.primary.clear());
+
+        // If no leader answers, nothing can be checked. Otherwise each database must also accept that leader's log.
         if let Some(log) = accepts(&self.options(tenant, resources), self.embedded.as_ref()).await? {
             try_join_all(backends.values().map(|backend| backend.check_coordinators(&log))).await?;
         }
@@ -140,6 +156,7 @@ impl Coordinators {
 }
 
 impl TenantConnection {
+    /// Changes the served databases, and announces the new set to the coordinator.
     fn change(&self, change: impl FnOnce(&mut Backends)) {
         self.served.send_modify(change);
         let resources = announced(&self.served.borrow());

@@ -9,6 +9,8 @@
 //!
 //! A *tenant* is a group of databases with its own connection to the coordinator. A database's *lineage* is its random identity,
 //! which its replicas and backups inherit.
+//!
+//! A section with `read_only` is a replica. It is not announced to the coordinator, and has no phase two.
 
 use super::{
     address, bind,
@@ -121,7 +123,7 @@ pub(crate) struct Reconfiguration {
     waiting: Vec<(Arc<WaitingDatabase>, Socket)>,
 }
 
-/// What a database that cannot be opened means.
+/// What happens if a database cannot be opened: it waits, as at start-up, or the whole change fails, as in a reload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IfDown {
     Wait,
@@ -204,6 +206,8 @@ impl Databases {
             change.abandon().await;
             return Err(error);
         }
+
+        // A known database stays if it is still wanted, and the change does not replace it.
         let stays = |name: &String| {
             wanted.iter().any(|d| d.name == *name)
                 && !change.new.iter().any(|(r, _)| r.config.name == *name)
@@ -273,6 +277,8 @@ impl Databases {
         let is_matched = config.matched_database.is_some();
         let socket = if is_matched { None } else { Some(self.listener(config).await?) };
         let address = socket.as_deref().map_or(Ok(config.listen), address)?;
+
+        // A newly matched database is not opened here. It waits, and its own task opens it at once.
         let reason = if is_matched && served.is_none() {
             NOT_OPENED.to_owned()
         } else {
@@ -304,8 +310,9 @@ impl Databases {
         Ok(Opened::Waiting(WaitingDatabase::new((config.clone(), account), address, reason, stop), socket))
     }
 
-    /// Prepares an opened database. With an embedded coordinator, it takes that coordinator's lock in the database, unless this
-    /// is a replica or the proxy already serves a database of the same lineage.
+    /// Prepares an opened database. With an embedded coordinator, it takes a lock in the database that keeps out a second proxy
+    /// with its own embedded coordinator. It does not for a replica, or if this proxy already serves a database of the same
+    /// lineage.
     async fn claim(
         &self,
         config: &Database,
@@ -397,6 +404,7 @@ impl Databases {
 
     /// Reuses an open socket with the same address, so that the port never closes during a reload.
     async fn listener(&self, database: &Database) -> Result<Arc<TcpListener>, String> {
+        // Port 0 means any free port, so two databases with that setting do not share a socket.
         let same = |known: &Database| {
             known.listen == database.listen && (known.listen.port() != 0 || known.name == database.name)
         };
@@ -485,9 +493,12 @@ impl Databases {
             monitor: monitor.clone(),
         });
 
-        // Start the background tasks. Each ends at `stop`, and is restarted after a panic.
+        // Start the background tasks. Each ends at `stop`, and is restarted after a panic. The first holds a lease on the list of
+        // tables that global transactions use, so that local writes to other tables need no lock check.
         let leasing = resource.clone();
         keep_running("lease", &stop, move || leasing.clone().keep_lease());
+
+        // This one caches the undo records that statements may ask for. The `watch…` tasks below are described in `monitor`.
         let reading = resource.clone();
         keep_running("records of rollbacks", &stop, move || reading.clone().keep_records());
         if !backend.is_read_only() {

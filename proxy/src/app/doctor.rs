@@ -171,6 +171,8 @@ async fn coordinators(config: &Config) -> Vec<Finding> {
     };
     let tenant_errors = config.databases.iter().filter_map(|d| d.tenant(certificate.as_deref()).err());
     let mut found: Vec<Finding> = tenant_errors.map(Finding::Fail).collect();
+
+    // `led` becomes true if some node is the leader or names one.
     let mut led = false;
     for address in &config.coordinators {
         let tenant = config.databases.first().and_then(|d| d.tenant(certificate.as_deref()).ok());

@@ -1,6 +1,8 @@
 //! The embedded coordinator, which runs when `coordinators` is not set.
 //!
 //! The `doctor` checks here give one result for each check: `Ok` has the text for a pass, and `Err` that for a problem.
+//!
+//! A *target* is a `[[target]]` of the configuration: a service or a message broker that the coordinator calls.
 
 use atone_protocol::embedded;
 use atone_proxy_config::Config;

@@ -199,6 +199,9 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         listening.insert(backend.name().to_owned(), *address);
         let primary_info = backend.primary_info();
         primaries.insert(backend.name().to_owned(), primary_info.primary.to_string());
+
+        // A server is *refused* if it cannot be this database's primary. The proxy may have found that itself, and the leader's
+        // `verdict` may say so.
         let verdict =
             status_view.coordinators.iter().find_map(|client| match client.standing(backend.name())? {
                 Standing::Refused(why) => Some(why),

@@ -114,8 +114,8 @@ impl Listeners {
         self.directory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The listener of a database. After `stop`, its sessions end as soon as they are between local
-    /// transactions.
+    /// Creates the listener of a database, and enters it in the directory. After `stop`, its sessions end as soon as they are
+    /// between local transactions. `previous` is the listener that it replaces in a reload.
     pub(crate) fn add(
         self: &Arc<Self>,
         config: &Database,
@@ -310,6 +310,8 @@ impl Listener {
             }
         }
         let (listener, frontend) = sibling.unwrap_or_else(|| (self.clone(), entry.clone()));
+
+        // `arrival` has counted the client against the entry's connection limits. From here the chosen frontend counts it.
         drop(arrival);
         let (session, _ticket) = frontend.accept(applicant, origin).await?;
         listener.run(session.activity().clone(), peer, session.run(listener.stop.clone())).await;

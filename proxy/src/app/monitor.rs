@@ -3,10 +3,10 @@
 //! A *probe* is a new login of the service account, which shows which server the address leads to. The *maintainer* is the proxy
 //! that the leader has chosen for a database's background work, so the others can probe less often. An unused database is
 //! *dormant*: its background tasks pause, and only a rare *heartbeat* checks it. The leader asks all proxies for a probe by
-//! starting a new *round*.
+//! starting a new *round*. A database's *standing* is the leader's answer to whether its server is the primary.
 //!
 //! Each `watch…` function is one background task of a database. `watch` itself checks the database once a second. A check is a probe if
-//! there is any doubt, and otherwise a query on a pooled connection, or nothing while a maintainer does the work.
+//! there is any doubt, and otherwise a query on a pooled connection.
 
 use atone_protocol::primaries::{Maintainer, Standing};
 use atone_proxy_coordinator_client::Client;
@@ -21,8 +21,9 @@ use std::{
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between probes while no global transaction uses the database, or another proxy is its maintainer.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// The bounds of the work that follows probes.
+/// The most `after_probe` tasks that run at once.
 const MAX_RUNNING: usize = 4;
+/// How long such a task, or a check for a restore, may take.
 const AFTER_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Connections that break together cause one probe.
 const DEBOUNCE: Duration = Duration::from_millis(10);
@@ -41,18 +42,22 @@ pub(crate) async fn watch_catalog(backend: Arc<Backend>) {
         backend.await_wake().await;
         let begun = Instant::now();
         backend.refresh_side_effects().await;
-        // Only two slow reads in a row indicate a large catalog.
+
+        // Only two slow reads in a row indicate a large catalog, so the shorter of the last two sets the pause.
         let before = std::mem::replace(&mut took, begun.elapsed());
         tokio::time::sleep(PROBE_INTERVAL.max(took.min(before) * CATALOG_BACKOFF_FACTOR)).await;
     }
 }
 
-/// Looks for a restore of the database, forever.
+/// Looks for a restore of the database, forever. The table `atone.progress` holds a time that the proxies keep advancing, so an
+/// older value shows that the database has gone back.
 pub(crate) async fn watch_progress(backend: Arc<Backend>, coordinator: Client) {
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
+
+        // Wait while the database is dormant, or its background work is left to another proxy.
         backend.await_upkeep().await;
-        // The next round repeats a check that has failed. No undo record is deleted without a check of its own.
+        // The next pass repeats a check that has failed. No undo record is deleted without a check of its own.
         let check = tokio::time::timeout(AFTER_PROBE_TIMEOUT, backend.check_progress(&coordinator));
         if let Some(Ok(Err(error))) = Box::pin(backend.on_this_primary(check)).await {
             tracing::debug!(resource = backend.name(), %error, "cannot check atone.progress");
@@ -119,6 +124,9 @@ pub(crate) async fn watch(
     let (mut last, mut round, mut running) = (Instant::now(), 0, tokio::task::JoinSet::new());
     loop {
         backend.close_idle();
+
+        // The database is not idle if it was used since the last pass, if global transactions have used it lately, or if the
+        // leader has named a maintainer for it.
         if backend.take_activity() || backend.is_used() || maintainer != Maintainer::Unassigned {
             last_activity = Instant::now();
         }
@@ -140,18 +148,21 @@ pub(crate) async fn watch(
             tokio::time::sleep(DEBOUNCE).await;
         }
         let before = std::mem::replace(&mut maintainer, coordinator.maintainer(name, &address));
+
+        // The leader names a maintainer while global transactions run, even if those use other proxies.
         if maintainer == Maintainer::This {
             backend.note_use();
         }
 
-        // There is a reason to probe if one was requested, the maintainer has changed, the leader has not decided whether
-        // this server is the primary, or the last probe has failed. Otherwise a check on a pooled connection is often enough.
+        // There is a reason to probe if one was requested, if this proxy has become the maintainer or another maintainer was
+        // replaced, if the leader has not decided whether this server is the primary, or if the last probe has failed.
         let has_reason = is_requested
             || maintainer.calls_for_probe(before)
             || matches!(coordinator.standing(name), Some(Standing::Undecided(_)))
             || backend.probe_failure().is_some();
 
-        // The database is *in order* if nothing calls for a probe, and either the maintainer or a pooled connection vouches for it.
+        // The database is *in order* if nothing calls for a probe, and a query on a pooled connection succeeds. Unless another
+        // proxy is the maintainer, no global transaction of any proxy may be using the database either.
         let is_in_order = !has_reason
             && match maintainer {
                 Maintainer::Other(_) => backend.rely_on_maintainer().await,
@@ -160,12 +171,13 @@ pub(crate) async fn watch(
                 }
             };
 
-        // This proxy then does all background work itself, until a later check finds that it need not.
+        // Otherwise this proxy does all background work itself, until a later check finds that it need not.
         if !is_in_order {
             backend.take_upkeep();
         }
 
-        // Skip the probe, and fall dormant after the idle timeout. Or else probe.
+        // Skip the probe if the database is in order and the last probe is recent. It falls dormant once it has been idle for the
+        // service account's idle timeout.
         if is_in_order && last.elapsed() < IDLE_PROBE_INTERVAL {
             backend.metrics().reached(true);
             coordinator.probe_answered(name);
@@ -204,6 +216,7 @@ async fn probe(backend: &Backend, coordinator: &Client) -> bool {
     }
     match &failure {
         None => coordinator.probe_answered(backend.name()),
+        // The server has refused the login. The leader need not wait for an answer that will not come.
         Some(_) if backend.check_login().is_err() => coordinator.probe_refused(backend.name()),
         Some(_) => {}
     }

@@ -76,6 +76,8 @@ async fn open(database: &Database) -> Result<Option<Backend>> {
 /// prepared branches.
 async fn adopt(config: &Config, backend: &Backend, name: &str, confirmation: &Confirmation) -> Result<()> {
     let (address, old) = (backend.address(), backend.name());
+
+    // No cluster has an empty id, so this finds any cluster whose proxy serves the database.
     if let Some(cluster) = backend.other_cluster("").await? {
         return Err(format!("a proxy of cluster {cluster} is serving {address}. Check that url names the copy, and stop its proxies").into());
     }

@@ -22,6 +22,9 @@ impl<'a> Writer<'a> {
 
     /// Why the account's INSERT, UPDATE or DELETE on this table would be refused. Each text has its reason in the first sentence,
     /// and its fix in the second.
+    ///
+    /// The account must be able to read all columns of each table that the write reaches, unless that is in `exclude_tables`. On
+    /// PostgreSQL, the table's row-level policies must also let it read each row that they let it write.
     pub(crate) fn refusals(&self, statement: &'static str, entry: &'a Entry) -> Vec<String> {
         let grantee = &self.rights.grantee;
         let mut refusals = Vec::new();
@@ -54,6 +57,8 @@ impl<'a> Writer<'a> {
             if !seen.insert((entry.name.as_str(), statement)) {
                 continue;
             }
+
+            // Follow the foreign keys that act on their child tables. `ON DELETE SET NULL` updates the child's rows.
             for key in &entry.cascades {
                 let on_child = match statement {
                     "DELETE" if key.on_delete && !key.sets_null => "DELETE",

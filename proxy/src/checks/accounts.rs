@@ -98,6 +98,8 @@ fn could_skip_triggers(logins: &[Login], service_user: &str) -> Vec<String> {
     notes
 }
 
+/// Sorts MySQL's accounts by what limits them. An identity matters only if the proxy presents one to the server: by connecting
+/// through a socket, or with a client certificate. `account` is the service account, whose URL says how the proxy connects.
 fn of_mysql(logins: &[Login], account: &Account) -> Concerned {
     let names = |concerns: &dyn Fn(&Login) -> bool| {
         logins
@@ -116,6 +118,7 @@ fn of_mysql(logins: &[Login], account: &Account) -> Concerned {
     }
 }
 
+/// Sorts the rules of `pg_hba.conf` by what they limit.
 fn of_postgres(hba: &Hba) -> Concerned {
     let mut concerned = Concerned::default();
     for rule in &hba.rules {
@@ -139,6 +142,7 @@ fn of_postgres(hba: &Hba) -> Concerned {
 }
 
 impl Concerned {
+    /// One note for each group that has members. It names the setting that exempts clients from the limit.
     fn notes(&self, access: &Access) -> Vec<String> {
         let local = match access.treat_as_local.is_empty() {
             true => "treat_as_local can exempt clients",

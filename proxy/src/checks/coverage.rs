@@ -5,6 +5,9 @@
 //!
 //! An *AT branch* is the usual kind, which commits at once and is undone from its images. `account` is the service account, and
 //! `application` names the account whose rights are checked. An `Entry` is a table's definition in the catalog.
+//!
+//! A table is *excluded* if it is never locked or undone. That holds for those in `exclude_tables`, and for *sequence tables*,
+//! from which Hibernate takes blocks of ids. A `Firing` lists the trigger events that a write and its undo cause.
 
 use crate::checks::{account_coverage::Writer, accounts::unknown_required_accounts};
 use atone_proxy_config::Mode;
@@ -27,7 +30,7 @@ const LAST_RESORT: &str =
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Verdict {
-    /// All that the table has is on the list of what an undo is known to restore.
+    /// The table has only features that an undo is known to restore.
     Plain,
     /// Each write first proves that its undo will be exact.
     Proven,
@@ -133,7 +136,8 @@ pub(crate) struct AccountCoverage {
 }
 
 impl Coverage {
-    /// Reduces the gaps to this account's writes, and adds those that its rights cause. Returns what is left for it to write.
+    /// Reduces the gaps to this account's writes, and adds those that its rights cause. Returns the statements that it can run in
+    /// a global transaction, by table. `needs_capture` is false where XA is allowed, so missing rights to read cause no gap.
     fn apply_rights(
         &mut self,
         writer: &Writer<'_>,
@@ -307,6 +311,8 @@ pub(crate) async fn report(
 
     // Where XA is allowed, a write that cannot be captured becomes an XA branch, unless not even XA can take its table.
     let needs_capture = |entry: &&&Entry| !account.mode.may_prepare() || entry.non_transactional;
+
+    // `excludes` also covers PostgreSQL's `hibernate_sequences`, which is reported as a sequence table and not as listed.
     let is_listed = |name: &str| rules.excludes(name) && !rules.excludes_as_sequence_table(name);
     let is_sequence_table = |name: &str| {
         rules.excludes_as_sequence_table(name)
@@ -389,6 +395,7 @@ pub(crate) async fn report(
             let writer = Writer { rights, tables: &catalog.by_name, rules };
             writable = coverage.apply_rights(&writer, !account.mode.may_prepare());
         }
+        // The server has no such account, so it has no writes that could be refused.
         None => coverage.gaps.clear(),
     }
     coverage.account =
@@ -405,7 +412,8 @@ pub(crate) struct TriggerScript {
     pub advice: Vec<String>,
 }
 
-/// The way out for each refused trigger.
+/// MySQL: finds the triggers that make global transactions refuse writes. Some can be *converted*, for example so that they skip
+/// the undo, and the script has the statements for that. For the others it has advice.
 pub(crate) async fn trigger_script(
     name: &str,
     account: &Account,
@@ -479,6 +487,7 @@ impl Catalog<'_> {
         tables.into_iter().filter_map(|entry| Some(invalid(&entry.name, problem(entry)?))).collect()
     }
 
+    /// The first column with a usual name that could be a version column, unless the table has a declared one or is excluded.
     fn suggested_version_columns(&self, entry: &Entry) -> Option<SuggestedColumn> {
         let is_meant = |listed: &str| WriteRules::names(listed, &entry.name);
         let is_declared = self.rules.version_columns.iter().any(|version| is_meant(&version.table));
@@ -493,7 +502,8 @@ impl Catalog<'_> {
         Some(SuggestedColumn { table: entry.name.clone(), column })
     }
 
-    /// The scans that the triggers of this table cause.
+    /// PostgreSQL: the tables that the commit must scan because of this table's triggers. A table is scanned if an UPDATE or
+    /// DELETE in a trigger's function changes it, and the statement's condition names no key by which the rows can be found.
     fn scans(&self, entry: &Entry) -> Vec<Scan> {
         let changes = Vec::from_iter(entry.trigger_bodies().iter().flatten());
         let is_scanned = |table: &Table| {
@@ -523,6 +533,8 @@ impl Catalog<'_> {
                  run VALIDATE CONSTRAINT";
             gaps.push(Gap::new(&entry.name, &["UPDATE", "DELETE"], why));
         }
+
+        // REPLACE and ON DUPLICATE KEY UPDATE are refused if the proxy cannot find the rows that they conflict with.
         if let (Dialect::MySql, Ok(table)) = (self.dialect, &entry.table)
             && let Some(why) = table.conflicts_unknown().filter(|_| !self.rules.excludes(&entry.name))
         {
@@ -570,6 +582,7 @@ impl Catalog<'_> {
             Dialect::MySql if excluded && entry.triggers.is_empty() && entry.cascades.is_empty() => None,
             Dialect::MySql => entry.protectable().err(),
             Dialect::Postgres if excluded => None,
+            // This also refuses a table with a trigger that the undo would fire. MySQL's triggers are judged in `gaps`.
             Dialect::Postgres => entry.restorable().err(),
         }
     }
