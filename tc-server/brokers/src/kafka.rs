@@ -162,7 +162,8 @@ impl Kafka {
         let (leaders, _) = lookup.get_or_init(|| self.refresh()).await;
         let sent = self.send(leaders.as_ref().map_err(String::clone)?, &call).await;
         if sent.as_ref().is_err_and(|failure| failure.kind == FailureKind::Failed) {
-            // The partition may have another leader.
+            // The partition may have another leader. The other kinds of failure, a quota or an invalid record, do not suggest
+            // that.
             self.forget(&lookup);
         }
         sent

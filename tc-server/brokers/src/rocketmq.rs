@@ -38,7 +38,8 @@ pub(super) struct RocketMq {
     route: Mutex<Route>,
 }
 
-/// A message on its way to a broker. A timeout drops it, which marks the broker as failed too.
+/// A message on its way to a broker. When it is dropped, it records in the route whether the broker has failed. `has_failed`
+/// starts as true, so a timeout, which drops the attempt, counts as a failure too.
 struct Attempt<'a> {
     target: &'a RocketMq,
     broker: &'a str,

@@ -180,7 +180,9 @@ impl Server {
                 }
                 // Read-only, and another node may be able to answer.
                 Err(error @ CallError::Unavailable(_)) if body.is_none() => silent = Some(error),
+                // The node has not attempted the request, so even a change may go to the next one.
                 Err(error @ CallError::Untried(_)) => silent = Some(error),
+                // A health check has failed. Collect the reason of each node.
                 Err(CallError::NotReady(why)) => {
                     silent = Some(CallError::NotReady(match silent {
                         Some(CallError::NotReady(earlier)) => format!("{earlier}\n{why}"),

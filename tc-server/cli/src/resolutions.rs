@@ -87,6 +87,7 @@ impl How {
             Some(RemedyName::KeepCurrent) => Some(Resolution::KeepCurrent),
             Some(RemedyName::Difference) => None,
             None if self.retry => Some(Resolution::Retry),
+            // What is left is `--gone` or `--give-up`, which the API does not tell apart.
             None => Some(Resolution::Gone),
         }
     }

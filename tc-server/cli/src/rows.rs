@@ -1,4 +1,6 @@
 //! Fetches and formats the rows of a transaction's branches.
+//!
+//! A row is *dirty* if a write has changed it without the proxy, so that it matches neither of the branch's images.
 
 use super::http::{CallError, Reply, Server, segment};
 use super::table::{cell, lines};
@@ -18,6 +20,8 @@ pub(super) fn fetch(
     all: bool,
 ) -> Fetched {
     let xid = segment(&details.body.transaction.xid);
+
+    // These are the statuses of an unfinished branch. The last two mean that an operator's resolution is being applied.
     let open = ["blocked", "registered", "restoring", "keeping"];
     let limit = rows.map(|rows| rows.to_string());
     let mut fetched = Fetched::new();

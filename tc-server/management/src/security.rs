@@ -88,6 +88,8 @@ impl Security {
                  read and restore their rows"
             );
         }
+
+        // Beyond loopback, the gRPC port needs TLS, and the HTTP port needs both tokens and TLS.
         if !config.insecure {
             if tls.is_none() && !grpc.ip().is_loopback() {
                 return Err(SecurityError::Listen(config.listen.clone()));

@@ -1,7 +1,5 @@
 //! Tokens for the HTTP API. The file has one line per token, `NAME ROLE sha256:HASH`, and never the token
 //! itself. It is read for each request, so deleting a line revokes the token at once.
-//!
-//! Tokens are random, so a fast hash is enough.
 
 use sha2::{Digest, Sha256};
 use std::fmt;

@@ -4,9 +4,10 @@
 //! machine. Lock order, without exception: the state's lock, then `memory`'s, then `activity`'s. None is held over an await.
 //!
 //! Each proxy keeps a *view*, which is a copy of its databases' global locks. The *feed* is the stream of events that updates it.
-//! A *lease* on a view is the leader's promise to answer no Register before that proxy has acknowledged it.
+//! A *lease* on a view is the leader's promise to answer no Register before that proxy has acknowledged it. A *Register* is the
+//! request with which a branch takes its global locks.
 //!
-//! # Floors
+//! # Layers
 //!
 //! The modules are in layers, listed here from the top.
 //!
@@ -124,7 +125,8 @@ pub struct Leader {
     /// Locked for writing while the leadership is transferred.
     handover: tokio::sync::RwLock<()>,
     failing_calls: failing_calls::FailingCalls,
-    /// The proxies' leases on the sets of enlisted tables. The leases on views are in `memory`.
+    /// The proxies' leases on the sets of *enlisted* tables, in which global transactions may lock rows. The leases on views are
+    /// in `memory`.
     leases: leases::Leases,
     /// Signalled when a proxy has connected or reported a primary.
     primary_reported: Notify,

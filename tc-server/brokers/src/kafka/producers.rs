@@ -79,7 +79,9 @@ impl Attempt<'_> {
     pub(crate) fn reuse(&self) -> Option<Producer> {
         let waiting = lock(&self.producers.unanswered).remove(&self.lane);
         match waiting {
+            // The same message is repeated. It gets the same sequence number, so the broker stores only one copy.
             Some(producer) if producer.unanswered.as_deref() == Some(self.token) => Some(producer),
+            // Another message follows. The higher epoch makes the broker refuse a late copy of the earlier one.
             Some(producer) => producer.next_epoch(),
             None => lock(&self.producers.idle).pop(),
         }
@@ -97,6 +99,7 @@ impl Attempt<'_> {
     pub(crate) fn finish(mut self, error: Option<ResponseError>) {
         let Some(mut producer) = self.producer.take() else { return };
         self.producer = match error {
+            // The record is stored, so the producer is free again. Kafka's sequence numbers wrap to 0.
             None | Some(ResponseError::DuplicateSequenceNumber) => {
                 producer.unanswered = None;
                 let next = producer.sequences.entry(self.lane.0).or_default();

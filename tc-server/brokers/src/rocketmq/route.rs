@@ -18,6 +18,7 @@ const AVOIDANCE: Duration = Duration::from_secs(30);
 pub(crate) struct Route {
     /// By name.
     brokers: BTreeMap<String, Broker>,
+    /// When the name servers were last asked. `None` makes the next message ask them again.
     pub loaded: Option<Instant>,
 }
 
@@ -25,7 +26,7 @@ pub(crate) struct Route {
 struct Broker {
     master: String,
     writable_queues: u16,
-    /// The last answer of a name server has its master.
+    /// Whether the last answer of a name server has named this broker's master.
     is_listed: bool,
     /// When its last message failed, if it did.
     failed_at: Option<Instant>,
@@ -106,6 +107,8 @@ impl Route {
             let index = partition_of(call, queues.clone().count().max(1));
             queues.nth(index).map(|(broker, queue)| (broker.master.clone(), queue))
         };
+
+        // A key always selects from all queues, even those of a failed broker. Otherwise its messages could overtake each other.
         if !call.key.is_empty() {
             return among(|_| true);
         }

@@ -26,6 +26,7 @@ impl Cluster {
                 "{} is not node {} of cluster {}: its data directory has changed",
                 self.addresses.grpc, message.to, message.cluster
             )),
+            // A node that serves clients handles these before it calls this function.
             PeerRequest::Api(_) | PeerRequest::Seata(_) => {
                 PeerReply::Refused("this node serves no clients".to_owned())
             }

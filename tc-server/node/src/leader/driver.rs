@@ -7,6 +7,10 @@
 //!
 //! A *guard row* takes the place of a missing undo record, so that its branch can never commit. A *copy* is a server of a
 //! database that is not its primary, such as a replica. `Leader::with` locks the replicated state and the leader's memory.
+//!
+//! The kinds of task are defined by `TaskKind`. `RollBack` undoes a branch, and `Restore` and `Keep` are an operator's ways to
+//! finish a blocked one. `Forget` deletes the undo record after a commit. `Release` and `Discard` deliver or delete a
+//! transaction's messages.
 
 use super::{
     Leader,
@@ -45,6 +49,8 @@ impl Leader {
                 self.node.metrics.observe_finished(state, &effects);
                 self.export_finished(state, &effects);
                 absorb(state, memory, effects);
+
+                // Some transactions have TCC calls or saga steps due, which `call_targets` makes.
                 if !memory.calling.is_empty() {
                     self.due.notify_one();
                 }
@@ -150,6 +156,8 @@ impl Leader {
     pub fn disconnect(&self, id: SessionId) {
         let left = self.with(|state, memory| {
             memory.waiters.reservations.disconnect(id, state);
+
+            // If its sessions ran DDL, the other proxies must learn that those tables are open again.
             memory.announce_ddl();
             memory.disconnect(id)
         });
@@ -197,8 +205,8 @@ impl Leader {
         });
     }
 
-    /// Handles a report that a branch is locally committed. Only a registered branch of an undecided
-    /// transaction needs it.
+    /// Handles a report that a branch is locally committed, which saves the global commit a `Resolve` task. Only a registered
+    /// branch of an undecided transaction needs it.
     pub fn report_committed(&self, xid: Xid, branch: BranchId, resource: &str, primary: &str) {
         self.with(|state, memory| {
             let Some(tx) = state.transaction(xid).filter(|tx| tx.decision.is_none()) else { return };
@@ -362,6 +370,8 @@ fn absorb(state: &State, memory: &mut Memory, effects: Effects) {
         if no_waiters {
             continue;
         }
+
+        // The transaction is decided, so its own requests that still wait for locks fail.
         let own = Refusal::Finished { status: tx.status(), reason: tx.reason().to_owned() };
         memory.waiters.decided(*xid, &own);
         if let Some(Decision::Rollback(_)) = &tx.decision {
@@ -382,6 +392,8 @@ fn absorb(state: &State, memory: &mut Memory, effects: Effects) {
     if no_waiters {
         return;
     }
+
+    // Wake those who wait for the freed keys: in the lock queue, with a reservation, or in a lock check.
     let freed = effects.freed.iter().flat_map(|(resource, keys)| {
         let resource: Arc<str> = resource.as_str().into();
         keys.iter().map(move |key| Lock { resource: resource.clone(), key: key.to_lock_key() })

@@ -9,6 +9,8 @@
 //! A lease belongs to a `Subscription`, which names one stream of one proxy process. With `Delivery::Queued`, events travel over
 //! the network and may be late. With `Delivery::Direct`, the proxy is in this process and applies each event at once, so its
 //! lease needs neither acknowledgements nor a log entry.
+//!
+//! A *Register* is the request with which a branch takes its global locks. A `SessionId` names a proxy's stream.
 
 use super::memory::feed::{Delivery, Sources};
 use super::{Leader, SessionId, SharedSink};
@@ -74,6 +76,7 @@ impl Leader {
     ) {
         let mut awaited = self.with(|state, memory| {
             if state.transaction(xid).is_some_and(|tx| tx.decision.is_none()) {
+                // This proxy is the first choice for the branch's phase-two task.
                 memory.proxies.record_registrant(stream, xid, branch);
             }
             memory.proxies.note_use(resource, Instant::now());
@@ -141,6 +144,8 @@ impl Leader {
         // From here on, Registers wait for this stream.
         let renewed = self.with(|state, memory| {
             let subscriber = memory.feed.subscriber(stream).ok_or("the stream has no feed")?;
+
+            // As in `confirm_position`, no view can show the keys of undos that are being repeated.
             if subscriber.resources.iter().any(|resource| state.is_repairing(resource)) {
                 return Err("a database has gone back in time, and is being repaired");
             }

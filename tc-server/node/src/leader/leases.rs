@@ -114,6 +114,8 @@ impl Leases {
             holder.expires.take_if(|expires| *expires <= now);
             changes.extend(holder.expires.is_none().then_some(EnlistmentChange::LeaseEnded(*id)));
         }
+
+        // A pending table is ready once every logged holder has acknowledged it, or has lost its lease.
         let of_set = || set.holders.iter().filter_map(|id| holders.get(&(resource.to_owned(), *id)));
         let pending = set.tables.iter().filter_map(|(name, table)| Some((name.clone(), table.pending?)));
         let ready = |(name, version): &(String, u64)| of_set().all(|h| h.has_acknowledged(name, *version));

@@ -66,7 +66,10 @@ pub(super) struct Memory {
     pub changes: Changes,
     /// What each undecided XA branch has written.
     pub xa_writes: xa_writes::XaWrites,
+    /// The tables that registering branches are about to lock. They keep Seata's clients and the proxies out of each other's
+    /// tables.
     pub table_claims: table_claims::TableClaims,
+    /// The tables that both Seata's clients and the proxies write, for operators.
     pub table_writers: table_writers::TableWriters,
     /// The streams of lock events to the proxies.
     pub feed: Feed,
@@ -181,6 +184,8 @@ impl Memory {
         let tx = state.transaction(xid);
         let tasks = match tx {
             Some(tx) => {
+                // Its *steps* are the calls that are due for its TCC branches or saga. The leader makes those itself, without a
+                // task.
                 if !tx.steps().is_empty() {
                     self.calling.insert(xid);
                 }
@@ -220,13 +225,13 @@ impl Memory {
         }
     }
 
-    /// Tells the proxies which tables DDL has closed to new global transactions, where that may have changed.
+    /// Tells the proxies which tables DDL has closed to new global transactions, in each database where that may have changed.
     pub(crate) fn announce_ddl(&mut self) {
         for (resource, tables) in self.waiters.reservations.take_ddl_changes() {
             for session in
                 self.proxies.sessions.values().filter(|session| session.resources.contains_key(&resource))
             {
-                // Without it, that proxy's transactions meet the fence at Register.
+                // If the notice is dropped, the DDL's fence still stops that proxy's transactions when they register.
                 let _ = session.outbox.try_send(ToProxy::DdlNotice(resource.clone(), tables.clone()));
             }
         }
@@ -347,6 +352,7 @@ impl Memory {
         self.watchers.values().for_each(|watchers| watchers.send_replace(()));
     }
 
+    /// Subscribes to the changes of a transaction, which `notify` signals.
     pub(crate) fn watch(&mut self, xid: Xid) -> watch::Receiver<()> {
         self.watchers.entry(xid).or_insert_with(|| watch::channel(()).0).subscribe()
     }

@@ -8,6 +8,9 @@
 //! `Succession` is the leader's record of one database. Its `primary` is what the leader has decided, `logged` is what the log
 //! has, and `views` has the server that each proxy has found. A *copy* is another server with the same data, such as a replica or
 //! a restored backup.
+//!
+//! A database is *settled* if no round is running, its primary is logged, and no restore is being checked. `admits` says that a
+//! proxy's address leads to the primary, as far as is known.
 
 use super::proxies::progress::RestoreCheck;
 use super::proxies::succession::{ROUND, Succession};
@@ -26,7 +29,7 @@ const DECIDE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a request waits for a round.
 const ROUND_WAIT: Duration = ROUND.saturating_add(Duration::from_secs(1));
 
-/// The entries that bring the log up to date. A successor is logged only together with what it has kept.
+/// The entries that bring the log up to date. A new primary, the *successor*, is logged only together with its contents.
 fn changes_to_log(state: &State, database: &mut Succession) -> Vec<Entry> {
     let mut entries = Vec::new();
     let old = &database.logged.server;
@@ -47,9 +50,13 @@ fn changes_to_log(state: &State, database: &mut Succession) -> Vec<Entry> {
         // The server is the same, but its progress has gone back.
         entries.push(Entry::Restore(database.lineage, kept.clone()));
     }
+
+    // The contents are about to be logged, so the time among them replaces the known progress.
     if !entries.is_empty() {
         database.progress.propose_comparison();
     }
+
+    // This also logs a change of the primary's addresses or known copies.
     if database.logged != database.primary {
         let change =
             TopologyChange::Primary(database.name.clone(), database.lineage, database.primary.clone());
@@ -79,7 +86,8 @@ impl Leader {
         }
     }
 
-    /// Logs the progress that is not due yet. A leader that stops must leave it, or a restore right afterwards would go unnoticed.
+    /// Logs the newest progress at once, without waiting for its interval. A leader that stops must do so, or a restore right
+    /// afterwards would go unnoticed.
     pub async fn flush_progress(&self) {
         let entries = self.with(|state, memory| {
             let newer = memory.proxies.databases.values().filter(|database| {
@@ -99,7 +107,8 @@ impl Leader {
         }
     }
 
-    /// Waits while changes that came back with a failover are undone again. A write could be based on them.
+    /// Waits for the *repairs* of a database. A failover can lose an undo, so that the rolled-back changes come back, and they
+    /// are then undone again. A write could be based on them meanwhile. Fails if that takes longer than a round.
     pub(super) async fn await_repairs(&self, resource: &str) -> Result<(), Answer> {
         let is_over = || (!self.node.read(|state| state.is_repairing(resource))).then_some(());
         let over = match is_over() {
@@ -124,6 +133,9 @@ impl Leader {
         loop {
             let entries = self.with(|state, memory| {
                 let mut entries = Vec::new();
+
+                // For each database, end its round if possible, read back what the log has, and collect what must still be
+                // logged.
                 for database in memory.proxies.databases.values_mut() {
                     database.decide();
                     let key = (database.name.clone(), database.lineage);

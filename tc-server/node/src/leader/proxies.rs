@@ -152,13 +152,13 @@ pub(super) struct Proxies {
     registrants: BTreeMap<Xid, BTreeMap<BranchId, SessionId>>,
 }
 
-/// What counts before their load, when one of the healthiest proxies is chosen for a task.
+/// Which of the healthiest proxies should get a task. The preference counts more than their load.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Preference {
     None,
     /// The proxy that has registered the branch. It has the definitions of the branch's tables.
     Registrant(SessionId),
-    /// Another than this one, which had the task before. Retries rotate through the proxies, because a session on any one of them
+    /// Any proxy but this one, which had the task before. Retries rotate through the proxies, because a client on any one of them
     /// may be blocking the task.
     After(SessionId),
 }
@@ -311,14 +311,14 @@ impl Proxies {
         self.databases.get(resource).is_some_and(|database| report == Some(&database.round))
     }
 
-    /// A session registers this branch.
+    /// Notes that the proxy on this stream registers a branch. `end_phase_one` follows when the proxy reports its local commit.
     pub(crate) fn begin_phase_one(&mut self, stream: SessionId, branch: (Xid, BranchId)) {
         if self.sessions.contains_key(&stream) {
             self.in_phase_one.insert(branch, stream);
         }
     }
 
-    /// The branches whose sessions are committing them.
+    /// The branches that are between their Register and the report of their local commit.
     pub(crate) fn in_phase_one(&self) -> impl Iterator<Item = (Xid, BranchId)> {
         self.in_phase_one.keys().copied()
     }
@@ -327,7 +327,7 @@ impl Proxies {
         self.in_phase_one.remove(&branch);
     }
 
-    /// Whether a live session is about to commit this branch, and to report that.
+    /// Whether a connected proxy is about to commit this branch locally, and to report that.
     pub(crate) fn is_in_phase_one(&self, branch: (Xid, BranchId)) -> bool {
         self.in_phase_one.contains_key(&branch)
     }
@@ -388,12 +388,13 @@ impl Proxies {
         kind: TaskKind,
         preference: Preference,
     ) -> Option<SessionId> {
-        // No outcome counts during a round.
+        // No outcome counts until the primary is decided and logged, and any check for a restore has ended. So no task is sent.
         if self.databases.get(&target.resource).is_some_and(|database| !database.is_settled()) {
             return None;
         }
         self.candidates(target)
             .filter(|(_, session)| session.outstanding.has_room_for(kind) && !session.outbox.is_closed())
+            // Older proxies do not know `Operate`, the task for an operator's resolutions.
             .filter(|(_, session)| kind != TaskKind::Operate || session.version >= resolutions::SINCE_VERSION)
             .min_by_key(|(id, session)| {
                 // The least key wins, and `false` comes before `true`. Among equally busy proxies, a retry goes to the next id

@@ -6,6 +6,10 @@
 //!
 //! `Leader::with` locks the replicated state and the leader's memory. `linearize` confirms that this node still leads, so that a
 //! read of the state after it is current. A transaction is *rollback-only* if it is undecided, but can no longer commit.
+//!
+//! A table must be *enlisted* before a branch can lock rows in it, so that all proxies check ordinary writes to it. A *claim*
+//! stands for a branch's locks until its entry is applied (`memory::table_claims`). `State::others` gives the holders that
+//! conflict with a request.
 
 pub(super) mod begin;
 pub(super) mod callbacks;
@@ -303,6 +307,8 @@ impl Leader {
         };
 
         // Propose it at once, unless that would overtake a waiter. A conflict with an active holder sends it to the queue.
+        // `queued` says whether anybody waits at all, and `behind` has the branch's lock requests if it must queue behind a
+        // waiter.
         let queued = self.memory().waiters.len() > 0;
 
         // The renewal of a fence, which is a request for it without a wait, must not queue behind the requests that the fence
@@ -361,6 +367,9 @@ impl Leader {
             if let Some(reason) = state.transaction(xid).and_then(|tx| tx.rollback_only.clone()) {
                 return Err(Box::new(Refusal::RollbackOnly { reason }));
             }
+
+            // `holds_locks` tells the queue whether this wait can close a cycle. `held` is the key that operators see it wait
+            // for.
             let holds = |tx: &Transaction| tx.branches.values().any(|b| b.every_key().next().is_some());
             let holds_locks = state.transaction(xid).is_some_and(holds);
             let held = wants.iter().find(|want| !state.others(want, Some(xid)).is_empty());
@@ -399,7 +408,9 @@ impl Leader {
                 }
             }
             match self.propose_register(entry).await {
+                // The caller adds that fence to `wants`, and queues again.
                 answer if new_fence(&answer, wants).is_some() => return answer,
+                // Another transaction has taken a key first. The request keeps its place, and waits again.
                 Answer::Refused(Refusal::Conflict { holder_status: TxStatus::Active, .. }) => {}
                 answer => return answer,
             }
@@ -417,7 +428,8 @@ impl Leader {
         let deadline = Instant::now() + check.wait.min(MAX_WAIT_WITH_ROW_LOCKS);
         let connection = Connection::new(&*check.resource, check.session);
 
-        // A check can name whole tables, or with `everything` the whole resource. `more` says that it covers more than one key.
+        // A check can name whole `tables`, with `everything` the whole resource, and as `referred` the tables that hold the
+        // parents of its rows. `more` says that it covers more than one key, so that any rollback must wake it.
         let tables = check.everything || !check.tables.is_empty() || !check.referred.is_empty();
         let more = tables || count > 1;
         loop {
@@ -426,7 +438,8 @@ impl Leader {
                 return Answer::Unavailable(why);
             }
 
-            // Look for a conflicting lock. If there is one, join its waiters and check for a deadlock.
+            // Look for a conflicting lock. If there is one, join its waiters and check for a deadlock. `Ok(None)` means that all
+            // keys are free, and `Err` that the check fails without waiting.
             let joined = self.with(|state, memory| {
                 #[cfg(feature = "planted-bugs")]
                 if stale::was_free(state, &check) {
@@ -523,6 +536,8 @@ pub(super) fn wants<'k>(
 /// caller's row locks.
 pub(super) fn obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
     let first = first_obstacle(state, check)?;
+
+    // A holder that is not active is rolling back, because a commit releases its locks at once.
     let is_undone = |xid: Xid| state.transaction(xid).is_some_and(|tx| tx.status() != TxStatus::Active);
 
     // The first conflict will do if its holder is rolling back, or if no transaction is. Otherwise search the keys, and then the
@@ -541,6 +556,8 @@ pub(super) fn obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid
     };
     let by_key = check.keys.iter().find_map(|key| of(key, false));
     let by_key = by_key.or_else(|| check.shared.iter().find_map(|key| of(key, true)));
+
+    // For whole tables, go through the transactions that are rolling back. Take a branch's first key there, if it still holds it.
     let by_table = || {
         state.unfinished().filter(|(xid, _)| Some(*xid) != check.xid && is_undone(*xid)).find_map(
             |(xid, tx)| {

@@ -40,7 +40,7 @@ impl SharedEvent {
         &self.body.kind
     }
 
-    /// Appends it to the bytes of a message with packed events.
+    /// Appends the encoded event to a message. If other streams still share it, the encoding is kept for them.
     pub(crate) fn pack(self, bytes: &mut Vec<u8>) {
         match Arc::try_unwrap(self.body) {
             Ok(EventBody { kind, packed }) => match packed.get() {

@@ -149,6 +149,7 @@ impl Clients {
 
     /// Attempts phase two. `None` if no client is within reach.
     pub(crate) async fn finish(&self, task: &SeataTask, reach: Reach) -> Option<SeataOutcome> {
+        // Choose at random among the tenant's clients that are within reach and serve the branch's resource.
         let first = &task.branch.client;
         let ids = if reach == Reach::Connection { first.connection..=first.connection } else { 0..=u64::MAX };
         let (client, resource) = self

@@ -1,4 +1,4 @@
-//! Waiting lock checks, from writers and locking reads that take no global lock. Pure.
+//! Waiting lock checks, from writers and locking reads that take no global lock. It does no I/O.
 //!
 //! A check blocks nobody here, so it needs no queue. It waits for one key at a time, and is woken when the
 //! key is released or its holder starts to roll back. A check of several keys is also woken by any other

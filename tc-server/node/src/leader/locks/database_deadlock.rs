@@ -63,6 +63,7 @@ impl Graph {
     pub(in crate::leader) fn query_bindings(&mut self) {
         let mut unknown: BTreeMap<String, Vec<u64>> = BTreeMap::new();
         for connection in self.awaited() {
+            // A connection that waits at the leader has named its transaction in that request, if it has one.
             let known =
                 self.waits_for_global_lock(connection) || matches!(self.owner(connection), Party::Global(_));
             if !known {
@@ -127,7 +128,8 @@ impl Graph {
         // Whether the walk is still in the first database, so that the chain still grows.
         let mut same_database = true;
         for who in cycle.iter().skip(1).chain(cycle.first()) {
-            // `here` has the waiting connections of the previous member. Find those of `who` that block them.
+            // `here` is the walk's position: the waiting connections of the previous member. Find the connections of `who` that
+            // block them. One that waits at the leader is left out, because such a cycle is broken there.
             let by = here.iter().filter_map(|connection| self.database_blockers(connection)).flatten();
             let reached: BTreeSet<_> =
                 by.filter(|by| self.owner(by) == *who && !self.waits_for_global_lock(by)).collect();
@@ -152,6 +154,8 @@ impl Graph {
                 }
             }
         }
+
+        // The walk has gone once around the cycle. That is a deadlock only if it has come back to the statement where it began.
         here.contains(first).then_some(chain)
     }
 }

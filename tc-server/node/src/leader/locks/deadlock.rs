@@ -239,7 +239,8 @@ impl Graph {
         stuck.map(|stuck| stuck.by.as_slice())
     }
 
-    /// Whether the report is still valid, as far as the leader knows.
+    /// Whether the report of a wait is still valid, as far as the leader knows. It is not if the statement is being interrupted,
+    /// or if its connection has since come to wait at the leader.
     fn counts(&self, connection: &Connection, stuck: &RowWait) -> bool {
         !stuck.interrupting && !self.waits_for_global_lock(connection)
     }
@@ -366,8 +367,10 @@ impl Waiters {
 
         // The highest rank becomes the victim. A party without a rank has no wait that can be failed.
         let rank = |who: &Party| match who {
+            // It has a waiting plain read.
             _ if self.graph.only_reads(who) => Some((3, None)),
             Party::Local(connection) => {
+                // A session outside any global transaction can be failed only in a lock check or a reservation.
                 (self.graph.locals.contains_key(connection) || reserves(who)).then_some((2, None))
             }
             Party::Global(xid)

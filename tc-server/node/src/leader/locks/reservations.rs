@@ -1,17 +1,22 @@
-//! The queue of reservations, in order of arrival. Pure.
+//! The queue of reservations, in order of arrival. It does no I/O.
 //!
 //! A *reservation* is a session's place in this queue for the keys that its next statement will lock. The session waits here
 //! before it takes the row locks in its database, where it would block the holder's undo. A granted reservation lasts until the
 //! proxy releases it. It only avoids errors: safety comes from the global locks. A *ticket* is the proxy's id of a reservation.
 //!
-//! A reservation waits for other transactions' global locks, through their undo, and for conflicting reservations. Two local
-//! transactions never conflict here: their database orders them. Only a global lock makes a reservation fail. If other
-//! reservations keep it too long, or in a cycle, it *overtakes* them and meets their row locks in the database.
+//! A reservation waits for other transactions' global locks, through their undo, and for conflicting reservations. A *local*
+//! transaction here is one outside any global transaction. Two of those never conflict here: their database orders them. Only a
+//! global lock makes a reservation fail. If other reservations keep it too long, or in a cycle, it *overtakes* them and meets
+//! their row locks in the database.
 //!
 //! A *fence key* stands for a whole table, or for the whole resource if its table is `FENCE`. DDL reserves the fence keys of its
 //! tables, or that of the whole resource, which *closes* them. It waits for all that hold or have reserved keys there, and other
 //! transactions that request those fence keys wait for it. Additive DDL requests its keys as shared, and does not wait for global
 //! locks.
+//!
+//! A closed table is not locked yet. To *raise a fence* is to take a shared global lock on the fence key, which keeps other
+//! transactions from locking rows there. A *migration* is a PostgreSQL transaction with several DDL statements, which keeps the
+//! fences of the earlier ones. A *parent* is a row that a foreign key of the statement's rows refers to.
 //!
 //! `Held` gives read access to the global locks. A `Party` is a node of the wait-for graph: a global transaction, or a session
 //! outside any. In a `cycle`, each party waits for the next, and the last for the first.
@@ -53,7 +58,8 @@ pub(in crate::leader) struct Reservation {
     pub wants: Vec<LockRequest>,
     /// Those of `wants` that only the database will lock, to check foreign keys. They are the keys of parent rows.
     parents: BTreeSet<Lock>,
-    /// DDL waits for the prepared branches of the transactions up to this one. Later ones have waited for it, or use other tables.
+    /// For DDL: it waits for the prepared XA branches of the transactions up to this one. Later ones have waited for it, or use
+    /// other tables.
     pub newest_before: Option<Xid>,
     pub wakeup: Arc<Wakeup>,
     stage: Stage,
@@ -134,11 +140,12 @@ impl Reservation {
         self.wants.push(want);
     }
 
-    /// Lets it pass the reservations that wait, unless they have that right too.
+    /// Lets this reservation pass the others that wait, unless they have that right too.
     pub(crate) fn go_first(&mut self) {
         self.stage = Stage::First;
     }
 
+    /// Whether it is the reservation of DDL, which has no xid and requests fence keys.
     pub(crate) fn is_ddl(&self) -> bool {
         self.xid.is_none() && self.wants.first().is_some_and(|want| want.lock.key.is_fence())
     }
@@ -472,8 +479,8 @@ impl Reservations {
         self.blockers(position, held).find(is_unwatched).map(|(_, blocker)| blocker.party())
     }
 
-    /// The refusal that names the first global lock in this reservation's way whose holder's status `is_meant`. For DDL it names
-    /// one of the holder's keys in place of the fence key. `None` if there is no such lock.
+    /// The refusal that names the first global lock in this reservation's way. Only holders whose status satisfies `is_meant`
+    /// count. For DDL it names one of the holder's keys in place of the fence key. `None` if there is no such lock.
     pub(crate) fn lock_conflict(
         &self,
         position: Position,
@@ -559,6 +566,9 @@ impl Reservations {
                 let fence = LockRequest { shared: false, ..want.clone() };
                 Some((&want.lock, held.others(&fence, None).pop().filter(|_| want.lock.key.is_fence())?))
             })?;
+
+            // If the DDL wants the key of the whole resource, it only waits for that to drain, and so its wait is the one that
+            // fails.
             let is_optional = self.all[&migration].wants[0].lock.key.table() == FENCE;
             Some((if is_optional { migration } else { waiter }, conflict(lock, holder, status)))
         });

@@ -1,4 +1,6 @@
 //! Types shared by all kinds of waiters: what is waited for, who waits, and how a waiter is woken or failed.
+//!
+//! A *resource* is one database. A *fence key* stands for a whole table or resource.
 
 use atone_protocol::{Refusal, TxStatus, Xid};
 use atone_tc_server_raft::state::Lock;

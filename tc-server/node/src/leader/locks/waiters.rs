@@ -1,4 +1,4 @@
-//! The lock queue: first in, first out, and woken on release instead of polling. Pure.
+//! The lock queue: first in, first out, and woken on release instead of polling. It does no I/O.
 //!
 //! A waiter keeps its position until it gets its keys, fails or leaves. A later request for one of those keys
 //! waits behind it, unless its transaction already holds the key or both requests are shared.
@@ -79,6 +79,7 @@ impl Waiters {
             let holder = held.others(want, Some(xid)).into_iter().next();
             let (who, status) = match holder {
                 Some(other) => other,
+                // A transaction that already holds the key does not queue for it.
                 None if held.holds(&want.lock, xid) => return None,
                 None => (self.older(want, xid, before)?, TxStatus::Active),
             };
@@ -110,6 +111,7 @@ impl Waiters {
         connection: Option<Connection>,
         held: Held<'_>,
     ) -> Result<QueuePosition, Box<Refusal>> {
+        // A holder that is not active is rolling back. Its undo may need the caller's row locks, so the caller must not wait.
         let doomed = |want: &LockRequest| {
             let mut others = held.others(want, Some(xid)).into_iter();
             let (who, status) = others.find(|(_, status)| *status != TxStatus::Active)?;
@@ -199,6 +201,8 @@ impl Waiters {
     /// Looks for the cycles that the departure of `waiter` from position `left` has closed. Leaving adds edges: the next waiter
     /// is then behind another one, or behind the leaver as a holder.
     fn break_cycles(&mut self, left: u64, waiter: &Waiter, held: Held<'_>) {
+        // A new cycle passes through the leaver's transaction, or through a waiter that was directly behind it. For each key
+        // those are the waiters up to and including the next exclusive one.
         let mut suspects = BTreeSet::from([waiter.xid]);
         for want in &waiter.wants {
             let Some(places) = self.by_lock.get(&want.lock) else { continue };
@@ -228,6 +232,8 @@ impl Waiters {
             if self.graph.yielding.give_way(&cycle) {
                 continue;
             }
+
+            // From here the cycle begins at the victim.
             let Some((victim, cycle)) = self.choose_victim(cycle, held) else { return };
             if self.reservations.spare_migration(&cycle, held) || self.reservations.overtake(&cycle, held) {
                 continue;
@@ -250,6 +256,7 @@ impl Waiters {
                 self.fail_all_of(*xid, cycle, held);
                 true
             }
+            // It waits only in a database, so its proxy must interrupt the statement.
             Party::Global(xid) => self.graph.interrupt(*xid, cycle),
             Party::Local(connection) => self.graph.fail_local(connection, cycle, held),
         }
@@ -280,7 +287,7 @@ impl Waiters {
         }
     }
 
-    /// Fails the waiters of `xid`, which is decided or rollback-only, with `own`.
+    /// Fails the waiters of `xid` with the refusal `own`. The transaction is decided, or can no longer commit.
     pub(crate) fn decided(&mut self, xid: Xid, own: &Refusal) {
         for id in self.by_xid.get(&xid).into_iter().flatten() {
             self.by_id[id].wakeup.fail(own.clone());

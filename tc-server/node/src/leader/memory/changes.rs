@@ -14,8 +14,9 @@ const MAX_DECIDED: usize = 10_000;
 #[derive(Debug, Default)]
 pub(in crate::leader) struct Changes {
     active: BTreeMap<Xid, BTreeMap<BranchId, Vec<TableColumns>>>,
-    /// What an undo brings back, for the branches that were undone lately.
+    /// The reports of the branches that were decided lately. After a rollback, they say which columns the undo brings back.
     decided: BTreeMap<BranchId, Vec<TableColumns>>,
+    /// The keys of `decided`, in the order in which they are dropped.
     oldest_first: VecDeque<BranchId>,
 }
 

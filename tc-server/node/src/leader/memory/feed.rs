@@ -7,8 +7,8 @@
 //! snapshot. A branch is *announced* once the subscribers have been told of its locks.
 //!
 //! A *reservation* is a session's place in the queue for a global lock. A *fence* is a lock that stands for a whole table. An XA
-//! branch has no locks, so it is announced apart, with a description of its writes. A *snapshot* here is the first events of a
-//! stream, and not Raft's.
+//! branch has no locks, so it is announced separately, with a description of its writes. A *snapshot* here is the first events of
+//! a stream, and not Raft's.
 
 use super::changes::Changes;
 use super::xa_writes::XaWrites;
@@ -82,6 +82,8 @@ impl Subscriber {
             self.last_registered = self.newest.number;
         }
         let event = SharedEvent { number: self.newest.number, body };
+
+        // Calling the sink sends the event. A sink that refuses it is dropped, so the proxy never gets a later event after a gap.
         self.sink.take_if(|sink| !sink(event));
     }
 
@@ -275,7 +277,8 @@ impl Feed {
             self.sync(state, changes, xid);
         }
 
-        // Send the snapshot: the counts of releases, the branches, and the other proxies' reservations.
+        // Send the snapshot: how many branches of each resource have released their locks so far, then the undecided branches,
+        // and then the other proxies' reservations.
         new.send(EventKind::Started(feed));
         for resource in session.resources.keys() {
             let counted = Change::Counted(state.releases().get(resource).copied().unwrap_or_default());
@@ -319,8 +322,9 @@ impl Feed {
             self.subscribers.values_mut().for_each(|subscriber| subscriber.send_xa_decision(xid));
         }
 
-        // A large rollback lists the branches that it has undone. If nothing else has happened since the last call, only those
-        // are sent, and its other branches need no look.
+        // The rollback of a transaction with many branches keeps a list of those that it has undone. `followed` is how far the
+        // last call has read that list. If nothing else has happened since then, only the new entries are sent, and the other
+        // branches need no look.
         let order = tx.and_then(Transaction::undo_order);
         let followed = self.rollbacks.remove(&xid);
         self.rollbacks.extend(order.map(|order| (xid, order.position())));
@@ -363,7 +367,7 @@ impl Feed {
             self.announced.remove(&key);
         }
 
-        // New branches.
+        // Announce the branches that hold row locks and are not announced yet. Their connections are not known here.
         let Some(tx) = tx else { return };
         for (id, branch) in &tx.branches {
             if has_row_keys(branch) && !self.announced.contains_key(&(xid, *id)) {

@@ -90,13 +90,14 @@ pub(in crate::leader) fn wanted(
         of(Kind::Xa).all(|(_, xa)| xa.resource != b.resource)
     };
 
-    // A large rollback keeps its own order of the branches.
+    // The rollback of a transaction with many branches has an index that names the next ones to undo. It exists only while all
+    // open branches wait for an ordinary undo.
     if let Some(order) = tx.undo_order() {
         let next = order.next_branches().filter_map(|id| Some((id, tx.branch(id)?)));
         return next.map(task(TaskKind::RollBack)).collect();
     }
     match &tx.decision {
-        // Before a commit, each branch must be known to have committed locally.
+        // Before a commit, each branch must be known to have committed locally. With `rollback_only`, there will be no commit.
         None if committing && tx.rollback_only.is_none() => {
             let unknown = |kind| of(kind).filter(|(id, b)| !is_committed(*id, &b.resource));
             let xa = unknown(Kind::Xa).map(task(TaskKind::ResolveXa));
@@ -111,7 +112,7 @@ pub(in crate::leader) fn wanted(
         Some(Decision::Rollback(_)) => newest_of_each_resource(tx)
             .into_iter()
             .filter(after_xa)
-            // Seata's clients may have newer branches in the same database, under another resource name.
+            // Seata's clients may have newer branches in the same database, under another resource name. Those are undone first.
             .filter(|(_, branch)| tx.is_next_to_undo(branch))
             .filter_map(|(id, b)| Some((id, (undo(b.status)?, target(b)))))
             .chain(of(Kind::Xa).map(task(TaskKind::RollBackXa)))
@@ -120,7 +121,8 @@ pub(in crate::leader) fn wanted(
     }
 }
 
-/// The task that undoes a branch in this status. A blocked branch has none.
+/// The task that undoes a branch in this status. `Restoring` and `Keeping` are an operator's resolutions: overwrite the dirty
+/// rows, or leave all rows as they are. A blocked branch has no task.
 fn undo(status: BranchStatus) -> Option<TaskKind> {
     match status {
         BranchStatus::Registered => Some(TaskKind::RollBack),
@@ -130,7 +132,8 @@ fn undo(status: BranchStatus) -> Option<TaskKind> {
     }
 }
 
-/// Each resource is undone one branch at a time, newest first. A blocked branch keeps the older ones waiting.
+/// The newest unfinished AT branch of each resource. A resource is undone one branch at a time, newest first, so a blocked branch
+/// keeps the older ones waiting.
 fn newest_of_each_resource(tx: &Transaction) -> Vec<(BranchId, &atone_tc_server_raft::state::Branch)> {
     let mut newest: BTreeMap<&str, (BranchId, &atone_tc_server_raft::state::Branch)> = BTreeMap::new();
     for (id, branch) in &tx.branches {

@@ -5,7 +5,7 @@
 //! The branches are not logged, only the proxies that may have some, which are the *reporters*. So a new leader knows the
 //! reporters, but not their branches. Each stream starts with its proxy's list of them, and until then a reporter is *unheard*. A
 //! transaction that an earlier leader knew is *inherited*, and is committed only after this leader has the list of every reporter
-//! of its tenant. If one stays silent, the transaction is made rollback-only.
+//! of its tenant. If one stays silent, the transaction is made *rollback-only*: it is undecided, but cannot commit.
 //!
 //! A reporter has a numeric id, which outlasts its streams. A `SessionId` names one such stream, while the `session` of a branch
 //! is the database's id of its connection.
@@ -195,7 +195,7 @@ impl OpenTable {
         self.unheard().find(|proxy| proxy.reporter.tenant == tenant).map(Proxy::silence)
     }
 
-    /// The branches of proxies that have not come back.
+    /// The open branches of the proxies that have had no stream for `RECONNECT`.
     pub(crate) fn lost(&self) -> Vec<OpenKey> {
         let is_lost =
             |open: &&Open| self.proxies.get(&open.reporter).is_some_and(|proxy| proxy.absence() >= RECONNECT);
@@ -222,6 +222,8 @@ impl OpenTable {
     pub(crate) fn retire(&mut self, state: &State) -> Vec<u64> {
         let busy: BTreeSet<u64> = self.branches.values().map(|open| open.reporter).collect();
         let accounted = self.unaccounted(state).is_empty();
+
+        // Decide for each proxy without an open branch whether it is idle. Only those that the log has as reporters are returned.
         let mut retired = Vec::new();
         for (id, proxy) in self.proxies.iter_mut().filter(|(id, _)| !busy.contains(id)) {
             let idle = match &mut proxy.link {
@@ -239,7 +241,8 @@ impl OpenTable {
             retired.extend((idle && state.topology().reporters.contains_key(id)).then_some(*id));
         }
 
-        // A proxy that is gone is kept for a while, with the number of its latest stream.
+        // A proxy that is gone is kept for a while, with the number of its latest stream, so that `replace` ignores an older
+        // list.
         let needed = |id: &u64| busy.contains(id) || state.topology().reporters.contains_key(id);
         self.proxies.retain(|id, proxy| needed(id) || proxy.absence() < LATE_BEGIN);
         if self.unheard().next().is_none() {

@@ -27,6 +27,8 @@ pub(in crate::leader) struct Owners {
 }
 
 impl Owners {
+    /// Handles what one proxy knows of an owner: a session has announced it, or the last such session has ended. If the proxy or
+    /// the database has ended that session, the owner may well be alive.
     pub(crate) fn report(&mut self, stream: SessionId, owner: Key, presence: Presence, now: Instant) {
         let streams = self.announced.entry(owner.clone()).or_default();
         if presence == Presence::Announced {
@@ -62,7 +64,8 @@ impl Owners {
     pub(crate) fn abandoned<'s>(&mut self, state: &'s State, now: Instant) -> Vec<(Xid, &'s str)> {
         self.asked_to_commit.retain(|xid| state.transaction(*xid).is_some_and(|tx| tx.decision.is_none()));
 
-        // Group the transactions by owner. One that is in doubt is left to an operator.
+        // Group the transactions by owner. One that is *in doubt*, because lost nodes may have decided it, is left to an
+        // operator.
         let mut transactions = BTreeMap::<_, Vec<Xid>>::new();
         for (xid, tx) in
             state.active().filter(|(xid, tx)| !tx.is_in_doubt() && !self.asked_to_commit.contains(xid))

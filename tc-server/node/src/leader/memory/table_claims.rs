@@ -79,6 +79,8 @@ impl TableClaims {
         // The other kind's locks. Without Seata's clients, a proxy's branch finds no table to compare.
         let prefix = if is_of_seata { "" } else { SEATA_PREFIX };
         for (resource, table) in state.locks().tables(prefix) {
+            // A clash needs a table of the other kind that may be one of the claim's, and another transaction that holds a row
+            // there.
             if resource.starts_with(SEATA_PREFIX) != is_of_seata
                 && let Some((seata, proxy)) = shared_table(resource, table)
                 && let Some(holder) = other_holder(state, resource, table, claim.xid)

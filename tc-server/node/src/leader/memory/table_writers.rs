@@ -79,6 +79,7 @@ impl TableWriters {
         let Some(branch) = state.transaction(xid).and_then(|tx| tx.branch(id)) else { return };
         let now = Instant::now();
         for writer in seata_writers(branch) {
+            // Look for the first kind of evidence: a proxy's branch holds a written row in a table that may be this one.
             for (resource, table) in state.locks().tables("") {
                 if !resource.starts_with(SEATA_PREFIX)
                     && writer.table.may_be(table, proxies.address_of(resource))
@@ -106,6 +107,8 @@ impl TableWriters {
                 Vec::from_iter(writers.keys().filter(|one| one.table.may_be(name, address)).cloned());
             for writer in writers {
                 let table = ProxyTable { resource: branch.resource.clone(), table: name.to_owned() };
+
+                // If Seata's client still holds a row there, both kinds write the table. Otherwise it is only a suspect.
                 if has_written_row(state, &writer.table.resource, &writer.table.table) {
                     self.report(table, writer, now);
                 } else if self.suspects.len() < MAX_REPORTED {

@@ -130,6 +130,7 @@ impl Leader {
                     blockers,
                 };
                 let queued = match position {
+                    // A reservation has its own kinds of blocker.
                     Some(Place::Reservation(position)) => {
                         let keys = blockers_of(&memory.waiters.reservations, *position, state);
                         all.extend(keys.into_iter().map(|(lock, by)| wait(lock, by)));

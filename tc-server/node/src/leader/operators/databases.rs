@@ -71,6 +71,8 @@ impl Leader {
             let proxies = &memory.proxies;
             let describe = |(name, primary): (&str, &Primary)| {
                 let losses = state.open_losses().filter(|(_, loss)| loss.resource == name);
+
+                // A database is *settled* if its primary is decided and logged, and no restore is being checked.
                 let condition = if outage(proxies, name).is_some() {
                     "unserved"
                 } else if proxies.databases.get(name).is_some_and(|database| database.is_settled()) {
@@ -117,6 +119,7 @@ impl Leader {
 
     /// Stops expecting a database that has no proxy. It is expected again once a proxy serves it.
     pub async fn retire(&self, resource: &str) -> Result<(), String> {
+        // Retiring is refused while a proxy serves the database, or an unfinished transaction has a branch there.
         let entries = self.with(|state, memory| {
             if !expected(state, &memory.proxies).contains_key(resource) {
                 return Err(format!("there is no database '{resource}'"));

@@ -98,6 +98,8 @@ impl Leader {
         if let Some(why) = memory.proxies.unreached(target) {
             return Err(InspectError(format!("cannot read rows on '{resource}': {why}")));
         }
+
+        // `Operate` is the task for an operator's resolutions. Older proxies do not know it, and are never chosen for it.
         let or_old = if task.kind == TaskKind::Operate { ", or older than 0.8.0" } else { "" };
         let busy = || InspectError(format!("all proxies for '{resource}' are busy{or_old}; try again"));
         let chosen = memory.proxies.choose(target, task.kind, Preference::None).ok_or_else(busy)?;

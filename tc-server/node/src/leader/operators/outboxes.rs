@@ -46,7 +46,8 @@ impl Leader {
         all
     }
 
-    /// Handles a proxy's reply or measurement.
+    /// Handles a proxy's reply to a request, or its own measurement of an outbox. A measurement counts only if it was made on the
+    /// database's primary.
     pub fn report_outbox(&self, proxy: SessionId, list: OutboxList) {
         if let Some(size) = list.measured {
             let proxies = &mut self.memory().proxies;

@@ -196,7 +196,8 @@ impl Health {
         let ages = self.measured.unanswered.iter().map(|(_, sent)| now - *sent);
         let mut samples = Vec::from_iter(ages.chain(self.measured.round_trips.iter().copied()).take(SAMPLES));
 
-        // The longest come first, so that three samples are enough, and the missing ones count as short.
+        // Sort the longest first, and take the third. That is the median of five. It needs only three samples, because the
+        // missing ones count as short.
         samples.sort_unstable_by(|one, other| other.cmp(one));
         samples.get(SAMPLES / 2).copied()
     }

@@ -65,7 +65,7 @@ pub(in crate::leader) struct Succession {
     pub round: u64,
     /// When the current round began, if there is one.
     contested: Option<Instant>,
-    /// A proxy has reported the primary to this leader.
+    /// Whether a proxy has reported the primary to this leader. Until then no result from that server counts.
     reported: bool,
     /// The server that an operator has chosen.
     pub chosen: String,
@@ -122,6 +122,9 @@ impl Succession {
             follows_copy,
             contents: None,
         };
+
+        // A server that has replaced the primary at this address starts a round even if it is unusable, since the primary may be
+        // gone.
         if follows_primary || self.is_candidate(&view) {
             self.start_round();
         }
@@ -198,7 +201,7 @@ impl Succession {
         let is_outdated = contents.server == self.logged.server && contents.round != self.round;
         let is_wanted = !self.is_settled() && !is_outdated;
         if contents.progress.is_none() && self.progress.newest() > 0 {
-            // The backup is older than the first row of `atone.progress`.
+            // The table had a time, and now has none. So the server comes from a backup older than its first row.
             contents.progress = Some(0);
         }
         if let Some(view) = self.views.get_mut(&id).filter(|view| is_wanted && view.server == contents.server)
@@ -274,7 +277,7 @@ impl Succession {
             }
         }
 
-        // Remember the addresses that lead to the primary.
+        // Remember the addresses that lead to the primary. A server that appears at one of them later is a candidate.
         for view in self.views.values().filter(|view| view.fresh && view.server == self.primary.server) {
             self.reported = true;
             if !self.primary.addresses.contains(&view.address) && self.primary.addresses.len() < MAX_KEPT {

@@ -3,6 +3,9 @@
 //! A pipelined begin is accepted before it is logged. It precedes every later entry in the log, so it usually shares the
 //! write of its first Register. If the leader fails in between, the proxy sends it to the next one. Until then the xid is
 //! unknown, and nothing can be registered under it.
+//!
+//! A *Register* is the request with which a branch takes its global locks. The `Initiator` has the transaction's tenant, the only
+//! account that may commit it, and the process that owns it. Which of those are set decides the kind of log entry.
 
 use super::{plain, unavailable};
 use crate::leader::{
@@ -54,6 +57,7 @@ impl Leader {
         timeout: Duration,
         initiator: Initiator,
     ) -> Answer {
+        // A log in an old format takes no new work until it is upgraded (`upgrade`).
         if let Err(why) = self.require_working_format().await {
             return Answer::Unavailable(why);
         }

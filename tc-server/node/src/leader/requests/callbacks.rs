@@ -121,10 +121,12 @@ impl Leader {
             return Err("the message was not written by atone_publish".to_owned().into());
         }
         let payload = Payload::decode(payload, &id)?.into_bytes().map(Arc::from);
+
+        // A missing target counts as "in progress", which uses up none of the message's attempts.
         let unknown =
             |why| Failure { why, kind: FailureKind::InProgress, retry_after: Some(UNKNOWN_TARGET_PAUSE) };
         let target = self.target(tenant, &target).map_err(unknown)?;
-        // The proxy's claim on the message must outlast the wait and the call.
+        // The wait for a slot is limited, because the proxy's claim on the message must outlast both the wait and the call.
         let slot = tokio::time::timeout(MAX_QUEUE_WAIT, target.capacity.for_message(is_retry)).await;
         let _slot =
             slot.map_err(|_| Failure::new(FailureKind::Busy, "the target is at its max_concurrency"))?;
@@ -153,6 +155,7 @@ impl Leader {
         let mut running = BTreeSet::new();
         let mut steps = FuturesUnordered::new();
         loop {
+            // Start the due steps of each transaction that has changed. `running` keeps a step from being started twice.
             changed.append(&mut self.memory().calling);
             for xid in std::mem::take(&mut changed) {
                 for step in self.steps_of(xid).into_iter().filter(|step| running.insert((xid, *step))) {
@@ -186,6 +189,8 @@ impl Leader {
                 None => return,
             },
         };
+
+        // The step may still be due, and `call_targets` then starts it again. The pause keeps that from spinning.
         if !matches!(answer, Answer::Done | Answer::Status(..)) {
             tokio::time::sleep(PROPOSE_PAUSE).await;
         }
@@ -234,14 +239,16 @@ impl Leader {
             };
             drop(slot);
 
-            // Record the attempt. A call that has succeeded ends the step.
+            // Record the attempt. An answer of "in progress", or a call that a quota has held back, does not count as one.
             let error = result.as_ref().err();
             if error.is_none_or(Failure::is_attempt) {
                 attempts = attempts.saturating_add(1);
                 self.record_attempt(xid, branch, operation, error.map(|failure| failure.why.as_str()));
             }
 
-            // `ignored` is a bug that is planted on purpose, to test the history checker. It is false in an ordinary build.
+            // A call that has succeeded ends the step. After a saga's action the branch stays open, since it may yet be
+            // compensated. `ignored` is a bug that is planted on purpose, to test the history checker. It is false in an ordinary
+            // build.
             let acts = operation == Operation::Action;
             let ignored =
                 planted(Bug::TccWithoutRetry) && matches!(operation, Operation::Confirm | Operation::Cancel);
@@ -253,9 +260,11 @@ impl Leader {
                 });
             };
 
-            // A saga action that is declined, or has no attempts left, rolls its saga back. If the saga is forward-only, a
-            // declined action is logged as such: it rolls the saga back at the first step without a compensation, and blocks a
-            // later step. Any other call without attempts left blocks its branch.
+            // The call has failed. It is *declined* if the service has answered 409, and *exhausted* if the target's policy
+            // allows no further attempt. A saga action that is either of those rolls its saga back.
+            //
+            // If the saga is forward-only, a declined action is logged as such: it rolls the saga back at the first step without
+            // a compensation, and blocks a later step. Any other exhausted call blocks its branch.
             let why = &failure.why;
             let declined = failure.kind == FailureKind::Declined;
             let exhausted = policy.gives_up(&failure, attempts);

@@ -96,6 +96,8 @@ impl Leader {
         if self.node.read(|state| state.is_in_doubt(xid)) {
             return Answer::Refused(Refusal::Invalid(atone_tc_server_raft::state::IN_DOUBT.to_owned()));
         }
+
+        // From now on the transaction is not rolled back if the process that has begun it disappears.
         self.memory().owners.commit_requested(xid);
         let mut watch = Watch::new(self, xid);
         let deadline = Instant::now() + RESOLVE;
@@ -160,7 +162,8 @@ impl Leader {
             // Until `guard_at`, which is `PHASE_ONE` after the request, live sessions may report their branches themselves.
             let guard_at = deadline - (RESOLVE - PHASE_ONE);
             let unknown = match self.known(xid, Instant::now() < guard_at) {
-                // A transaction that has only read never waits. Branches may register during the wait.
+                // Wait for the dependencies, once. A transaction without branches has only read, and never waits. Branches may
+                // register during the wait, so the loop then starts over.
                 Known::All(branches)
                     if !branches.is_empty() && !has_awaited_dependencies && self.has_dependencies(xid) =>
                 {
@@ -185,6 +188,7 @@ impl Leader {
                         Err(error) => return unavailable(error),
                     }
                 }
+                // A linearizable read decides. If the transaction is active, its begin has arrived meanwhile.
                 Known::Absent => match self.status_of(xid).await {
                     Answer::Status(TxStatus::Active, _) => continue,
                     Answer::Status(status, reason) if status != TxStatus::Committed => {
@@ -193,7 +197,7 @@ impl Leader {
                     answer => return answer,
                 },
                 Known::Open(reason) => {
-                    // A guard insert would stop a branch that is about to commit.
+                    // Stop the Resolve tasks, because their guard insert would stop a branch that is about to commit.
                     asking = None;
                     if tokio::time::timeout_at(deadline, watch.changed()).await.is_ok() {
                         continue;
@@ -240,7 +244,8 @@ impl Leader {
     fn known(&self, xid: Xid, awaits_reports: bool) -> Known {
         self.with(|state, memory| {
             let Some(tx) = state.transaction(xid) else {
-                // Its begin may be logged just before the commit.
+                // Its begin may be accepted but not logged yet, and will then be logged just before the commit. It has no
+                // registered branch, but may have an open one.
                 let tenant = self.accepted.tenant_of(xid);
                 return match tenant.map(|tenant| memory.open.request_commit(xid, &tenant)) {
                     Some(Some(reason)) => Known::Open(reason),
@@ -258,6 +263,9 @@ impl Leader {
             if awaits_reports && tx.registered().any(|(id, _)| memory.proxies.is_in_phase_one((xid, id))) {
                 return Known::InPhaseOne;
             }
+
+            // Find the AT and XA branches whose local commit or prepare is not known on the current primary. The other kinds need
+            // no such report. The reason is that no proxy can run the task, or else why its last attempt was postponed.
             let is_committed = |id, resource: &str| memory.proxies.is_committed(xid, id, resource);
             let unknown: Vec<_> = tx
                 .registered()

@@ -36,8 +36,9 @@ struct Wait {
     connection: Option<Connection>,
     writers: BTreeSet<Xid>,
     deadline: Instant,
-    /// What the waiter does afterwards. A commit fails after a writer's rollback, so that ends its wait. A read needs the
-    /// restored rows, so it also waits for the undo. `FirmCommit` needs every decision, and `ReadWithRowLocks` may block an undo.
+    /// What the waiter does afterwards, which decides when the wait ends. A `Commit` fails after a writer's rollback, so that
+    /// ends its wait. A `FirmCommit` also needs every decision, so a cycle through one writer ends it too. A `Read` needs the
+    /// restored rows, so it waits for the undo as well. A `ReadWithRowLocks` may block that undo, and waits for it only briefly.
     before: NextStep,
 }
 
@@ -57,7 +58,8 @@ impl Drop for Entered<'_> {
 }
 
 impl Wait {
-    /// Whether a writer in this state is still worth waiting for. Nobody waits for an operator.
+    /// Whether this writer is still worth waiting for. An undecided one is. One that is rolling back is awaited only by a read,
+    /// and not if its rollback is blocked, because that needs an operator.
     fn awaits(&self, state: &State, writer: Xid) -> bool {
         match state.writer_state(Some(writer)) {
             WriterState::Undecided => true,
@@ -102,6 +104,8 @@ impl Leader {
     /// Logs dependencies ahead of any later Register or commit of their transaction. `firm_wait_ms` is set for firm ones.
     pub(super) async fn depend(&self, mut dependencies: Dependencies, firm_wait_ms: Option<u64>) -> Answer {
         let xid = dependencies.xid;
+
+        // A writer that has committed meanwhile is no dependency.
         let (status, is_accepted) = self.node.read(|state| {
             dependencies.reads.retain(|read| state.writer_state(read.writer) != WriterState::Committed);
             (state.status(xid), self.accepted.tenant_of(xid).is_some())
@@ -117,6 +121,7 @@ impl Leader {
             None if u128::from(xid.begun_ms().abs_diff(self.now())) < LATE_BEGIN.as_millis() => {
                 return Answer::Unavailable(Refusal::Unknown.to_string());
             }
+            // It is too old for that, so it will never commit.
             None => return Answer::Done,
         }
         match firm_wait_ms {
@@ -166,6 +171,9 @@ impl Leader {
             if state.dependencies(xid).iter().any(|read| state.writer_state(read.writer).fails_readers()) {
                 return Some(vec![wait(all, Duration::ZERO, NextStep::Commit)]);
             }
+
+            // A firm dependency is awaited for as long as the proxy has asked. The others are *yielding*: the commit goes on
+            // without their decision after `COMMIT_WAIT`, or if they form a cycle.
             let firm =
                 BTreeSet::from_iter(state.undecided_firm_dependencies(xid).filter_map(|read| read.writer));
             let yielding = &all - &firm;
@@ -221,7 +229,7 @@ impl Leader {
         let xid = if let Party::Global(xid) = wait.who { Some(xid) } else { None };
         let _shown = shown_key.map(|key| self.show_wait(kind, xid, wait.connection.as_ref(), key, None));
 
-        // Look again whenever a writer has changed, or the wait has given way to one.
+        // Look again whenever a writer has changed, or the deadlock detection has dropped one from the wait.
         let mut undo_deadline = None;
         let mut has_timed_out = false;
         let decisions = loop {
@@ -231,8 +239,9 @@ impl Leader {
                 (memory.waiters.graph.yielding.remaining(&wait.who, id, is_awaited), decisions)
             });
 
-            // `remaining` are the writers that are still awaited. An undecided one is missing from it only if the wait has given
-            // way to it in a cycle. One such writer is enough to fail a firm commit, and one rollback to fail any commit.
+            // `remaining` are the writers that are still awaited. An undecided one is missing from it only if the wait has
+            // dropped it to break a cycle. One such writer is enough to fail a firm commit, and one rollback to fail any commit.
+            // A wait whose last writer has finished just at the deadline does not count as timed out.
             has_timed_out &= !remaining.is_empty();
             let is_in_cycle = decisions.undecided.iter().any(|writer| !remaining.contains(writer));
             if has_timed_out

@@ -3,6 +3,10 @@
 //! A proxy changes the rows first, while the branch is still blocked, and only then is the resolution logged. If it were logged
 //! first, it could be carried out much later, on rows that have changed since the operator saw them. After a crash in between,
 //! the branch keeps its locks, and the same command frees them.
+//!
+//! A rollback is *blocked* if its rows were changed without the proxy. A `Remedy` says how one branch is finished: by the normal
+//! undo, by overwriting those changes, by subtracting the branch's own differences, or by keeping the rows as they are. A `Step`
+//! is one branch with its remedy.
 
 use super::rollback::truncate_reason;
 use crate::leader::{Leader, proxies::TaskTarget};
@@ -34,6 +38,7 @@ impl BlockedUndo {
         let open =
             || tx.branches.iter().filter(|(_, branch)| branch.kind == Kind::At && branch.status.is_open());
         let behind = |blocked: &Branch| {
+            // Take the open branches of that database, newest first. Stop at one that must wait for a branch of Seata's client.
             let mut waiting = Vec::from_iter(open().filter(|(_, other)| other.resource == blocked.resource));
             waiting.sort_by_key(|(_, branch)| Reverse(branch.sequence));
             let waiting = waiting.into_iter().take_while(|(_, branch)| tx.is_next_to_undo(branch));
@@ -75,6 +80,7 @@ impl Leader {
         let reply = self.operate(undo.xid, &undo.target, Request::Apply(keyed, operator.clone())).await?;
         let Reply::Applied(done, why) = reply else { return Err(UNEXPECTED.to_owned()) };
 
+        // Log the steps that the proxy has done. The log has no resolution for a difference, so that counts as a restore.
         let mut entries = Vec::new();
         for Step { branch, remedy, .. } in steps.into_iter().take(done) {
             let (how, prefix) = match remedy {
@@ -107,6 +113,7 @@ impl Leader {
         let resources = Vec::from_iter(self.memory().proxies.databases.keys().cloned());
         let mut all = Vec::new();
         for resource in resources {
+            // Any proxy of the database may answer. The request concerns no transaction, so its task has a dummy xid.
             let target = TaskTarget { resource, lineage: None, tenant: String::new(), signed: false };
             let records = match self.operate(Xid::from_u128(0), &target, Request::List(xid, limit)).await {
                 Ok(Reply::List(records)) => Ok(records),

@@ -5,6 +5,9 @@
 //!
 //! A `CheckRead` names the writers, and the tables that were read. `Answer::ReadChecked` only ends the wait. It does not say that
 //! the result is valid.
+//!
+//! A result is *void* if one of its writers was undone, or has committed other branches that the read may have missed. With
+//! `holds_rows`, the reader holds row locks in its database, which an undo may need.
 
 use crate::leader::{
     Leader,
@@ -63,14 +66,14 @@ fn obstacle<'t>(tx: &'t Transaction, check: &CheckRead) -> Option<&'t Key> {
     })
 }
 
-/// Whether a transaction has ended so that a read of its changes is void: it was undone, or it has committed further
-/// branches that the read may have missed.
+/// Whether this writer has ended so that the read is void. A writer that is no longer retained in full counts as such.
 fn has_invalidated(state: &State, xid: Xid, check: &CheckRead) -> bool {
     let Some(tx) = state.transaction(xid) else { return true };
     match tx.decision {
         None => false,
         // Its keys in these tables are released once they are undone.
         Some(Decision::Rollback(_)) => obstacle(tx, check).is_none(),
+        // With several branches in this database, the read may have seen one and run before another had committed locally.
         Some(Decision::Commit) => {
             let is_here = |branch: &&Branch| branch.resource == check.resource && branch.registered_keys > 0;
             tx.branches.values().map(Box::as_ref).filter(is_here).count() > 1
@@ -78,7 +81,7 @@ fn has_invalidated(state: &State, xid: Xid, check: &CheckRead) -> bool {
     }
 }
 
-/// Refuses if the reader's own transaction is decided, because its own changes may have been undone.
+/// The refusal for a reader whose own transaction is rolling back or rolled back, because its own changes may have been undone.
 fn over(state: &State, check: &CheckRead) -> Option<Answer> {
     let own = state.transaction(check.xid?).filter(|own| own.decision.is_some())?;
     let status = own.status();
@@ -94,8 +97,9 @@ fn refusal(key: &Key, check: &CheckRead, xid: Xid, status: TxStatus) -> Refusal 
     conflict(&Lock { resource: check.resource.as_str().into(), key: key.to_lock_key() }, xid, status)
 }
 
-/// The transactions in `behind` whose changes to these tables may still be undone. If there is one, it fails with a conflict
-/// unless the reader may wait for it, and is still `in_time`.
+/// The transactions in `behind` whose changes to these tables may still be undone. The error is the conflict with one that the
+/// reader must not wait for: its rollback is blocked, or its undo may need the reader's row locks. Unless `in_time` is set, the
+/// reader may wait for none.
 fn remaining(
     state: &State,
     check: &CheckRead,
@@ -147,6 +151,7 @@ impl Leader {
             None,
         );
         loop {
+            // Look again whenever a writer has changed. After the deadline, any remaining writer is a conflict.
             let woken = tokio::time::timeout_at(deadline, standing.wakeup.woken()).await;
             if let Ok(Some(refusal)) = woken {
                 return Answer::Refused(refusal);
@@ -175,6 +180,9 @@ impl Leader {
             if check.writers.iter().any(|xid| has_invalidated(state, *xid, check)) {
                 return Err(Box::new(Answer::ReadChecked));
             }
+
+            // Find the writers to wait for. Without a wait time, or without room for another waiter, any such writer is a
+            // conflict.
             let behind = check.writers.iter().copied().collect();
             let in_time = !check.wait.is_zero() && memory.readers.len() < MAX_WAITERS;
             let left = remaining(state, check, &behind, in_time);
@@ -182,6 +190,8 @@ impl Leader {
             let first =
                 behind.first().and_then(|xid| Some((*xid, obstacle(state.transaction(*xid)?, check)?)));
             let Some((holder, key)) = first else { return Err(Box::new(Answer::ReadChecked)) };
+
+            // Join the readers and the wait-for graph. `refusal` is what the reader gets if it becomes a deadlock victim.
             let refusal = refusal(key, check, holder, TxStatus::Active);
             let wakeup = Arc::new(Wakeup::default());
             let watched: BTreeSet<Xid> = behind.iter().copied().chain(check.xid).collect();

@@ -5,7 +5,8 @@
 //! a global lock is.
 //!
 //! DDL reserves a *fence key* for each of its tables, or one whose table is `FENCE` for the whole resource. A *copy* is a server
-//! of the database that is not its primary. A `Party` is a node of the wait-for graph.
+//! of the database that is not its primary. A `Party` is a node of the wait-for graph: a global transaction, or a session
+//! outside any. A *parent* is a row that a foreign key of the statement's rows refers to.
 
 use super::wants;
 use crate::leader::{
@@ -29,7 +30,7 @@ use tokio::time::Instant;
 
 /// How often a waiter looks for what does not wake it: a blocked rollback, its own decision, or a late cycle.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(200);
-/// Nothing wakes DDL, which waits for whole tables.
+/// The same interval for DDL. It is shorter, because DDL waits for whole tables and nothing wakes it.
 const DDL_REVIEW_INTERVAL: Duration = Duration::from_millis(20);
 /// The least wait of DDL on a table in use. Transactions that have only read it, or are inserting, show themselves meanwhile.
 const DDL_SETTLE: Duration = Duration::from_millis(200);
@@ -42,7 +43,7 @@ const UNDO_GRACE: Duration = Duration::from_secs(1);
 /// for this long. Most end sooner, and then cost the database no query.
 const WATCH_AFTER: Duration = Duration::from_millis(100);
 
-/// Marks a connection as waiting here until it is dropped.
+/// Marks a connection as waiting at the leader until it is dropped.
 struct WaitGuard<'a> {
     leader: &'a Leader,
     connection: Connection,
@@ -71,7 +72,7 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// Grants or refuses the reservation, unless it must wait on.
+    /// Grants or refuses the reservation. `None`: it must go on waiting.
     fn decide(&mut self, state: &State, memory: &mut Memory) -> Option<Answer> {
         let is_free = memory.waiters.reservations.blockers(self.position, state).next().is_none();
         if let Some(refusal) = self.refusal(state, memory, is_free) {
@@ -88,6 +89,7 @@ impl Attempt {
     }
 
     /// Has the proxy look for row-lock waits, if a cycle through its database is possible and would otherwise go unnoticed.
+    /// Proxies report the waits of global transactions by themselves, but not those of a local transaction, an undo or DDL.
     fn watch_blocker(&mut self, state: &State, memory: &mut Memory) {
         let reservations = &memory.waiters.reservations;
         let Some(blocker) = reservations.unwatched_blocker(self.position, state) else {
@@ -133,6 +135,8 @@ impl Attempt {
         {
             return Some(conflict.clone());
         }
+
+        // A blocked rollback fails the reservation at once. Any other global lock does so at the deadline.
         let is_late = Instant::now() >= self.deadline;
         reservations.lock_conflict(self.position, state, |status| is_late || status == TxStatus::Blocked)
     }
@@ -156,11 +160,13 @@ fn reservation_for(
         reservation.add_parent(parent, state);
     }
 
-    // The statement takes the first rows in some order, and has already waited for rows that another then took. Without priority
-    // it could be last in the queue of each next row.
+    // With `keeps_turn`, the statement takes the first rows in some order, and has already waited for rows that another then
+    // took. Without priority it could be last in the queue of each next row.
     if reserve.keeps_turn {
         reservation.go_first();
     }
+
+    // DDL waits for the prepared XA branches of the transactions that exist by now, and not for those of later ones.
     if reservation.is_ddl() {
         reservation.newest_before = state.active().chain(state.unfinished()).map(|(xid, _)| xid).max();
     }
@@ -275,6 +281,8 @@ impl Leader {
         let Some((xid, party, connection, want, wakeup)) = waiting else {
             return answer.unwrap_or(Answer::Reserved { waited: false });
         };
+
+        // A session outside any global transaction takes no global lock, so operators see its wait as a check.
         let kind = if xid.is_some() { WaitKind::Lock } else { WaitKind::Check };
         let _shown = self.show_wait(kind, xid, Some(&connection), want, Some(Place::Reservation(position)));
         if let Some(xid) = xid {
@@ -290,7 +298,8 @@ impl Leader {
                     // waits for.
                     memory.waiters.reservations.overtake_undo_of_parent(position, state);
                 }
-                // Every cycle has a member that holds something. Most waiters for a hot row do not.
+                // Every cycle has a member that holds something: a global lock, a row lock that another waits for, or a second
+                // reservation. Only such a waiter searches. Most waiters for a hot row hold nothing.
                 let has_branches =
                     xid.and_then(|xid| state.transaction(xid)).is_some_and(|tx| !tx.branches.is_empty());
                 if has_branches

@@ -68,6 +68,8 @@ impl Leader {
                 })
             });
             let now = now.ok_or(Answer::Refused(Refusal::Unknown))?;
+
+            // The first three statuses are final for this resolution. In the others, it is still being carried out.
             match now.branch {
                 BranchStatus::Done | BranchStatus::Failed | BranchStatus::Blocked => return Ok(now),
                 BranchStatus::Registered | BranchStatus::Restoring | BranchStatus::Keeping => {}

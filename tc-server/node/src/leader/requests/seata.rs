@@ -24,7 +24,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// AT commits only delete undo records. They are sent at this interval, so that they share packets and log writes.
 const CLEAN_UP_MS: u64 = 100;
-/// The least time past its deadline in which an XA branch that its database does not know may still be prepared.
+/// An XA branch that its database does not know may not be prepared yet. It is retried for at least this long after its deadline.
 const UNKNOWN_XA_MS: u64 = 60_000;
 
 /// A client's request. It is idempotent, because the client's node has chosen the ids.
@@ -59,6 +59,8 @@ fn lock_check(xid: Option<Xid>, resource: String, keys: Vec<LockKey>) -> Check {
 impl Leader {
     /// Answers a request of a tenant's Seata client.
     pub(crate) async fn answer_seata(self: &Arc<Self>, tenant: &str, call: SeataCall) -> Answer {
+        // A transaction of another tenant counts as unknown. Registrations, reports and lock queries have their own handlers, and
+        // the other calls become the requests that a proxy would send.
         let request = match call {
             SeataCall::Register(xid, ..) | SeataCall::Report(xid, ..)
                 if self.is_foreign(tenant, Some(xid)) =>
@@ -81,7 +83,9 @@ impl Leader {
                 return self.answer_lock_query(tenant, lock_check(xid, resource, keys)).await;
             }
         };
-        // If a failover loses the begin, nothing can be registered under its xid, and its commit is refused.
+
+        // A begin is answered before it is logged. If a failover loses it, nothing can be registered under its xid, and its
+        // commit is refused.
         if self.accept_begin(tenant, &request).is_some() {
             return Answer::Done;
         }

@@ -1,4 +1,5 @@
-//! A planted bug (`atone_protocol::planted`): lock checks are answered from a stale copy of the state.
+//! A *planted bug*, which only test builds have, to show that the tests find it (`atone_protocol::planted`). Lock checks are
+//! answered from a stale copy of the state.
 
 use super::obstacle;
 use atone_protocol::{

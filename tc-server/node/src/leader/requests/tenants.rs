@@ -67,6 +67,8 @@ impl Leader {
     /// Tells a waiter that the holder's rollback is blocked, or after a timeout that the holder is idle. The cause of a blocked
     /// rollback is left to operators, because it quotes rows that the waiter may have no right to read.
     pub(in crate::leader) fn explain_conflict(&self, mut answer: Answer) -> Answer {
+        // `blocked` is the conflict's remark on its holder. The remark on an idle holder is added only to a plain conflict over a
+        // row: not to a deadlock, to one that has a remark already, or to a fence, which is a lock on a whole table.
         if let Answer::Refused(Refusal::Conflict { holder_status: TxStatus::Blocked, blocked, .. }) =
             &mut answer
         {
@@ -106,7 +108,8 @@ impl Leader {
             Some((timeline.last()?.at, last_pause))
         })?;
         let idle = Duration::from_millis(self.now().saturating_sub(last));
-        // The lists are searched only for a holder that is slow.
+        // A holder with an open local transaction, or one that waits for a lock itself, is not idle. Those lists are searched
+        // only for a holder that is slow.
         let is_busy = || {
             !self.open_branches(xid).is_empty()
                 || self.waits().iter().any(|wait| wait.waiter.xid == Some(xid))
