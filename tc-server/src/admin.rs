@@ -324,7 +324,8 @@ async fn redirect_to_leader(Shared(admin): Shared<SharedAdmin>, request: Request
             return next.run(request).await;
         }
 
-        // A client that cannot follow a redirect, such as the console, asks this node to pass its request on.
+        // `other` is the leader, if that is another node. A client that cannot follow a redirect, such as the console, asks this
+        // node with a header to pass its request on.
         let me = admin.cluster.identity().map(|me| me.node);
         let other = admin.cluster.node().and_then(|node| node.leader()).filter(|(node, _)| Some(*node) != me);
         if let Some((node, address)) =

@@ -132,6 +132,7 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
         nacos: nacos.as_ref().map(Registration::status),
         seata: Arc::clone(&seata),
         cluster: Arc::clone(&cluster),
+        // There are two audit logs: one for the actions of operators, and one for the requests of applications.
         audit: Audit::new(&config.data_dir, FORCED),
         requests: Audit::new(&config.data_dir, REQUESTS),
         begun: Begun::default(),
@@ -215,6 +216,9 @@ async fn begin(cluster: &Arc<Cluster>, spawner: &Spawner) -> Result<(), NodeErro
         return Ok(());
     };
     let loaded = LoadedNode::read(cluster.directory())?;
+
+    // `founder` marks the node that has created the cluster. If it is also the only voter, it needs no peer, so the start waits
+    // until it leads. Any other node starts in the background.
     let single_node = me.founder && loaded.voters().keys().all(|voter| *voter == me.node);
     if !single_node {
         let (cluster, spawned) = (Arc::clone(cluster), spawner.clone());

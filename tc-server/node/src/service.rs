@@ -256,6 +256,7 @@ impl Session {
                     self.outgoing.add_pushed(message);
                     continue;
                 }
+                // While a batch is due anyway, further events stay in their queue. `send_after_events` collects them.
                 event = self.events.recv(), if !self.outgoing.is_batching() => {
                     // The leader drops its end when the backlog is too long.
                     let Some(event) = event else { return };
@@ -307,7 +308,9 @@ impl Session {
     async fn send_members(&mut self) -> Result<(), ()> {
         let members = self.stream.leader.node().members();
         let members = Vec::from_iter(members.into_iter().map(|member| member.address));
-        // A single node may not know the address under which it is reached.
+
+        // Send nothing if the list is unchanged. Neither is the first list sent if it has one node, because a single node may
+        // not know the address under which it is reached.
         if members == self.members || members.len() == 1 && self.members.is_empty() {
             return Ok(());
         }
@@ -327,11 +330,15 @@ impl Session {
         match convert::proxy_from_wire(message) {
             Ok(FromProxy::Request(0, _)) => return Err(Status::invalid_argument("a request without an id")),
             Ok(FromProxy::Request(id, request)) => {
+                // A *lease* lets the proxy rely on its view without asking the leader. New branches then wait for that proxy's
+                // acknowledgement, so `outgoing` must not hold its events back for a batch.
                 if matches!(request, messages::Request::Feed(FeedRequest::Lease)) {
                     self.outgoing.note_lease_request();
                 }
 
-                // A pipelined begin gets two answers under one id: `Accepted` at once, and another when it is logged.
+                // A *pipelined* begin lets the proxy go on before the begin is in the Raft log. It gets two answers under one
+                // id: `Accepted` at once, and another when it is logged. `accept_begin` returns `None` for a request that needs
+                // the usual path.
                 if let Some(logged) = leader.accept_begin(&self.stream.tenant, &request) {
                     let accepted = std::future::ready(convert::answer_to_wire(id, Answer::Accepted));
                     let logged = logged.map(move |answer| convert::answer_to_wire(id, answer));
@@ -372,7 +379,8 @@ impl Session {
 
     /// Returns `first` and the other answers that are ready, up to one frame. Pushed messages that still fit go to `outgoing`.
     async fn gather(&mut self, first: Option<CoordinatorMessage>) -> Vec<CoordinatorMessage> {
-        // Other requests are pending, and one applied command answers many. Yield, so that they all make this frame.
+        // `handles` still includes the request that `first` answers. If others are pending, they may be about to finish, because
+        // one applied Raft entry answers many. Yield, so that they all make this frame.
         if self.handles.len() > usize::from(first.is_some()) {
             tokio::task::yield_now().await;
         }

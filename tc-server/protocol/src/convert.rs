@@ -232,6 +232,7 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
         }
         FromProxy::GiveUp(request) => (0, Body::GiveUp(wire::GiveUp { request })),
         FromProxy::Report { task, outcome, primary } => {
+            // On the wire, `DoneBesideWrites` is `Done` with a text in `direct_writes`.
             let direct_writes =
                 if let TaskOutcome::DoneBesideWrites(rows) = &outcome { rows.clone() } else { String::new() };
             let outcome = Some(outcome_to_wire(outcome));

@@ -6,6 +6,8 @@
 //!
 //! Only the proxies of 0.7.0 make dependencies. The coordinator honours theirs during a rolling upgrade, and replays those in stored logs.
 //! Today's proxies return committed data instead, and use only [`AwaitDecisions`].
+//!
+//! Below, T is the *reader* and X is the *writer*.
 
 use crate::Xid;
 use serde::{Deserialize, Serialize};
@@ -45,7 +47,7 @@ impl Dependency {
     }
 
     /// Names the read and its writer. `state` is a relative clause about the writer. The text omits the end of the writer's xid,
-    /// which would let its reader join that transaction.
+    /// because anybody who sees the whole xid can join that transaction.
     pub fn describe(&self, state: &str) -> String {
         let Self { writer, resource, statement } = self;
         match writer {

@@ -24,8 +24,8 @@ pub fn enlisted_name(table: &str) -> String {
 /// A request about one resource's set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EnlistmentRequest {
-    /// Enlists tables and waits until they can be locked. Register does so too, but then its caller holds row locks that
-    /// an unchecked statement may be waiting for.
+    /// Enlists tables and waits until they can be locked. The registration of a branch enlists its tables too. But by then the
+    /// branch holds row locks, and an unchecked statement that it must wait for may itself be waiting for those.
     Enlist {
         /// The resource name.
         resource: String,

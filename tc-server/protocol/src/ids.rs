@@ -4,11 +4,11 @@ use serde::{Deserialize, Serialize};
 use std::{fmt, num::NonZeroU64, ops::RangeInclusive, str::FromStr};
 use ulid::Ulid;
 
-/// The id of a global transaction: 48 bits of Unix milliseconds, then 80 random bits. Xids sort by begin time
-/// and cannot be guessed. The text form is a ULID: 26 characters of Crockford's base 32.
+/// The id of a global transaction: 48 bits of Unix milliseconds, then 80 random bits. Xids sort by begin time and cannot be
+/// guessed. The text form is a ULID: 26 characters of Crockford's base 32.
 ///
-/// The first ten of those bits say whether the transaction has chosen to be strict, so a proxy knows that without the
-/// coordinator. A strict transaction cannot commit after Atone has failed one of its writes.
+/// The first ten random bits say whether the transaction has chosen to be strict, so a proxy knows that without the coordinator.
+/// A *strict* transaction cannot commit after Atone has failed one of its writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Xid(u128);
 
@@ -50,9 +50,9 @@ const PREFIX_LENGTH: usize = 14;
 /// The mask of the first ten random bits, which are the two characters after the time. They are part of the prefix that others
 /// may see, so the secret rest of the xid is no shorter.
 const STRICT_OPTION: u128 = 0x3ff << 70;
-/// `ZZ` there: the transaction is strict.
+/// The value of those ten bits for a strict transaction. In the xid's text it reads `ZZ`.
 const STRICT: u128 = STRICT_OPTION;
-/// `ZY` there: the transaction has opted out of strictness.
+/// The value of those ten bits for a transaction that has opted out of strictness. In the xid's text it reads `ZY`.
 const NOT_STRICT: u128 = 0x3fe << 70;
 
 impl Xid {
@@ -142,8 +142,11 @@ impl XidPrefix {
         (1 << (5 * (LENGTH - self.length))) - 1
     }
 
-    /// The id of the W3C trace that a gateway starts for its transaction. It is the prefix, followed by a hash of the prefix. So a
-    /// proxy can tell from a `traceparent` alone that a statement belongs to a gateway's request, and yet the id reveals no secret.
+    /// The id of the W3C trace that a gateway starts for its transaction. A *gateway* is a proxy's HTTP listener, which runs
+    /// requests in global transactions.
+    ///
+    /// The id is the prefix, followed by a hash of the prefix. So a proxy can tell from a `traceparent` alone that a statement
+    /// belongs to a gateway's request, and yet the id reveals no secret.
     pub fn trace_id(self) -> u128 {
         // The golden ratio spreads each bit of the prefix over the high bits of the product.
         const MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
@@ -173,6 +176,7 @@ impl FromStr for XidPrefix {
     type Err = ParseIdError;
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
+        // Pad the text with zeros, which gives the lowest xid that starts with it.
         let first = format!("{text:0<LENGTH$}").parse::<Xid>().ok().filter(|_| text.len() >= PREFIX_LENGTH);
         first.map(|first| Self { first: first.0, length: text.len() }).ok_or_else(|| ParseIdError {
             what: "an xid (26 letters and digits, or at least the first 14)",

@@ -13,10 +13,9 @@ use std::sync::Arc;
 /// column names follow.
 pub const EXISTENCE: &str = "exists (";
 
-/// The index name of a fence: a shared key whose holder stops other transactions from locking keys of its
-/// table.
+/// The index name of a fence: a shared key whose holder stops other transactions from locking keys of its table.
 ///
-/// If the table is also `*`, the fence covers the whole resource. If the value is [`EXISTENCE`], it stops
+/// If the table's name is also `*`, the fence covers the whole database. If the key's value is [`EXISTENCE`], the fence stops
 /// only exclusive existence locks.
 pub const FENCE: &str = "*";
 

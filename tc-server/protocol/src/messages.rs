@@ -13,6 +13,12 @@
 //! * The *guard insert* puts a row under the key of a branch's undo record. If that succeeds, the branch has not committed, and
 //!   never can.
 //! * A *dirty* row matches neither image of its branch, because a write has bypassed the proxy.
+//! * A *probe* is a proxy's check of which server answers at a database's address.
+//! * A *target* is an HTTP service or a broker that receives TCC calls, saga steps or messages. The *messages* of a transaction
+//!   wait in an *outbox* table of its database until they are delivered to a target.
+//! * An *owner* is the process that will decide a transaction. When it is gone, its transactions are rolled back.
+//! * A *failed write* is a statement that Atone has failed. It keeps its transaction from committing until it is repeated.
+//! * *Coverage* counts how often each write has run with and without an xid.
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::coverage::CoverageList;
@@ -42,7 +48,7 @@ pub struct Resource {
     pub lineage: Option<Lineage>,
     /// The database's address, for messages. Sent only in a hello.
     pub address: String,
-    /// What tells a successor of the primary from a copy.
+    /// What the proxy has seen at the database's address. With it, the leader tells a successor of the primary from a mere copy.
     pub evidence: Evidence,
     /// The settings in which all proxies of the database should agree, as text by key. Sent only in a hello.
     pub settings: BTreeMap<String, String>,
@@ -84,8 +90,8 @@ pub struct Check {
     pub shared: Vec<LockKey>,
     /// Tables, named as in lock keys, in which no key may be held.
     pub tables: Vec<String>,
-    /// Tables that the caller's rows may now reference. No other transaction may hold an exclusive existence
-    /// lock in them, because its rollback could remove the parent row.
+    /// Tables that the caller's rows may reference through foreign keys. No other transaction may hold an exclusive *existence
+    /// lock* in them, which is the lock on the fact that a parent row exists. Its rollback could remove that row.
     pub referred: Vec<String>,
     /// No key of the resource may be held at all.
     pub everything: bool,
@@ -273,7 +279,7 @@ pub enum Request {
     Check(Check),
     /// Waits for the writers of a read.
     CheckRead(CheckRead),
-    /// Asks for the feed's newest event, or takes or returns a lease on the view.
+    /// Asks for the feed's newest event, or takes or returns a *lease*, during which the proxy may trust its view without asking.
     Feed(FeedRequest),
     /// A registered branch did not commit locally, and never will.
     Failed {
@@ -307,7 +313,8 @@ pub enum Request {
         xid: Xid,
         /// Who decides, for the timeline. May be empty.
         by: String,
-        /// The commit is refused unless `by` is the transaction's creator, even if it has none.
+        /// The commit is refused unless `by` is the transaction's creator. So it is always refused if the transaction has no
+        /// creator.
         only_own: bool,
     },
     /// Rolls the transaction back.
@@ -407,9 +414,9 @@ pub enum FromProxy {
     Sessions(u64, Vec<SessionInfo>),
     /// The reply to [`ToProxy::Coverage`].
     Coverage(CoverageList),
-    /// What a server that may become the primary has kept.
+    /// The branches that a server has kept, if it may become the primary. They show what a failover has lost.
     Contents(crate::primaries::Contents),
-    /// A time that the proxy has written to `atone.progress`, or misses there.
+    /// A time that the proxy has written to `atone.progress`, or no longer finds there. Those times reveal a restored database.
     Progress(crate::primaries::Progress),
     /// The reply to an [`OutboxRequest`].
     Outbox(OutboxList),
@@ -454,7 +461,7 @@ pub enum Answer {
     Accepted,
     /// The keys are reserved.
     Reserved {
-        /// Others had them first, and may have changed their rows.
+        /// Other sessions had the keys first, and may have changed their rows.
         waited: bool,
     },
     /// The answer to [`Request::IsRetryable`].

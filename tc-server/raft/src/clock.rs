@@ -56,6 +56,9 @@ impl Clock {
     /// Advances the clock to at least `ms`, and returns the time.
     pub fn at_least(&self, ms: u64) -> u64 {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+
+        // `passed` is the clock's own time: the value that was last set, plus the monotonic time since. Only a later `ms`
+        // replaces it.
         let elapsed = last.1.elapsed().as_millis() as u64;
         let passed = last.0.saturating_add(elapsed);
         if ms >= passed {

@@ -171,6 +171,9 @@ fn anonymous(client: &HttpClient, headers: &HeaderMap) -> Result<Principal, ApiE
     let peer = client.address;
     let text = |name: HeaderName| headers.get(name).map(|value: &HeaderValue| value.to_str().unwrap_or("?"));
     let host = text(HOST);
+
+    // `foreign` means that a page of another site has sent the request. `renamed` means that a client on this machine has used a
+    // DNS name other than `localhost`, which a web page can point at the loopback address.
     let foreign = text(ORIGIN).is_some_and(|origin| origin.split_once("://").map(|(_, host)| host) != host);
     let renamed = peer.ip().is_loopback() && !host.is_none_or(is_this_machine);
     if foreign || renamed {

@@ -158,6 +158,8 @@ pub(super) async fn overview(
         waits: contention.waits,
         waited_ms: contention.waited_ms,
     });
+
+    // The current rates span the last `RATE_WINDOW` samples.
     let start = samples.get(samples.len().saturating_sub(RATE_WINDOW)).unwrap_or(&now);
     let current = api::Current {
         interval: interval(start, &now, clock),

@@ -53,6 +53,8 @@ pub(super) async fn tcc(
     let (xid, branch) = (xid(&admin, &text)?, BranchId::new(rand::random()));
     let BranchBody { target, confirm, cancel, headers, payload: value } = body(&bytes)?;
     let headers = traced(&request, headers);
+
+    // The request is made in the name of the transaction's own tenant.
     let tenant = leader.node().read(|state| state.transaction(xid).map(|tx| tx.tenant.clone()));
     let request =
         TargetRequest::Tcc(Tcc { xid, branch, target, confirm, cancel, payload: payload(value), headers });
@@ -83,6 +85,8 @@ pub(super) async fn saga(
             "timeout_ms {timeout_ms} is not between 1 and {MAX_SAGA_TIMEOUT_MS}"
         )));
     }
+
+    // Only the tenant's name is validated here. An empty one means no tenant.
     let tenant = Peer::Anonymous.effective_tenant(&tenant).map_err(ApiError::bad)?;
     let steps = steps.into_iter().map(|StepBody { target, action, compensate, payload: value }| Callback {
         target,
@@ -104,7 +108,8 @@ pub(super) async fn saga(
         headers,
     };
 
-    // If a saga with this id and the same steps exists, its xid is returned in place of the new one.
+    // If a saga with this id and the same steps exists, its xid is returned in place of the new one. With other steps,
+    // `begin_saga` returns `None`.
     let begin = async {
         let xid = leader.begin_saga(saga).await.map_err(|answer| api_error(new, answer, None))?;
         let xid =

@@ -85,9 +85,11 @@ pub(super) async fn show(Shared(admin): Shared<SharedAdmin>) -> JsonResult<api::
     Ok(Json(api::Cluster { cluster: me.cluster.to_string(), node_id: me.node, leader, nodes: lines }))
 }
 
-/// One member of the list. `last` is the highest index that any node has applied.
+/// One member of the list. `description` is what the node at its address says of itself, and `last` is the highest index that any
+/// node has applied.
 fn line(me: Identity, member: &Member, description: &Result<Description, PeerError>, last: u64) -> api::Node {
     let (state, there) = match description {
+        // The node at this address has another identity, or none.
         Ok(description) if description.member_of != Some((me.cluster, member.node)) => {
             ("lost its data", None)
         }

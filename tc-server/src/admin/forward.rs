@@ -90,6 +90,8 @@ pub(super) async fn to_node(
     let failed =
         |error: PeerError| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("the leader: {error}"));
     let ApiResponse { status, body } = response.map_err(failed)?;
+
+    // A redirect means that the other node no longer leads. The client cannot follow it, and is told to try again.
     let status = StatusCode::from_u16(status).ok().filter(|status| !status.is_redirection());
     Ok((status.ok_or_else(ApiError::starting)?, [(CONTENT_TYPE, "application/json")], body).into_response())
 }

@@ -140,6 +140,7 @@ fn transactions(scrape: &mut Scrape, leader: &LeaderRef) {
         unhealthy,
     );
 
+    // A problem with both a database and a table names a table with two writers. Here too, one series always exists.
     let mut shared = BTreeMap::from([(labels(&[("database", ""), ("table", "")]), 0)]);
     for (database, table) in
         problems.iter().filter_map(|problem| problem.resource.as_ref().zip(problem.table.as_ref()))

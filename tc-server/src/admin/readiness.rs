@@ -32,6 +32,9 @@ impl Readiness {
             let reason = "this node reads its log, or waits for a quorum of the other nodes";
             return Self::without_leader("starting", reason.to_owned());
         };
+
+        // `cluster.leader()` exists only while this node serves as the leader. `node.leader()`, below, is whichever node Raft
+        // names.
         if admin.cluster.leader().is_some() {
             return Self {
                 leader: Some(me),
@@ -42,7 +45,8 @@ impl Readiness {
         let no_leader = || Self::without_leader("starting", "the cluster is electing a leader".to_owned());
         let Some(caller) = caller else { return no_leader() };
 
-        // A leader that has lost its majority still sends heartbeats, so it must be asked.
+        // A leader that has lost its majority still sends heartbeats, so it must be asked. It serves if its own page names it as
+        // the leader.
         if let Some((id, address)) = node.leader().filter(|(id, _)| *id != me) {
             let page = caller.health(admin, (id, &address), LEADER_TIMEOUT).await;
             let serves = match &page {

@@ -51,6 +51,7 @@ impl Scope {
         }
     }
 
+    /// Whether the scope includes this blocked branch, which is the first of `undo.branches`.
     fn has(&self, undo: &BlockedUndo) -> bool {
         match self {
             Self::Transaction(xid, branch) => {
@@ -94,6 +95,8 @@ pub(super) async fn resolve(
     let scope = Scope::of(&admin, &request)?;
     let action = format!("resolve {}", remedy.as_str());
     let audit_event = |xid: String| event(&action, xid, (&request.by, &request.reason), &principal);
+
+    // This event is not logged. It only validates and cleans the operator's name and reason.
     let named = audit_event(String::new())?;
     if request.confirm.is_some() && (named.who.is_empty() || named.why.is_empty()) {
         return Err(ApiError::bad(
@@ -145,7 +148,8 @@ async fn preview(leader: &LeaderRef, scope: &Scope, remedy: Remedy) -> Result<Ve
     Ok(plan)
 }
 
-/// The code of a preview: a short hash of each step's branch, remedy and digest.
+/// The code of a preview: a short hash of each step's branch, remedy and digest. The *digest* is a hash of the branch's rows as
+/// the preview has found them, so the code changes when those rows do.
 fn code_of(plan: &[Planned]) -> String {
     let mut hash = Sha256::new();
     for Planned { undo, previews } in plan {
@@ -163,6 +167,8 @@ async fn apply(leader: &LeaderRef, planned: &mut Planned, operator: Operator) ->
     let possible = previews.iter().take_while(|one| one.obstacle.is_empty()).map(|one| one.step.clone());
     let steps = Vec::from_iter(possible);
     let count = steps.len();
+
+    // `done` is the number of steps that have succeeded, and `why` says why the next one has not.
     let (done, why) = leader.apply_resolution(undo, steps, operator).await.unwrap_or_else(|why| {
         (0, format!("the outcome is not known ({why}); preview again, which also finishes what is done"))
     });

@@ -66,6 +66,8 @@ pub(super) async fn begin(
     if !(1..=MAX_TIMEOUT_MS).contains(&timeout_ms) {
         return Err(ApiError::bad(format!("timeout_ms {timeout_ms} is not between 1 and {MAX_TIMEOUT_MS}")));
     }
+
+    // Only the tenant's name is validated here. An empty one means no tenant.
     let tenant = Peer::Anonymous.effective_tenant(&tenant).map_err(ApiError::bad)?;
     let xid = Xid::new(leader.now(), rand::random()).with_strict_option(strict);
     let timeout = Duration::from_millis(timeout_ms);
@@ -225,7 +227,8 @@ pub(super) async fn commit(
     Ok(Json(page))
 }
 
-/// Rolls a transaction back, and waits briefly for its branches. It is logged as a commit is.
+/// Rolls a transaction back, and waits briefly for its branches. As with a commit, it is logged as an application's request if
+/// the transaction's own client asks without a `by`, and otherwise as an operator's action.
 pub(super) async fn rollback(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,

@@ -40,7 +40,8 @@ pub(super) async fn show(
     let Readiness { leader, obstacle, .. } = Readiness::of(&admin, caller()).await;
     let address = admin.cluster.node().and_then(|node| node.leader()).filter(|(id, _)| Some(*id) == leader);
 
-    // The first value is set if a leader serves and this node may ask it. The second is why this node is not ready.
+    // The first value is set if a leader serves and this node may ask it, which it may not for a request that another node has
+    // passed on. The second is why this node is not ready.
     let (verdict, why) = match (caller().zip(address), obstacle) {
         (Some((caller, (id, address))), _) => {
             match caller.get(&admin, (id, &address), "/v1/health/verdict", LEADER_TIMEOUT).await {

@@ -161,6 +161,8 @@ impl Client {
         if lacks_api(&response) {
             return Err(Failure::NoSuchApi);
         }
+
+        // The failed login is the likely cause. It is not `Denied`, because another login would fail too.
         if let Some(why) = failed_login {
             return Err(Failure::Refused(why));
         }

@@ -93,6 +93,8 @@ pub(super) fn of(Finished { xid, transaction: tx, record }: &Finished, ratio: f6
     // Each branch is a child of the application's span if it has one, and otherwise of the transaction's. An undo gets its own
     // span.
     let unknown = Origin::default();
+
+    // A branch without a resource has failed before it was registered, and gets no span.
     for (id, branch) in tx.branches.iter().filter(|(_, branch)| !branch.resource.is_empty()) {
         let origin = record.origin(*id, branch).unwrap_or(&unknown);
         let times = record

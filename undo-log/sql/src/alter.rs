@@ -8,6 +8,9 @@
 //!
 //! A list of words, such as `CONSTRAINING` or the argument of `has`, means any one of those words. `has_phrase` and `is_phrase`
 //! mean all of them in a row.
+//!
+//! A `Cursor` is a range of tokens. Its `items` are the parts between its commas, `top_level` leaves out what is in parentheses,
+//! and `inside(at)` is the content of the parenthesis that opens at that index.
 
 use crate::{
     table::{ColumnKind, Conversion, Storage},
@@ -59,6 +62,7 @@ pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Extension> {
     let list = TokenList::new(sql, clauses.to_vec(), Dialect::MySql);
     let mut extension = Extension::default();
     for clause in list.cursor().without_semicolons().items() {
+        // `rest` is the clause without its verb, and without an optional `COLUMN` and `IF NOT EXISTS`.
         let rest = clause.skip(1).after("COLUMN");
         let rest = rest.skip(if rest.is_phrase(0, "IF NOT EXISTS") { 3 } else { 0 });
         let all = words(sql, rest.tokens());
@@ -67,6 +71,7 @@ pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Extension> {
         // An option, an index or a new column needs nothing more. MODIFY, ALTER … TYPE and CHANGE redefine a column, but CHANGE
         // only if it keeps the name. `all` has the words after the verb.
         let (column, definition) = match (&*verb, &Vec::from_iter(all.iter().map(String::as_str))[..]) {
+            // `ALGORITHM [=] name` and `LOCK [=] name` only say how MySQL runs the DDL.
             ("algorithm" | "lock", rest) if rest.len() <= 2 => continue,
             ("add", ["INDEX" | "KEY" | "FULLTEXT", ..]) if indexes_columns(rest) => continue,
             ("add", [name, kind, ..]) if !is_among(name, OTHER_OBJECTS) && may_be_omitted(rest.skip(1)) => {
@@ -112,6 +117,10 @@ impl Redefinition {
     pub fn widens(&self, sql: &[u8], old: &[Token], is_postgres: bool) -> bool {
         let old = words(sql, old);
         let [old, new] = [&old, &self.words].map(|words| Vec::from_iter(words.iter().map(String::as_str)));
+
+        // The new type must be of the same family, and at least as large. `Conversion::between` must also know how to turn a
+        // value in an undo record into one of the new type. On PostgreSQL it does so for `varchar` to `text`, but not the other
+        // way.
         let is_wider = Capacity::of(&old).zip(Capacity::of(&new)).is_some_and(|(old, new)| {
             (old.family == new.family && old.size <= new.size)
                 && Conversion::between(&old.kind(is_postgres), &new.kind(is_postgres), Storage::Plain)
@@ -134,7 +143,7 @@ impl Redefinition {
 enum Family {
     Integer,
     Text,
-    /// With its scale.
+    /// A decimal with this number of digits after the point.
     Decimal(u64),
 }
 
@@ -159,6 +168,7 @@ impl Capacity {
             ["BIGINT" | "INT8", ..] => (Family::Integer, 8, "int8"),
             ["VARCHAR" | "VARYING", "(", length, ..] => (Family::Text, length.parse().ok()?, "varchar"),
             ["VARCHAR" | "VARYING", ..] => (Family::Text, u64::MAX - 2, "varchar"),
+            // MySQL turns `TEXT(n)` into one of several types, depending on `n` and the character set.
             ["TEXT", "(", ..] => return None,
             ["TEXT", ..] => (Family::Text, u64::MAX - 2, "text"),
             ["MEDIUMTEXT", ..] => (Family::Text, u64::MAX - 1, ""),
@@ -194,6 +204,9 @@ fn may_be_omitted(definition: Cursor<'_>) -> bool {
     };
     let default =
         definition.indexes().find(|at| definition.is(*at, "DEFAULT")).map(|at| definition.skip(at + 1));
+
+    // The column must have no constraint, and no partitioning clause may follow it. With a default, that must be constant.
+    // Without one, the column must allow NULL.
     !definition.indexes().any(|at| definition.spells(at, CONSTRAINING))
         && !definition.has("PARTITION PARTITIONING")
         && default.map_or(!definition.has_phrase("NOT NULL"), is_constant)

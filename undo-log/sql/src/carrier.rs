@@ -47,7 +47,8 @@ pub struct Carried {
     pub traceparent: Option<Vec<u8>>,
 }
 
-/// `SET LOCAL atone.xid = value`, or `set_config(name, value, local)`. `None` stands for an expression.
+/// `SET LOCAL atone.xid = value`, or `set_config(name, value, local)`. An `Argument` is a literal or a parameter, and `None`
+/// stands for any other expression.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting {
     name: Argument,
@@ -60,6 +61,8 @@ impl Setting {
     /// names another setting.
     pub fn with_values(&self, values: Values<'_>) -> Option<Self> {
         let filled = |argument: &Argument| {
+            // In a template, each value is a `Param` with the index of its marker. The statement has a literal there, or a
+            // parameter of the client.
             let Argument::Param(marker) = argument else { return Some(argument.clone()) };
             match values.get(*marker)? {
                 MarkerValue::String(written) => {
@@ -93,7 +96,8 @@ impl Setting {
         if !text(&self.name).is_some_and(|name| name.eq_ignore_ascii_case(SETTING)) {
             return Ok(None);
         }
-        // The last one is `true` in binary format.
+
+        // `\u{1}` is `true` in PostgreSQL's binary format.
         let is_true =
             |text: String| ["true", "t", "on", "yes", "1", "\u{1}"].contains(&&*text.to_ascii_lowercase());
         if !self.local.as_ref().and_then(text).is_some_and(is_true) {
@@ -249,6 +253,8 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
         let separated =
             comments[..at].last().is_none_or(|byte| byte.is_ascii_whitespace() || SEPARATORS.contains(byte));
         at += length;
+
+        // `assigned` is all that follows `key=`, `key:`, or `"key":` as in JSON.
         let assigned = match rest.strip_prefix(b"\"").unwrap_or(rest).trim_ascii_start() {
             [b'=' | b':', assigned @ ..] => Some(assigned.trim_ascii_start()),
             _ => None,
@@ -261,6 +267,8 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
             // `atone_xid()` is the SQL function.
             (assigned.map(value), !rest.starts_with(b"("))
         } else if let Some((_, member)) = LISTS.iter().find(|(list, _)| key.eq_ignore_ascii_case(list)) {
+            // The key is `tracestate` or `baggage`. Its list is in quotes, or else ends at whitespace or at the `*` that closes
+            // the comment. It is meant to carry an xid only if it seems to have Atone's member.
             let text = assigned.unwrap_or(rest).trim_ascii_start();
             let bare = text[..text.len().min(MAX_BARE_LIST)]
                 .split(|byte| *byte == b'*' || byte.is_ascii_whitespace())
@@ -375,6 +383,8 @@ fn places(text: &[u8], word: &[u8]) -> impl Iterator<Item = usize> {
 /// The value in the statement `SET LOCAL atone.xid = value`.
 fn value_of_set_local(statement: Cursor<'_>) -> Option<Cursor<'_>> {
     let sign = statement.indexes().find(|at| statement.is_punct(*at, b'=') || statement.is(*at, "TO"))?;
+
+    // The name is all tokens between `SET LOCAL` and the sign, joined and without double quotes.
     let name = (2..sign).flat_map(|at| statement.spelling(at)).filter(|byte| **byte != b'"');
     let is_ours = statement.is_phrase(0, "SET LOCAL") && name.map(u8::to_ascii_lowercase).eq(SETTING.bytes());
     is_ours.then(|| statement.skip(sign + 1))
@@ -416,6 +426,7 @@ pub(crate) fn assigned_literals(sql: &[u8], standard: bool) -> Vec<Range<usize>>
     literals.map(|literal| literal.unwrapped().one(0).bytes()).collect()
 }
 
+/// Whether the first argument of `set_config` may be `atone.xid`. A parameter may, because its value comes later.
 fn may_name_xid(name: &Argument) -> bool {
     match name {
         Argument::Text(name) => name.eq_ignore_ascii_case(SETTING),

@@ -82,6 +82,9 @@ fn is_keyword(all: Cursor<'_>, at: usize) -> bool {
             || all.is_punct(at, b')')
             || all.is_name(at) && !all.is(at, RESERVED) && !all.is(at, "WHERE ON BY")
     };
+
+    // The word precedes a value or FROM, or follows an operand.
+    // Or it is `TIME` in `WITH TIME ZONE`, or `NULLS` in `DESC NULLS LAST`.
     let is_beside_operand = all.is_value(at + 1)
         || all.is(at + 1, "FROM")
         || at > 0 && ends_operand(at - 1)
@@ -92,7 +95,11 @@ fn is_keyword(all: Cursor<'_>, at: usize) -> bool {
 impl Conditions {
     /// Returns `None` if the statement may use a table in a way that is not understood. The statement's text must be UTF-8.
     pub fn new(outline: Arc<Outline<'static>>) -> Option<Self> {
+        // `is_described` is false if the outline may mislead: with a MySQL version comment, an alias that renames a table's
+        // columns, or too many blocks.
         let blocks = outline.blocks().ok().filter(|blocks| choice::is_described(&outline, blocks))?;
+
+        // An *upsert* is an INSERT that may change existing rows: a REPLACE, or one with assignments for the case of a conflict.
         let upsert = |(index, block): (usize, &Block)| {
             let insert = block.insert.as_ref()?;
             (block.verb == Verb::Replace || !block.assignments.is_empty())
@@ -120,7 +127,8 @@ impl Conditions {
         self.uses().chain(upserts)
     }
 
-    /// Whether the statement is a write that reads other rows than it writes, and so may store their values.
+    /// Whether the statement is a write that reads other rows than it writes, and so may store their values. In this function, a
+    /// *source* is a table with such rows.
     pub fn has_sources(&self) -> bool {
         // The table of a locking subquery counts as a source, because the write waits for its rows in the same way as for those
         // of any other source. Only a table that is locked with SKIP LOCKED is exempt.
@@ -151,6 +159,8 @@ impl Conditions {
     /// Whether the token with this index may be a part of a column's name, and is no keyword, type or function.
     fn is_column_name(&self, at: usize) -> bool {
         let all = self.outline.cursor();
+
+        // A name after `::`, AS or COLLATE is a type, an alias or a collation.
         let is_type = all.follows_punct(at, b':') || all.follows(at, "AS COLLATE");
         all.is_name(at) && !is_type && !all.is_call(all.end_of_name(at)) && !is_keyword(all, at)
     }
@@ -200,6 +210,7 @@ impl<'a> TableUse<'a> {
 
     /// The parts of the name, without quotes.
     pub fn path(&self) -> Vec<String> {
+        // Every second token is a dot.
         self.name().indexes().step_by(2).filter_map(|at| self.name().name(at)).collect()
     }
 
@@ -213,6 +224,9 @@ impl<'a> TableUse<'a> {
         // A qualified target ends in the three tokens `table . column`. Take the first of them.
         let assigned =
             self.block.assignments.iter().filter(|one| one.target.len() > 2).map(|one| one.target.end - 3);
+
+        // `deleted` has the index of each name in the target list of a DELETE. A source's `reference` is its alias, or else its
+        // name.
         let is_named = |source: &&Source| {
             self.block
                 .deleted
@@ -249,11 +263,13 @@ impl<'a> TableUse<'a> {
     /// Whether a locking clause of its query block applies to this table.
     pub fn is_locked(&self) -> bool {
         let names_it = |name: &Span| self.conditions.outline.part(name).last_name() == self.reference();
+
+        // A clause without `OF …` applies to all tables of its block.
         let applies = |clause: &LockClause| clause.tables.is_empty() || clause.tables.iter().any(names_it);
         self.block.locking.iter().any(applies)
     }
 
-    /// What the statement says about the rows of this table.
+    /// What the statement says about the rows of this table, which includes the predicate that they must meet.
     pub fn restriction(&self) -> Restriction {
         SourceUse { scope: self.conditions.scope(), block: self.block, source: self.source }.restriction()
     }
@@ -271,6 +287,8 @@ impl<'a> TableUse<'a> {
     pub fn has_own_condition(&self, table: &Table) -> bool {
         let all = self.conditions.outline.cursor();
         let is_about_it = |conjunct: &Conjunct| {
+            // A name before a dot is a qualifier. A column is this table's own if the table has it, and any qualifier may mean
+            // the table.
             let is_name = |at: &usize| self.conditions.is_column_name(*at) && !all.is_punct(at + 1, b'.');
             let is_own = |at: usize| {
                 self.conditions.column(at, table).is_some()
@@ -291,12 +309,16 @@ impl<'a> TableUse<'a> {
         let reference = self.reference();
         let has_other_qualifier =
             |at: usize| all.follows_punct(at, b'.') && at > 1 && !self.is_qualifier(at - 2);
-        // In `count(*)` and in a product, a star stands for no column.
+
+        // A star means all columns if it is a whole item of the select list or of RETURNING, or has this table's qualifier. In
+        // `count(*)` and in a product, it stands for no column.
         let is_star = |at: usize| {
             let is_item = self.block.results.contains(&(at..at + 1));
             all.is_punct(at, b'*') && (is_item || all.follows_punct(at, b'.') && !has_other_qualifier(at))
         };
-        // In PostgreSQL a table's own name stands for its whole row.
+
+        // In PostgreSQL a table's own name stands for its whole row, as in `to_json(t)`. That is not so if a column has that
+        // name, if a dot follows, or where the statement introduces the table or its alias.
         let is_whole_row = |at: usize| {
             let is_table_name =
                 |one: TableUse<'_>| one.name().span().contains(&at) || one.source.alias == Some(at);
@@ -306,6 +328,8 @@ impl<'a> TableUse<'a> {
                 && !all.is_punct(at + 1, b'.')
                 && !conditions.uses().any(is_table_name)
         };
+
+        // `TABLE t` is short for `SELECT * FROM t`.
         if self.block.verb == Verb::Table || all.indexes().any(|at| is_star(at) || is_whole_row(at)) {
             return None;
         }

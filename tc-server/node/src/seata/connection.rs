@@ -1,7 +1,9 @@
-//! One client's connection. Requests run concurrently in both directions, and are matched by id.
+//! The connection of one application that uses Seata's client library. Requests run concurrently in both directions, and are
+//! matched by id.
 //!
 //! The client begins with a *hello*, which registers it. It then sends requests, perhaps several *merged* into one frame. The
-//! coordinator sends it *tasks*, each of which is phase two of one branch, through the `outbox`.
+//! coordinator sends it *commands* through the `outbox`. Most commands are *tasks*, each of which is phase two of one branch. The
+//! client answers a task with one byte, Seata's `BranchStatus`.
 
 use super::clients::{Client, Outgoing};
 use super::codec::{self, DecodeError, Frame, Hello, MAX_FRAME, Message, Request, Response, Writer, kind};
@@ -93,6 +95,7 @@ impl Connection<'_> {
         let ((mut reader, mut writer), mut input) = (socket.split(), Vec::with_capacity(BUFFER));
         let mut silence = std::pin::pin!(sleep(MAX_SILENCE));
         loop {
+            // Make room: forget the tasks whose response nobody waits for any more.
             if self.tasks.len() >= MAX_TASKS {
                 self.tasks.retain(|_, task| !task.is_closed());
             }
@@ -105,6 +108,7 @@ impl Connection<'_> {
                     self.respond(&envelope, &responses);
                 }
                 Some((command, reply)) = commands.recv(), if can_send && self.tasks.len() < MAX_TASKS => {
+                    // A command without `reply` expects no response. A task is dropped if its caller has already given up.
                     if reply.as_ref().is_none_or(|reply| !reply.is_closed()) {
                         self.last_id = self.last_id.wrapping_add(1);
                         self.tasks.extend(reply.map(|reply| (self.last_id, reply)));
@@ -164,6 +168,7 @@ impl Connection<'_> {
                 let _ = self.tasks.remove(&id).map(|task| task.send(status));
             }
             Message::Request(request) => self.start(Envelope::Single(id), vec![request], length)?,
+            // Some clients give each merged request an id, and get each response by itself. The others get one response for all.
             Message::Merged(requests, ids) if ids.is_empty() => {
                 self.start(Envelope::Merged(id), requests, length)?
             }
@@ -195,6 +200,7 @@ impl Connection<'_> {
             .try_for_each(|id| client.add_resource(id).map(drop))
     }
 
+    /// Starts the requests whose responses share `envelope`. `bytes` is their size on the wire. An error closes the connection.
     fn start(&mut self, envelope: Envelope, requests: Vec<Request>, bytes: usize) -> Result<(), String> {
         let handler = Handler {
             seata: self.seata,

@@ -6,6 +6,9 @@
 //!
 //! In Seata's terms, the *transaction manager* is the part of a client that begins and ends global transactions. The *resource
 //! manager* is the part that registers branches and runs their phase two.
+//!
+//! A branch has one of Seata's modes. An *AT* branch keeps undo records in its database, so any client of that database can
+//! finish it. A *TCC* or *XA* branch is finished only by the application that registered it.
 
 use super::clients::{Clients, Reach, TASK_TIMEOUT};
 use crate::cluster::Cluster;

@@ -190,6 +190,7 @@ fn failure(release: (u32, u32), error: CallError) -> Failure {
         Refusal::Conflict { .. } if release < (2, 0) => code::FAIL_FAST_IN_1,
         Refusal::Conflict { .. } => code::FAIL_FAST,
         Refusal::Unknown => code::NO_TRANSACTION,
+        // The transaction is decided, or can only roll back: a branch has failed, or it has read a change that may not last.
         Refusal::Finished { .. } | Refusal::RollbackOnly { .. } | Refusal::ReadUndone { .. } => {
             code::NOT_ACTIVE
         }
@@ -213,13 +214,14 @@ fn commit_response(release: (u32, u32), result: CallResult) -> Response {
             Refusal::Finished { .. } | Refusal::RollbackOnly { .. } | Refusal::ReadUndone { .. } => {
                 Some(status::TIMEOUT_ROLLING_BACK)
             }
+            // The xid never began, or is no longer retained. Releases from 1.7 on throw for `FINISHED`.
             Refusal::Unknown => (release >= (1, 7)).then_some(status::FINISHED),
             Refusal::Conflict { .. } | Refusal::Invalid(_) | Refusal::NotCreator => None,
         },
         CallError::Refused(_) | CallError::Unavailable(_) => None,
     };
 
-    // No status makes this release throw, so the commit is answered with the type of a rollback's response.
+    // `None` means that no status makes this release throw. The commit is then answered with the type of a rollback's response.
     let kind = if status.is_some() { kind::COMMIT } else { kind::ROLLBACK };
     Response::Status(kind, status.unwrap_or(status::UNKNOWN), Some(failure(release, error)))
 }

@@ -68,8 +68,8 @@ impl EmbeddedLeader for Session {
     fn start(&self, request: &Request) -> Started {
         let ProxyStream { leader, id, tenant, .. } = &*self.stream;
 
-        // A pipelined begin is accepted at once, and only queued for the log. Over gRPC a second answer says that it is logged.
-        // That answer matters only where another node can become the leader.
+        // A *pipelined* begin does not wait for the Raft log: it is accepted at once, and only queued. Over gRPC a second answer
+        // says that it is logged. That answer matters only where another node can become the leader.
         if leader.accept_begin(tenant, request).is_some() {
             return Started::Answered(Answer::Accepted);
         }

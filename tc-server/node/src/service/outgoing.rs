@@ -55,7 +55,7 @@ pub(super) struct Outgoing {
     unasked: u32,
     /// The time up to which the deduction for time has been made.
     earned_until: Option<Instant>,
-    /// When the proxy last asked for a lease, unless that is over. Registrations wait for a proxy with a lease.
+    /// When the proxy last asked for a lease. It is cleared after `LEASE_BOUND`. Registrations wait for a proxy with a lease.
     lease_asked_at: Option<Instant>,
     /// The last verdict for each resource, with `progress` set to 0. A verdict says whether the proxy's server is the primary.
     verdicts: BTreeMap<String, Verdict>,
@@ -98,7 +98,8 @@ impl Outgoing {
         let EventKind::Changed(resource, change) = event else { return true };
         match change {
             _ if self.only_listens() => false,
-            // Without these, the view assumes that all columns have changed, or that a key is still reserved. Both are safe.
+            // `Reported` names the columns that a branch has changed, and `Unreserved` ends a reservation. Without these, the
+            // view assumes that all columns have changed, or that a key is still reserved. Both are safe.
             Change::Reported(..) | Change::Unreserved(_) => false,
             // A commit's release can wait, unless it is the transaction's second in this database. A read must be repeated if
             // several branches of one database commit while it runs. Late news of them would hit later reads too.

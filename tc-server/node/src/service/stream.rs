@@ -50,10 +50,14 @@ pub(super) async fn accept(
         tracing::error!(proxy, "proxy refused: {why}");
         return Err(Status::failed_precondition(why));
     }
+
+    // The Raft log must have the format that new work needs, or be able to change to it now.
     if let Err(why) = leader.require_working_format().await {
         tracing::warn!(proxy, "proxy refused: {why}");
         return Err(Status::unavailable(why));
     }
+
+    // A *lineage* is the identity of a database, which the first proxy generates and stores in `atone.lineage`.
     if let Some(resource) = resources.iter().find(|resource| resource.lineage.is_none()) {
         return Err(Status::invalid_argument(format!("resource '{}' has no lineage", resource.name)));
     }

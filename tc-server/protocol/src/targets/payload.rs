@@ -9,7 +9,8 @@
 use super::{MAX_PAYLOAD, check_payload};
 use base64::prelude::{BASE64_STANDARD, Engine};
 
-/// The largest binary payload, in bytes. Its envelope is within [`MAX_PAYLOAD`].
+/// The largest binary payload, in bytes. Base 64 turns 3 bytes into 4, and 1,024 bytes are spared for the envelope's start. So
+/// the envelope is within [`MAX_PAYLOAD`].
 const MAX_BINARY: usize = MAX_PAYLOAD / 4 * 3 - 1024;
 const NULL: &str = "3:null";
 const BASE64: &str = "3:base64:";
@@ -21,7 +22,7 @@ pub enum Payload {
     Text(String),
     /// Any bytes.
     Binary(Vec<u8>),
-    /// A tombstone.
+    /// NULL, which a broker such as Kafka calls a *tombstone*.
     Null,
 }
 

@@ -81,9 +81,9 @@ pub struct Failure {
 pub enum FailureKind {
     /// The next attempt may succeed.
     Failed,
-    /// The service answered 409. After a saga's action, this is final.
+    /// The service answered 409 Conflict. After a saga's action, this is final.
     Declined,
-    /// The service answered 425, or its target is not configured yet.
+    /// The service answered 425 Too Early, because it is still at work. Or its target is not configured yet.
     InProgress,
     /// Nothing was sent: Atone had no capacity or no coordinator, or a broker's quota is exceeded.
     Busy,

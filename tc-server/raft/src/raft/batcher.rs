@@ -193,7 +193,8 @@ impl Batcher {
         while let Some(first) = queue.recv().await {
             let mut batch = vec![first];
 
-            // While the batch has only deferred proposals, wait for another one with which to share the write.
+            // While the batch has only deferred proposals, wait for another one with which to share the write. A proposal
+            // without `due` ends the loop, so it is enough to test the last one. The first one has the earliest deadline.
             while let Some(due) = batch.last().and_then(|last| last.due).and(batch[0].due)
                 && batch.len() < BATCH
                 && let Ok(Some(next)) = timeout_at(due, queue.recv()).await
@@ -207,8 +208,9 @@ impl Batcher {
             let Ok(permit) = Arc::clone(&self.proposal_gate).acquire_many_owned(permits).await else {
                 return;
             };
-            // Several callers got their replies together. Yield, so that their next proposals join this
-            // batch.
+
+            // If the previous batch had several callers, they got their replies together. Yield, so that their next proposals
+            // join this batch.
             if previous_size > 1 {
                 tokio::task::yield_now().await;
             }
@@ -301,6 +303,7 @@ impl Batcher {
             // Raft handles its calls in order, so any refusal has arrived when this one returns.
             self.raft.with_raft_state(|_| ()).await.map_err(fatal)?;
             match result.try_recv() {
+                // This node still leads, but has not lately heard from a majority.
                 Ok(Err(ClientWriteError::ForwardToLeader(refusal)))
                     if refusal.reason == ForwardReason::LeaseExpired =>
                 {
@@ -308,6 +311,7 @@ impl Batcher {
                 }
                 Ok(result) => return Ok(std::future::ready(result.map_err(propose_error)).boxed()),
                 Err(oneshot::error::TryRecvError::Closed) => return Err(stopped()),
+                // No refusal has come, so the command is in the log.
                 Err(oneshot::error::TryRecvError::Empty) => {
                     return Ok(async { result.await.map_err(|_| stopped())?.map_err(propose_error) }.boxed());
                 }

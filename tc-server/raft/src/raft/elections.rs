@@ -121,12 +121,14 @@ impl Node {
                 Observation::SoleVoter => silent = if lost == 0 { due } else { silent + 1 },
             }
 
-            // A candidate with a shorter log cannot get this node's vote. So this node stands at once, if the lease has expired.
+            // This node has refused a candidate whose log is shorter than its own. So it is the better candidate, and starts its
+            // own election at once, if the old leader's lease has expired. `has_longer_log` lets that happen only once.
             if take(&self.signals.shorter_log) && silent > LEASE_STEPS && !has_longer_log {
                 (due, has_longer_log) = (silent, true);
             }
             self.signals.is_seeking_votes.store(lost > 0 || silent >= due, Ordering::Relaxed);
             if silent >= due {
+                // A sole voter has nobody to ask in a pre-vote.
                 let pre_vote = has_others(&self.metrics().borrow_watched());
                 // An error means that Raft has stopped, which is reported elsewhere.
                 let _ = self.raft.trigger().elect(pre_vote).await;
@@ -150,7 +152,8 @@ impl Node {
         }
     }
 
-    /// Answers a candidate. `named_by` is the leader that transfers its leadership to that node.
+    /// Answers a candidate. During a leadership transfer, `named_by` is the vote of the leader that has named this candidate as
+    /// its successor.
     pub(super) async fn answer_vote(&self, candidate: VoteRequest, named_by: Option<Vote>) -> PeerReply {
         let request = openraft::raft::VoteRequest {
             vote: candidate.vote,

@@ -79,7 +79,9 @@ impl Node {
                 continue;
             }
 
-            // A leader that is stuck falls silent, so that the followers elect another.
+            // A leader that is stuck falls silent, so that the followers elect another. Progress means that a majority has
+            // answered Raft's own messages within `QUORUM_TIMEOUT`. `write_deadline` tells whether the running write of the log
+            // is overdue.
             if !lacks_quorum(&now) {
                 last_progress = Instant::now();
             }

@@ -229,6 +229,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             max_index = max_index.max(id.index);
             let mut memory = self.memory();
             memory.entries.insert(id.index, StoredEntry { id, record: records[begins..].into() });
+
+            // Keep the decoded entry for the reads that follow. The pattern always matches, and only takes the entry back.
             if let Record::Append(entry) = record {
                 if records.len() - begins < LARGE_RECORD {
                     memory.newest = Some(entry);
@@ -244,8 +246,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
         let from = last_kept.next_index();
 
-        // Raft never truncates committed entries. If it tries, one of the two nodes has lost its log. `applied` is 0 also before
-        // the first entry is applied, so only a value from 1 on counts.
+        // Raft never truncates committed entries. If it tries, one of the two nodes has lost its log.
+        // The test is `from <= applied`, except that an `applied` of 0 does not count: it is 0 also before the first entry is
+        // applied.
         if (1..=self.applied.load(Ordering::Relaxed)).contains(&from.max(1)) {
             let why = format!(
                 "the leader's log does not have entry {from}, which this node has applied: one of the two data directories was \

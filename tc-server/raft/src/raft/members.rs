@@ -1,13 +1,13 @@
 //! Membership changes and leadership transfer. They run on the leader.
 //!
-//! A new node catches up as a learner before it becomes a voter, so adding a node never costs the majority.
-//! Every step is idempotent and can be repeated after a crash.
+//! A *learner* gets the log, but has no vote. A new node catches up as a learner before it becomes a voter, so adding a node
+//! never costs the majority. Every step is idempotent and can be repeated after a crash.
 //!
-//! A leadership transfer begins once the successor has the whole log, because openraft cannot take one back. A leader
-//! that is to be removed transfers leadership first.
+//! A leadership transfer begins once the successor has the whole log, because openraft cannot take one back. A leader that is to
+//! be removed transfers leadership first. A follower's *lease* is the time after a leader's message in which it refuses other
+//! candidates. A transfer ends those leases early.
 //!
-//! A *learner* gets the log, but has no vote. `Metrics` is openraft's view of this node: its role, the membership and, on the
-//! leader, how far each follower has come.
+//! `Metrics` is openraft's view of this node: its role, the membership and, on the leader, how far each follower has come.
 
 use super::batcher::{MAX_IN_FLIGHT, ProposeError, Proposer};
 use super::message::{Description, PeerMessage, PeerReply, PeerRequest};
@@ -238,14 +238,17 @@ impl Node {
         if there.release != release {
             return Err(ChangeError::Release(address.to_owned(), there.release, release));
         }
+
+        // `member_of` is the cluster id and node id in the node's data directory. A node with an empty directory has none.
         let node = match there.member_of {
             None => self.assign_id(proposer, address).await?,
             Some((cluster, node)) if cluster == self.identity.cluster => node,
             Some(_) => return Err(ChangeError::OtherCluster(address.to_owned())),
         };
 
-        // Two voters at one address would fail together, so the former one goes first. That is refused if `node` is a member that
-        // has moved there, because the other member may only have moved too.
+        // `former` are the other members whose addresses lead to this node. Two voters at one address would fail together, so
+        // those are removed first. That is refused if `node` is a member that has moved there, because the other member may only
+        // have moved too.
         let former = self.displaced_by(node, address).await;
         let has_moved = self.member(node).is_some_and(|member| member.address != address);
         if let Some(other) = former.first().filter(|_| has_moved) {
@@ -256,6 +259,7 @@ impl Node {
         }
 
         match self.member(node) {
+            // It already votes at this address. That is an error only if this call has removed nobody either.
             Some(member) if member.address == address && member.role == Role::Voter => {
                 let already = ChangeError::Already { address: address.to_owned(), node };
                 return if former.is_empty() { Err(already) } else { Ok(node) };
@@ -323,6 +327,7 @@ impl Node {
 
     /// Assigns an id in this cluster to a node without an identity.
     async fn assign_id(&self, proposer: &Proposer, address: &str) -> Result<u64, ChangeError> {
+        // The replicated state hands out the id, which must be above those of all members.
         let above = self.members().last().map_or(0, |member| member.node);
         let node = match proposer.propose(Entry::Number { above }).await? {
             Reply::Registered(node) => node,
@@ -414,7 +419,8 @@ impl Node {
             return Err(ChangeError::TransferFailed(to, TRANSFER_TIMEOUT.as_secs(), self.identity.node));
         }
 
-        // A last heartbeat restarts the election timers, so that no other node stands before the successor.
+        // The linearizable read sends a last heartbeat. That restarts the election timers, so that no other node starts an
+        // election before the successor.
         self.linearize().await.map_err(ChangeError::Raft)?;
         let stopped = |error: Fatal<TypeConfig>| ChangeError::Raft(error.to_string());
         self.pause_heartbeats(true);

@@ -135,7 +135,8 @@ fn config(is_sole_voter: bool) -> openraft::Config {
         // A restarted leader has its log to apply, so any other voter can serve sooner.
         enable_leader_restore: Some(is_sole_voter),
         enable_elect: false,
-        // openraft uses the maximum as the lease.
+        // openraft uses the maximum as the *lease*: the time after a leader's message in which a follower refuses other
+        // candidates.
         election_timeout_min: lease - 1,
         election_timeout_max: lease,
         install_snapshot_timeout: 60_000,
@@ -211,7 +212,7 @@ impl Node {
         Ok((node, batcher))
     }
 
-    /// Bootstraps a single-node cluster, if the log is empty.
+    /// Founds a cluster with this node as its only member, if the log is empty.
     #[dyn_future]
     pub async fn found(&self, address: &str) -> Result<(), NodeError> {
         let begun = self.raft.is_initialized().await.map_err(|error| NodeError::Raft(error.to_string()))?;
@@ -277,7 +278,8 @@ impl Node {
         self.first_commit.get().is_some_and(|index| self.applied() >= *index)
     }
 
-    /// The leader's id and address, as far as this node knows.
+    /// The leader's id and address, as far as this node knows. It is `None` once this node takes its leader for dead and seeks
+    /// votes, although openraft still names that leader.
     pub fn leader(&self) -> Option<(u64, String)> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -328,6 +330,7 @@ impl Node {
         let metrics = self.raft.metrics();
         let mut no_quorum_since = None;
         while self.leads(term) {
+            // The majority is missing only if it answers neither Raft's own messages nor the separate heartbeats.
             let lacks_quorum = {
                 let now = metrics.borrow_watched();
                 lacks_quorum(&now) && !self.heartbeats.reach_majority(&now)
@@ -390,7 +393,9 @@ impl Node {
     #[dyn_future]
     pub async fn compact(&self) {
         let due = self.snapshot_after.max(snapshot::size(&self.log.directory) / 2);
-        // Right after a restart, a snapshot would not cover the entries still being applied.
+
+        // `written` counts the bytes of log since the last snapshot. `lags` means that many entries are still to be applied, as
+        // right after a restart. A snapshot would not cover those.
         if self.log.written.load(Ordering::Relaxed) >= due && !lags(&self.raft.metrics().borrow_watched()) {
             self.log.written.store(0, Ordering::Relaxed);
             if let Err(error) = self.raft.trigger().snapshot().await {
@@ -399,7 +404,8 @@ impl Node {
         }
 
         // Purge what the snapshot covers, except for the newest bytes. `covered` is the snapshot's last entry, unless that is
-        // purged already. `kept` says whether there are other voters, for which more is kept.
+        // purged already. `kept` says whether there are other voters, for which more is kept. `surplus` is the newest entry that
+        // lies before the kept bytes.
         let (covered, kept) = {
             let metrics = self.raft.metrics();
             let now = metrics.borrow_watched();

@@ -105,6 +105,8 @@ impl Rebuild {
             let log_id = log_id(term, me.node, index);
             records = encode_record(&Record::Append(openraft::Entry { log_id, payload }), records)?;
         }
+
+        // `last + 2` is the index of the second of those two entries.
         self.loaded.segments.append(&records, last + 2)?;
 
         // The identity changes last.

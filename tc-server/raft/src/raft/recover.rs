@@ -128,8 +128,8 @@ impl Recovered {
     }
 }
 
-/// Reads all segments. Returns the log, each segment with the byte range of its last frame, and the next
-/// sequence number.
+/// Reads all segments. Returns the log, each segment with the byte range of its last intact frame, and the sequence number of the
+/// next frame. That number is `None` if there is no segment.
 #[allow(clippy::type_complexity)]
 pub(super) fn recover(
     directory: &Path,
@@ -141,11 +141,13 @@ pub(super) fn recover(
     for (place, (first, path)) in files.iter().enumerate() {
         let newest = place + 1 == files.len();
         let damaged = |at, what| LogError::Damaged { path: path.clone(), at, what };
+
+        // Frames are numbered without gaps across segments, and a segment's file is named after its first frame.
         if next.is_some_and(|next| next != *first) {
             return Err(damaged(0, "the previous segment is missing or truncated"));
         }
 
-        // Check the header.
+        // Check the header. `read` says that it is intact, has a known version, and agrees with the file's name.
         let bytes = fs::read(path).map_err(io_at(path))?;
         let version = bytes.first().copied().filter(|version| (1..=VERSION).contains(version));
         let read = version.is_some_and(|version| bytes.get(..HEAD) == Some(&head_of(version, *first)[..]));
@@ -158,6 +160,7 @@ pub(super) fn recover(
                     fs::remove_file(path).map_err(io_at(path))?;
                     continue;
                 }
+                // The header is intact, so a later release has written it.
                 Some(version) if !(1..=VERSION).contains(version) && is_head(&bytes) => {
                     return Err(LogError::Version { path: path.clone(), version: *version });
                 }
@@ -190,6 +193,8 @@ pub(super) fn recover(
         let current = version == Some(VERSION);
         old.push((Old { path: path.clone(), max_index, current }, (HEAD + frames.last) as u64..end));
     }
+
+    // The first entry must follow the last one that was purged, which means dropped because a snapshot covers it.
     if let (Some(purged), Some((first, _))) = (recovered.purged, recovered.entries.first_key_value())
         && *first > purged.index + 1
     {

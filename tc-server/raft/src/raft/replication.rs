@@ -5,6 +5,9 @@
 //!
 //! The follower must handle the requests in order. Otherwise it would deny an entry that it has acknowledged, and the leader would
 //! take that for a lost log.
+//!
+//! A request without entries is a heartbeat or a probe if it is the first. Later it is a *notice*, which only tells the follower
+//! that more entries are committed.
 
 use super::elections::LEASE;
 use super::message::{AppendReply, AppendRequest, PeerReply, PeerRequest, encode};
@@ -90,7 +93,8 @@ impl<'p> Pipeline<'p> {
             replies: replies.boxed(),
             requests_sent: 0,
             // A probe for the end of the log looks like a heartbeat. With openraft's 150 ms, a slow follower would never get
-            // entries.
+            // entries. So the limit is at least `LEASE`, the time after a leader's message in which a follower refuses other
+            // candidates.
             heartbeat_timeout: option.soft_ttl().max(LEASE),
             in_flight: VecDeque::new(),
             waiting_since: Instant::now(),
@@ -157,7 +161,8 @@ impl<'p> Pipeline<'p> {
         self.requests.try_send(body).map_err(|closed| NoReply::new(&closed))
     }
 
-    /// Changes from single calls to a stream. No request may be in flight.
+    /// Changes from single calls to a stream. No request may be in flight. That holds for the second request, because until then
+    /// `requests` has room for only one.
     async fn open_stream(&mut self) -> Result<(), NoReply> {
         let address = &self.peer.address;
         let (requests, queued) = mpsc::channel(WINDOW);
@@ -181,6 +186,7 @@ impl<'p> Pipeline<'p> {
             (AppendReply::Success, _) => Ok(Ok(sent.last)),
             (AppendReply::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
             (AppendReply::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            // A conflict means that the follower lacks the previous entry, so a request without one cannot have a conflict.
             (AppendReply::Conflict, None) | (AppendReply::Unused, _) => Err(self.peer.unexpected_reply()),
         }
     }

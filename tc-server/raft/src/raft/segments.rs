@@ -88,7 +88,9 @@ impl Segments {
             }
             None => Self::create(directory, Vec::new(), 1, vote, purged).map_err(io_at(directory))?,
         };
-        // New records go into a segment with the new version, so that an older release rejects it cleanly.
+
+        // `outdated` says that the newest segment has an older format version. New records go into a segment with the new
+        // version, so that an older release rejects it cleanly.
         if outdated {
             let path = segments.path.clone();
             segments.rotate().map_err(io_at(&path))?;

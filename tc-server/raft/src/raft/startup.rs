@@ -43,7 +43,8 @@ impl LoadedNode {
         let first = recovered.entries.keys().next().copied();
         let begins = recovered.purged.map_or(0, |purged| purged.index + 1);
 
-        // A node with a snapshot has stored a vote. If the log has none, its segments are missing.
+        // The log's first segments are missing if its first entry is not the expected one. They are also missing if there is a
+        // snapshot but no vote, because a node with a snapshot has stored a vote.
         if first.is_some_and(|first| first != begins) || (image.is_some() && recovered.vote.is_none()) {
             return Err(NodeError::Incomplete(path.join("log")));
         }

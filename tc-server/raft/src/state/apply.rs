@@ -20,7 +20,8 @@ impl State {
     pub fn command(&mut self, term: u64, command: Command) -> Vec<(Reply, Effects)> {
         let Command { at, entries } = command;
 
-        // A command that was proposed in one term and appended in another is refused whole.
+        // The first entry, `Led`, names the term in which the command was proposed. A command that was appended in another term
+        // comes from a deposed leader, and is refused whole.
         let deposed = matches!(entries.first(), Some(Entry::Led { term: other }) if *other != term);
         if deposed {
             return entries.iter().map(|_| (Reply::Deposed, Effects::default())).collect();
@@ -34,7 +35,8 @@ impl State {
         let mut effects = Effects::default();
         let only_finishes_branches = matches!(entry, Entry::Done { .. });
 
-        // A transaction is *in doubt* if it was undecided when the cluster was rebuilt. Only an operator's `Decide` may end it.
+        // A transaction is *in doubt* if it was undecided when the cluster was rebuilt from one node's log. Its decision may
+        // have been lost, so only an operator's `Decide` may end it. The first two arms ensure that.
         let reply = match entry {
             Entry::Commit { xid, .. }
             | Entry::CommitBy { xid, .. }
@@ -73,10 +75,13 @@ impl State {
                 self.format = self.format.max(format);
                 Reply::Done
             }
+            // Allocates the id of a new node. The reply is the same variant as for a branch's sequence number.
             Entry::Number { above } => {
                 self.nodes = self.nodes.max(above) + 1;
                 Reply::Registered(self.nodes)
             }
+            // The tuple is the database's name, its *lineage* (its identity) and the key that signs the branch's undo record.
+            // The older variants lack the last two.
             Entry::Register { xid, branch, resource, keys } => {
                 self.expire(xid, &mut effects);
                 self.register(xid, branch, (resource, None, None), keys, Vec::new())
@@ -195,7 +200,9 @@ impl State {
         if self.past_outcome(xid).is_some() {
             return self.ended(xid);
         }
-        // A forgotten xid must not begin again: its late branches would join the new transaction.
+
+        // `forgotten` is the latest begin time of any transaction of which nothing remains. An xid up to that time may be such a
+        // transaction. It must not begin again: its late branches would join the new transaction.
         if xid.begun_ms() <= self.forgotten {
             return invalid(
                 "the xid is too old to begin: the client's clock is far behind the coordinator's",
@@ -259,6 +266,8 @@ impl State {
     /// retention.
     pub(super) fn finish_if_done(&mut self, xid: Xid) {
         let Some(tx) = self.transactions.get_mut(&xid) else { return };
+
+        // A branch is *open* here until its phase two is done.
         let open = tx.branches.values().any(|b| b.status.is_open());
         if tx.decision.is_none() || tx.finished_at.is_some() {
             return;

@@ -6,6 +6,10 @@
 //!
 //! A *callback* is the pair of calls of a TCC branch or a saga step. The state makes no call itself. `Transaction::steps` derives
 //! from it what is due, and the leader makes those calls and logs their results. So a new leader goes on where the last stopped.
+//!
+//! A branch is *open* until it has failed or its phase two is done. An open branch has the status `Registered` while it waits for
+//! the leader, and `Blocked` while it waits for an operator. A *rollback-only* transaction is undecided, but can no longer
+//! commit.
 
 use super::apply::invalid;
 use super::saga_ids::EndedSagas;
@@ -179,7 +183,7 @@ impl Transaction {
         match self.decision {
             // Its decision may have been lost when the cluster was rebuilt, so nothing happens until an operator decides.
             None if self.is_in_doubt() => Vec::new(),
-            // Only a rollback of nothing but AT branches has this index, so there is nothing to call.
+            // `undo_order` is an index that only a large rollback of nothing but AT branches has. So there is nothing to call.
             Some(_) if self.undo_order().is_some() => Vec::new(),
             // Before the decision, only a saga has work: the action of its first step that has not succeeded.
             None => match self.saga_steps().find(|(_, b)| b.kind.needs_action()) {
@@ -259,7 +263,7 @@ impl State {
         reply
     }
 
-    /// Registers a branch of this kind, without locks.
+    /// Registers a branch of this kind, without locks. A `Lineage` is the random id that tells databases with one name apart.
     pub(super) fn add_branch(
         &mut self,
         (xid, id): (Xid, BranchId),
@@ -276,6 +280,8 @@ impl State {
             None if !tx.has_room_for(kind.bytes()) => return invalid(PAYLOADS_EXCEEDED),
             Some(_) | None => {}
         }
+
+        // `register` makes an AT branch, so the kind is set afterwards.
         let reply = self.register(xid, id, (resource, lineage, None), Vec::new(), Vec::new());
         if let (Reply::Registered(_), Some(branch)) = (&reply, self.branch_mut(xid, id)) {
             branch.kind = kind;

@@ -54,6 +54,7 @@ impl State {
             Some((None, _)) => WriterState::Undecided,
             Some((Some(Decision::Commit), _)) => WriterState::Committed,
             Some((Some(Decision::Rollback(_)), None)) => WriterState::RollingBack,
+            // `past_outcome` looks among the older finished transactions, and `true` means committed.
             None if self.past_outcome(writer) == Some(true) => WriterState::Committed,
             Some((Some(Decision::Rollback(_)), Some(_))) | None => WriterState::Undone,
         }
@@ -70,6 +71,8 @@ impl State {
             self.dependencies(xid).iter().find(|read| self.writer_state(read.writer).fails_readers())?;
         let is_blocked =
             failed.writer.and_then(|writer| self.transaction(writer)).is_some_and(|tx| tx.is_blocked());
+
+        // The text is part of the replicated state. So it mentions a blocked writer only if the log's format is recent enough.
         let names_blocked = is_blocked && self.names_blocked_writers();
         Some(Refusal::ReadUndone {
             reason: if names_blocked { failed.blocked_failure() } else { failed.failure() },
@@ -99,7 +102,8 @@ impl State {
     ) -> Reply {
         let reason = read.describe("which is still undecided after a lock wait timeout or a deadlock");
         self.decide_rollback(xid, reason.clone(), "", effects);
-        // A retained dependency makes the transaction retryable.
+
+        // A dependency that is retained after the rollback marks the transaction as *retryable*: a new attempt may succeed.
         self.dependencies.insert(xid, vec![read]);
         Reply::Refused(Refusal::ReadUndone { reason })
     }
@@ -111,6 +115,8 @@ impl State {
         firm.writers.extend(new.reads.iter().filter_map(|read| read.writer));
         firm.wait_ms = firm.wait_ms.max(wait_ms);
         let reply = self.depend(new);
+
+        // `depend` drops some reads, for example those of committed writers. Only the writers that it has kept stay firm.
         let accepted = BTreeSet::from_iter(self.dependencies(xid).iter().filter_map(|read| read.writer));
         firm.writers.retain(|writer| accepted.contains(writer));
         if !firm.writers.is_empty() && self.transaction(xid).is_some_and(|tx| tx.decision.is_none()) {
@@ -123,7 +129,9 @@ impl State {
     /// rolled back.
     pub(super) fn depend(&mut self, Dependencies { xid, reads }: Dependencies) -> Reply {
         let Some(tx) = self.transaction(xid) else { return self.ended(xid) };
-        // A saga commits by itself, and its steps are repeated under the same xid.
+
+        // A decided transaction needs no dependencies. A saga gets none: it commits by itself, and its steps are repeated under
+        // the same xid.
         if tx.decision.is_some() || tx.saga_steps().next().is_some() {
             return Reply::Done;
         }

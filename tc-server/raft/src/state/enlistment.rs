@@ -75,8 +75,8 @@ impl Enlistment {
         table.used_at = now;
     }
 
-    /// Adds the tables of a branch's exclusive and shared keys, and returns those that cannot be locked yet. A fence locks no
-    /// row, so it enlists no table.
+    /// Adds the tables of a branch's exclusive and shared keys, and returns those that cannot be locked yet. A *fence* is a key
+    /// that keeps other transactions out of a table, as DDL needs. It locks no row, so it enlists no table.
     pub(super) fn require(&mut self, keys: [&Keys; 2], now: Millis) -> Vec<String> {
         // The keys are sorted, and those of one table and index share a *space*. One key of each space gives its table.
         let tables = keys.into_iter().flat_map(|keys| keys.chunk_by(|a, b| a.space() == b.space()));
@@ -120,6 +120,8 @@ impl State {
             EnlistmentChange::Acknowledged(tables) => {
                 for (name, version) in tables {
                     if let Some(table) = set.tables.get_mut(&name) {
+                        // Another version means that the table was retired and added again since, and needs new
+                        // acknowledgements.
                         table.pending.take_if(|pending| *pending == version);
                     }
                 }

@@ -47,8 +47,11 @@ impl State {
 
         // Nothing is recorded after the decision, or for a saga. A saga's step is called again, or fails, as a whole.
         let is_tracked = tx.decision.is_none() && tx.saga_steps().next().is_none();
+
+        // `next` is the sequence number that the next branch will get. Only that branch or a later one can repeat these writes.
         let next = tx.next_sequence;
         if let Some(branch) = branch {
+            // If the writes are recorded here, the failed branch does not make the transaction rollback-only.
             let reply = self.failed(xid, branch, is_tracked && !writes.is_empty(), effects);
             if reply != Reply::Done {
                 return reply;
@@ -64,6 +67,8 @@ impl State {
                 continue;
             }
             let reason = describe(&write);
+
+            // A write that cannot be recorded could not be seen to be repeated, so the transaction must not commit.
             if known.len() >= MAX_WRITES {
                 return self.set_rollback_only(xid, reason);
             }
@@ -84,14 +89,16 @@ impl State {
             return Reply::Done;
         };
 
-        // An XA branch has no keys, so it counts as having locked any row of its database.
+        // `needs` says that a branch holds the key, in either mode. An XA branch has no keys, so it counts as having locked any
+        // row of its database.
         let has_locked = |key: Key| {
             let locks = |branch: &Branch| branch.kind == Kind::Xa || branch.needs(&key);
             tx.registered().any(|(_, branch)| branch.resource == *resource && locks(branch))
         };
 
-        // The report of an earlier branch may come late, through another proxy, so the branch's number is compared. Writes that
-        // needed no branch pass that test, and those of an unknown branch never do.
+        // The report of an earlier branch may come late, through another proxy, so the branch's sequence number is compared.
+        // Writes that needed no branch get `u64::MAX`, and always pass that test. Those of an unknown branch get 0, and never
+        // do.
         let sequence = branch.map_or(u64::MAX, |id| tx.branch(id).map_or(0, |branch| branch.sequence));
         let is_repeated = |(write, first): &(FailedWrite, u64)| {
             write.resource == *resource

@@ -44,6 +44,7 @@ impl Locks {
             // The keys are sorted, and those of one table and index share a space. The same fences cover all of them.
             let indexes = keys.chunk_by(|a, b| a.space() == b.space());
             for key in indexes.filter_map(|keys| keys.iter().find(|key| !key.is_fence())) {
+                // Look up the three forms of a fence. The third applies only to an exclusive existence lock.
                 let exists =
                     (exclusive && key.index().starts_with(EXISTENCE)).then_some((key.table(), EXISTENCE));
                 for (table, value) in [(FENCE, ""), (key.table(), "")].into_iter().chain(exists) {

@@ -66,6 +66,7 @@ impl Hold {
     /// The holders that conflict with a request by `xid`, which is for a shared lock or else an exclusive one. `xid` is `None`
     /// for a caller outside any global transaction.
     pub fn conflicting(&self, xid: Option<Xid>, shared: bool) -> impl Iterator<Item = Xid> {
+        // A shared request conflicts with no holder of a shared lock.
         let none = shared && self.is_shared();
         self.holders().filter(move |who| !none && Some(*who) != xid)
     }
@@ -100,7 +101,7 @@ impl Locks {
         Self { releases: self.releases.clone(), ..Self::default() }
     }
 
-    /// Counts a branch that is about to release its locks, if it has any on rows.
+    /// Counts a branch that is about to release its locks, unless it has none or only fences.
     pub(super) fn count_release(&mut self, branch: &super::Branch, outcome: Outcome) {
         if branch.every_key().all(Key::is_fence) {
             return;

@@ -156,6 +156,8 @@ impl State {
     /// older than its replacement, and it lacks commits or may lack some.
     pub fn is_stale_primary(&self, lineage: Option<Lineage>, contents: &Contents) -> bool {
         let former = self.losses.databases.get(&contents.resource).into_iter().flat_map(|one| &one.former);
+
+        // `replaced` is this machine's last entry among the former primaries, with the time at which it was replaced.
         let replaced = former.rev().find(|(server, _)| server.starts_with(&contents.machine));
         replaced.zip(contents.progress).is_some_and(|((_, at), progress)| progress < *at) && {
             let loss = self.compare(lineage, contents);
@@ -189,10 +191,13 @@ impl State {
             for (id, branch) in tx.branches.iter().filter(|(_, one)| one.status != BranchStatus::Failed) {
                 let is_here = branch.resource == contents.resource
                     && branch.lineage.is_none_or(|own| Some(own) == lineage);
+
+                // An AT branch, the ordinary kind, leaves an undo record in its database, and an XA branch is listed while it is
+                // prepared.
                 let has_record = matches!(branch.kind, Kind::At | Kind::Xa);
 
-                // An AT or XA branch is lost if the server lacks its record. Messages leave no trace, so they count as lost if
-                // anything else is.
+                // Such a branch is lost if the server's contents lack it. A branch of `Messages` stands for rows in the outbox
+                // table. It leaves no such trace, so it counts as lost if anything else is.
                 let is_lost =
                     is_here && (has_record && !kept.contains(&(xid, *id)) || branch.kind == Kind::Messages);
                 is_proven |= is_lost && has_record;
@@ -208,6 +213,8 @@ impl State {
                 });
             }
         }
+
+        // The list may lack transactions if a commit after `covered` is no longer retained, and so could not be examined.
         loss.is_incomplete =
             self.losses.databases.get(&loss.resource).is_some_and(|one| one.forgotten > covered);
 
@@ -251,6 +258,9 @@ impl State {
         for (xid, branch) in &contents.branches {
             // An archived transaction is encoded, and must be decoded before it can change.
             self.unarchive(*xid);
+
+            // A branch that is not done yet gets its phase two anyway. If only the transaction's outcome is retained, `reopen`
+            // fails, and the loss reports that the changes could not be undone again.
             let was_undone = match self.transaction(*xid) {
                 Some(tx) if tx.branch(*branch).is_none_or(|one| one.status != BranchStatus::Done) => continue,
                 Some(tx) => tx.decision != Some(Decision::Commit),
@@ -301,6 +311,8 @@ impl State {
         }
         branch.status = BranchStatus::Registered;
         tx.record_event(self.clock, EventKind::Retry, Some(id), "its database has gone back in time");
+
+        // The transaction is unfinished again, so its retention must not end.
         if tx.finished_at.take().is_some() {
             self.expiries.retain(|(_, other)| *other != xid);
         }

@@ -52,7 +52,7 @@ impl State {
             return Reply::Refused(refusal);
         }
 
-        // Its decision may have been lost when the cluster was rebuilt.
+        // The transaction was undecided when the cluster was rebuilt, so its decision may have been lost.
         if tx.is_in_doubt() {
             return invalid(super::IN_DOUBT);
         }
@@ -68,8 +68,8 @@ impl State {
             return invalid("the global transaction has reached the limit of 10000 branches");
         }
 
-        // Check the keys against the locks and fences of other transactions. A key that is wanted in both modes is locked
-        // exclusively.
+        // Check the keys against the locks and fences of other transactions. A *fence* is a key that keeps others out of a whole
+        // table or database, as DDL needs. A key that is wanted in both modes is locked exclusively.
         let mut keys = Keys::new(Key::all(keys).collect());
         let shared = Key::all(shared).filter(|key| !keys.has(key));
         let mut shared = Keys::new(shared.collect());
@@ -89,6 +89,7 @@ impl State {
         }
 
         // A table cannot be locked before the proxies that skip checks on it have learnt that it is in use (see `enlistment`).
+        // `require` marks the branch's tables as in use, and returns those for which that is still outstanding.
         let pending =
             self.enlistments.get_mut(&resource).map(|set| set.require([&keys, &shared], self.clock));
         if let Some(tables) = pending.filter(|tables| !tables.is_empty()) {
@@ -152,7 +153,7 @@ impl State {
         match tx.decision {
             None => {}
             Some(Decision::Commit) => return finished(tx),
-            // The rollback's guard insert will find no undo record, and so learn that the branch never committed.
+            // The rollback will find no undo record, and so learn that the branch never committed.
             Some(Decision::Rollback(_)) => return Reply::Done,
         }
         let tx = Arc::make_mut(tx);
@@ -160,7 +161,8 @@ impl State {
         if !known && tx.branches.len() >= MAX_BRANCHES {
             return invalid("the global transaction has reached the limit of 10000 branches");
         }
-        // An unknown branch is recorded too, so that a late Register is refused.
+
+        // An unknown branch is recorded too. A late Register is then refused, if the transaction becomes rollback-only below.
         let failed = tx.branches.entry(branch).or_insert_with(|| {
             Box::new(Branch {
                 resource: String::new(),
@@ -217,8 +219,8 @@ pub(super) fn release(
     }
     let (keys, shared) = (std::mem::take(&mut gone.keys), std::mem::take(&mut gone.shared));
 
-    // `is_needed` returns whether another branch needs a key exclusively, and whether one needs it shared. A large rollback has
-    // an index for that.
+    // `is_needed` returns whether another branch needs a key exclusively, and whether one needs it shared. This branch's own
+    // keys were taken out above. A large rollback has the index `undo_order`, which counts the branches that have each key.
     let others = || tx.branches.values().filter(|other| other.resource == resource);
     let is_needed = |key: &Key| match tx.undo_order().map(|order| order.holders(&resource, key)) {
         Some(holders) => (holders.exclusive > 0, holders.shared > 0),

@@ -2,6 +2,10 @@
 //!
 //! Each function applies one kind of log entry. It adds a transaction to `effects.decided` or `effects.moved`, so that the leader
 //! starts or continues its phase two. A branch is *open* until it has failed or its phase two is done.
+//!
+//! A finished transaction is later archived, or reduced to its outcome. `past_outcome` finds such a transaction, and returns
+//! whether it has committed. A *rollback-only* transaction is undecided, but can no longer commit, for example because a branch
+//! has failed.
 
 use super::apply::{finished, invalid};
 use super::phase_one::release;
@@ -26,8 +30,10 @@ impl State {
             return self.status_reply(xid);
         }
 
-        // Three things can forbid the commit: a write that Atone has failed and that was not repeated, a read of a change that
-        // was then rolled back, and a read of a change that is still undecided and on which the transaction depends firmly.
+        // Besides `rollback_only`, three things can forbid the commit. `unrepeated` is a write that Atone has failed, and that
+        // the application has not repeated. `read_undone` is a read of a change that was then rolled back. `read_undecided` is a
+        // read of a change that is still undecided, where the dependency is *firm*: the reader may commit a write only after
+        // that decision.
         let unrepeated = self.unrepeated(xid);
         let read_undone = self.read_undone(xid);
         let read_undecided = self.undecided_firm_dependencies(xid).next().cloned();
@@ -57,12 +63,14 @@ impl State {
             return Reply::BranchesChanged;
         }
 
-        // The leader has already waited for that writer as long as it may.
+        // The leader has already waited for the decision of the change that was read, as long as it may.
         if let Some(read) = read_undecided.filter(|_| !tx.branches.is_empty()) {
             return self.refuse_undecided_read(xid, read, effects);
         }
         let tx = Arc::make_mut(tx);
         tx.decision = Some(Decision::Commit);
+
+        // `close_steps` finishes the steps of a saga that need no further call.
         tx.close_steps();
         tx.record_event(self.clock, EventKind::Commit, None, &decided_by("", by));
         self.deadlines.remove(&(tx.deadline_at, xid));
@@ -151,6 +159,8 @@ impl State {
         reason: String,
         effects: &mut Effects,
     ) -> Reply {
+        // `must_act` is the third case. `callback` exists for a TCC branch or a saga step, and `seata` for a branch of Seata's
+        // client.
         let must_act = self.must_act(xid, branch);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         let rolling_back = matches!(tx.decision, Some(Decision::Rollback(_)));
@@ -202,6 +212,8 @@ impl State {
         }
         self.deadlines.remove(&(tx.deadline_at, xid));
         self.creators.remove(&xid);
+
+        // Of the failed writes and dependencies, keep only what tells whether a new attempt may succeed.
         self.shrink_failed_writes(xid);
         self.keep_failed_dependency(xid);
         self.totals.rolled_back += 1;

@@ -62,7 +62,8 @@ impl State {
         let (how, must_act) = (Resolution::Gone, self.must_act(xid, branch));
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
 
-        // A saga that can only go forward continues as if the step's action had succeeded.
+        // `must_act` says that the branch is the due step of a saga that can only go forward. That saga continues as if the
+        // step's action had succeeded.
         if must_act {
             Arc::make_mut(tx).record_event(
                 self.clock,

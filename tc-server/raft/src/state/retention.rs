@@ -36,7 +36,8 @@ pub(crate) struct Retention {
 
 impl Retention {
     /// Keeps the first keys of each branch of a transaction that commits, before it releases them. If a database later loses that
-    /// commit, they tell an operator which rows it had written. Fences and existence locks stand for no written row.
+    /// commit, they tell an operator which rows it had written. Two kinds of key stand for no written row: a *fence* covers a
+    /// whole table, and an *existence lock* protects a value that foreign keys reference.
     pub(super) fn keep_rows(&mut self, xid: Xid, tx: &Transaction) {
         let is_written = |key: &&Key| !key.is_fence() && !key.index().starts_with(EXISTENCE);
         let mut rows = CommittedRows::new();
@@ -109,7 +110,7 @@ impl State {
 
     /// Moves finished transactions on to their next form.
     pub(super) fn apply_retention(&mut self, effects: &mut Effects) {
-        // Archive all but the newest.
+        // Archive all but the newest. A log of an old format has no archive.
         while self.has_archive()
             && self.expiries.len() > RECENT
             && let Some((forget_at, xid)) = self.expiries.first().copied()
@@ -174,6 +175,7 @@ impl State {
 
     /// Keeps only whether a transaction has committed, or nothing if it is past the horizon.
     fn reduce_to_outcome(&mut self, xid: Xid, tx: &Transaction) {
+        // Note the commit's time, so that a later failover knows that its list of lost commits may be incomplete.
         self.forget_commit(xid, tx);
         if is_past_horizon(xid, self.clock) {
             self.forgotten = self.forgotten.max(xid.begun_ms());

@@ -3,6 +3,8 @@
 //!
 //! An application with Seata's client library uses Atone as its coordinator, without a proxy. The state keeps its branches and
 //! locks, and the leader sends each branch's phase two back to such a client.
+//!
+//! An *AT* branch is a local transaction with an undo record. A branch is *open* until it has failed or its phase two is done.
 
 use super::apply::invalid;
 use super::callbacks::PAYLOADS_EXCEEDED;

@@ -223,8 +223,8 @@ impl Transaction {
         Some(event.map(|event| event.at).or(self.finished_at).unwrap_or(self.deadline_at))
     }
 
-    /// Whether a branch waits for an operator. Without a rollback, only a confirm, a commit by Seata's client or a saga's action
-    /// can. A rollback with an index has no blocked branch, so its branches need not be searched.
+    /// Whether a branch waits for an operator. Outside a rollback, only these can: the confirm of a TCC branch, a commit by
+    /// Seata's client, and a saga's action. `undo_order` exists only while no branch is blocked, which saves the search.
     pub fn is_blocked(&self) -> bool {
         self.undo_order().is_none() && self.branches.values().any(|b| b.status == BranchStatus::Blocked)
     }
@@ -237,6 +237,7 @@ impl Transaction {
     /// Why it was or must be rolled back; empty otherwise.
     pub fn reason(&self) -> &str {
         match &self.decision {
+            // It was undecided when the cluster was rebuilt, so its decision may have been lost.
             None if self.is_in_doubt() => super::IN_DOUBT,
             None => self.rollback_only.as_deref().unwrap_or_default(),
             Some(Decision::Commit) => "",

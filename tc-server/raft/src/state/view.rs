@@ -1,4 +1,7 @@
 //! Read-only queries of the state, and the check of its invariants. This module has nothing to do with a proxy's lock view.
+//!
+//! `Needs` merges the sorted keys of all branches of a transaction. It yields each key once, with the first branch that *needs*
+//! it, which means that the branch has it among its locks.
 
 use super::needs::{Need, Needs};
 use super::{Decision, Key, Lock, Millis, State};

@@ -43,7 +43,9 @@ impl<'a> TableUse<'a> {
             JoinCondition::On(_, conjuncts) => &conjuncts[..],
             JoinCondition::None | JoinCondition::Using(_) | JoinCondition::Natural => &[],
         };
-        // This accepts `=`, IN and `= ANY` between qualified columns and constants. With USING, an unqualified name may stand for
+
+        // This accepts `=`, IN and `= ANY` between qualified columns and constants. `Operator::Other` is any other comparison,
+        // which includes `<=>`, and a name of more than one token has a qualifier. With USING, an unqualified name may stand for
         // the other table's column.
         let rejects_nulls = |conjunct: &&Conjunct| {
             conjunct.comparison.as_ref().is_some_and(|comparison| {
@@ -55,6 +57,10 @@ impl<'a> TableUse<'a> {
         let equalities = block.conjuncts.iter().filter(rejects_nulls);
         let has_optional_left_side =
             block.sources.iter().any(|other| matches!(other.join, Join::Right | Join::Full));
+
+        // The *optional* side of a join is the one that may be replaced by NULLs.
+        // With nested joins, as in `a LEFT JOIN (b JOIN c)`, a table's own kind of join does not tell whether it is on such a
+        // side.
         if has_optional_left_side || block.has_nested_joins || block.verb == Verb::Merge {
             // Any table may be on the optional side of a join here.
             equalities.collect()

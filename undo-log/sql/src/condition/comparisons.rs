@@ -139,7 +139,7 @@ impl ComparisonReader<'_> {
         Some(Predicate::all((0..columns.len()).map(|at| of_column(at).unwrap_or_default())))
     }
 
-    /// Reads the inside of `= ANY (…)`.
+    /// Reads the inside of `= ANY (…)`. `ARRAY[1, 2]` is read as a list of its items, and any other array as one operand.
     fn array(&self, array: Cursor<'_>) -> Option<Test> {
         if is_subquery(array) {
             return None;

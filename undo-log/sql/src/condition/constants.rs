@@ -30,11 +30,16 @@ impl<'a> TableUse<'a> {
         let outline = &self.conditions.outline;
         let read = |conjunct: &Conjunct| {
             let comparison = conjunct.comparison.as_ref()?;
+
+            // `may_own` rejects a column with the qualifier of another table. `listed_values` gives the value after `=`, or the
+            // items after IN.
             let column = comparison.column().filter(|column| self.may_own(column))?;
             let values = outline.listed_values(comparison).filter(|list| list.len() < LISTED)?;
             let values = values.into_iter().map(constant).collect::<Option<_>>()?;
             Some(ColumnValues { column: outline.part(column).last_name()?.to_lowercase(), values })
         };
+
+        // The name may mean a common table expression, whose columns need not be those of the table.
         if self.may_be_common_table() {
             return Vec::new();
         }

@@ -36,6 +36,8 @@ impl Mentions {
         // visible columns, so the generated ones remain once the stored ones are filtered out.
         let generated = table.insert_order.iter().map(String::as_str).chain(invisible.iter().copied());
         let mut others = generated.chain(SYSTEM_COLUMNS).filter(|name| !is_stored(name));
+
+        // A qualified name that is no stored column may be a function of the whole row.
         if !qualified.iter().all(|name| is_stored(name))
             || others.any(|name| possible.contains(&name.to_lowercase()))
         {
