@@ -29,6 +29,8 @@ impl Control {
         name: impl Fn(Cursor<'_>) -> Option<String>,
     ) -> Result<Self, Unsupported> {
         let wrong = || function.misplaced(tokens.dialect());
+
+        // Read the arguments. An empty list has one empty item, which is skipped.
         let list = tokens.inside(at + 1).filter(|_| at == 1 && tokens.is(0, "SELECT")).ok_or_else(wrong)?;
         let mut arguments = Vec::new();
         for item in list.items().into_iter().filter(|_| !list.is_empty()) {
@@ -38,6 +40,8 @@ impl Control {
             let what = format!("{}() with {} arguments", function.name(), arguments.len());
             return Err(Unsupported::control(what));
         }
+
+        // After the closing parenthesis, only MySQL's `FROM DUAL`, an AS and one name may follow.
         let mut alias = tokens.skip(tokens.next(at + 1));
         if tokens.dialect() == Dialect::MySql && alias.is_phrase(0, "FROM DUAL") {
             alias = alias.skip(2);

@@ -50,6 +50,7 @@ struct Addition {
     instead_of_null: Option<Operand>,
 }
 
+/// A number in an addition. Only its sign matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Operand {
     /// A literal with this sign.
@@ -66,6 +67,7 @@ impl SetItem {
             Operand::Parameter(index) => parameter(index),
         };
         let direction = |addition: &Addition| {
+            // `COALESCE(c, 5) + 1` would add 6 to a row that has no value, so only a default of 0 makes a plain addition.
             if addition.instead_of_null.is_some_and(|operand| sign(operand) != Some(Ordering::Equal)) {
                 return None;
             }
@@ -79,6 +81,8 @@ impl SetItem {
 /// The SET list of an UPDATE without WITH or FROM, if each of its items assigns one whole column.
 pub fn set_items(outline: &Outline<'_>) -> Option<Vec<SetItem>> {
     let update = outline.sole_block().filter(|block| block.verb == Verb::Update)?;
+
+    // MySQL may or may not run the text in a version comment (`/*! … */`), so the list is not certain then.
     if update.clause(ClauseKind::From).is_some() || outline.has_version_comment() {
         return None;
     }

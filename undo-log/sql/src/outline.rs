@@ -188,6 +188,8 @@ impl<'a> Outline<'a> {
     pub fn locked_sources<'b>(&self, block: &'b Block) -> Option<Vec<&'b Source>> {
         let all = self.cursor();
         let Some(clause) = block.locking.first() else { return Some(Vec::new()) };
+
+        // `clause.tables` is the list after `OF`. Without one, the clause locks all sources.
         let named = clause.tables.iter().map(|name| {
             let name = all.name(name.start).filter(|_| name.len() == 1)?;
             let is_same = |reference: String| all.dialect().is_same_name(&reference, &name);
@@ -295,12 +297,14 @@ impl<'a> Outline<'a> {
         self.blocks().map_or_else(|_| self.cursor().has("NOWAIT"), has_clause)
     }
 
-    /// Whether a locking read may also use rows of tables that it does not lock.
+    /// Whether a locking read may also use rows of tables that it does not lock. It may if it has several blocks, or a locking
+    /// clause with an `OF` list, or if its blocks are unknown.
     pub fn may_read_unlocked_tables(&self) -> bool {
         !matches!(self.blocks(), Ok([block]) if block.locking.iter().all(|clause| clause.tables.is_empty()))
     }
 
-    /// Whether the text has a version comment. Parts of it must then not be copied, since they may end inside the comment.
+    /// Whether the text has a version comment, which is MySQL's `/*! … */`. Parts of the text must then not be copied, since they
+    /// may end inside the comment.
     pub fn has_version_comment(&self) -> bool {
         self.cursor().tokens().iter().any(|token| token.conditional)
     }

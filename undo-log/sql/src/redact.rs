@@ -5,6 +5,7 @@ use crate::token::{Kind, LexError, Token};
 /// Replaces each literal with `?` and drops comments. It stops after `limit` bytes, and where the text cannot be
 /// lexed.
 pub fn redact(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>, limit: usize) -> String {
+    // `end` is where the previous token ends. Whitespace and comments after it become one space.
     let (mut text, mut end) = (Vec::with_capacity(sql.len().min(limit)), 0);
     for token in tokens {
         let Some(token) = token.ok().filter(|_| text.len() <= limit) else {

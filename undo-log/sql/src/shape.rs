@@ -58,6 +58,8 @@ impl Shape {
             let prefix = all.spelling(at).get(..CONTROL_PREFIX.len());
             all.is_call(at) && prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case(CONTROL_PREFIX))
         });
+
+        // This finds each locking clause, such as `FOR NO KEY UPDATE` or `LOCK IN SHARE MODE`.
         let locks = all.has_phrase("FOR|LOCK UPDATE|SHARE|NO|KEY|IN");
         Self {
             id: crc32fast::hash(text.as_bytes()),
@@ -98,6 +100,7 @@ fn text_of(sql: &[u8], tokens: impl Iterator<Item = Token>) -> String {
         }
         end = token.end;
 
+        // A value, or a row in parentheses, is dropped again if it repeats the one before it. So `(?, ?), (?, ?)` becomes `(?)`.
         if is_value {
             text.push(b'?');
             let start = text.len() - 1;

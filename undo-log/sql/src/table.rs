@@ -259,7 +259,8 @@ impl Table {
         self.key.parts.iter().map(|part| row.0[part.column].clone().unwrap_or_default()).collect()
     }
 
-    /// The table reduced to its key columns.
+    /// The table reduced to the columns of its keys, foreign keys included. A table without a row key keeps all columns, since
+    /// the whole row is its key.
     pub fn keys_only(&self) -> Self {
         let used: BTreeSet<usize> = match self.is_keyless() {
             true => (0..self.columns.len()).collect(),
@@ -306,6 +307,7 @@ impl Table {
 
     /// Whether a row has the same lock keys in both definitions.
     pub fn has_the_keys_of(&self, other: &Self) -> bool {
+        // `insert_order` names all columns, so it is left out of the comparison.
         let [ours, theirs] =
             [self, other].map(|table| Self { insert_order: Vec::new(), ..table.keys_only() });
         ours == theirs

@@ -185,6 +185,8 @@ impl<'a> Builder<'a> {
         if token.start > self.end + 1 || self.place != Place::Within {
             self.cross_gap(token.start, is_semicolon);
         }
+
+        // The token is in one of MySQL's version comments (`/*! … */`).
         if token.conditional {
             self.give_up();
         }
@@ -250,6 +252,7 @@ impl<'a> Builder<'a> {
         self.lexed.comments.push(Comment { source, replacement });
     }
 
+    /// Replaces a client's parameter by a marker. PostgreSQL's `$2` has its own number, and MySQL's `?` is counted.
     fn replace_parameter(&mut self, token: Token) {
         let is_numbered = self.dialect == Dialect::Postgres;
         let index = if is_numbered { parameter_index(token.text(self.sql)) } else { Some(self.parameters) };
@@ -260,6 +263,7 @@ impl<'a> Builder<'a> {
         }
     }
 
+    /// Puts the next marker in place of these bytes of the text, and records the value.
     fn replace_value(&mut self, source: Range<usize>, kind: ValueKind) {
         let number = self.lexed.values.len() + 1;
         let start = self.replace(source.clone(), b"").start;
@@ -305,6 +309,7 @@ impl<'a> Builder<'a> {
         Lexed { error: Some(error), ..self.lexed }
     }
 
+    /// Copies the rest of the statement into the template, without the whitespace and comments after it.
     fn finish(mut self) -> Lexed {
         let rest = self.end..self.sql.len();
         let has_comment = self.holds_comment(rest.clone());

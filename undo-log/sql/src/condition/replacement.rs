@@ -3,7 +3,9 @@
 //! At `read_committed`, the proxy can answer a read from the before images of undecided rows. It does so by putting a query that
 //! yields the committed rows in the table's place: `FROM t` becomes `FROM (SELECT …) AS t`.
 //!
-//! A `TableUse` is one place in which the statement names a table. A *stored* column is one that is not generated. A list of
+//! A `TableUse` is one place in which the statement names a table. Its `block` is the SELECT that has this place, its `source` is
+//! the table's entry in that FROM clause, and its `reference()` is the alias, or else the table's name. `conditions.column(at,
+//! table)` finds the stored column that the token at this index names. A *stored* column is one that is not generated. A list of
 //! words, as in `has("A B")`, means any one of them.
 
 use super::{TableUse, mentions::SYSTEM_COLUMNS, named_item};
@@ -50,7 +52,9 @@ impl<'a> TableUse<'a> {
                 || generated.iter().chain(&SYSTEM_COLUMNS).any(|other| other.to_lowercase() == name)
         };
         let is_unreadable = |at: usize| all.is_name(at) && all.name(at).is_none();
-        // `t AS x (a, b)` renames columns, and PARTITION or TABLESAMPLE makes a source partial.
+
+        // `t AS x (a, b)` renames columns, so the names in the statement say nothing. With PARTITION or TABLESAMPLE
+        // (`is_partial`), the rows are chosen by something that the statement does not name.
         if self.source.renames_columns
             || self.source.is_partial
             || all.indexes().any(|at| is_unreadable(at) || is_unknown_column(at))
@@ -97,6 +101,7 @@ impl<'a> TableUse<'a> {
             && !all.indexes().any(|at| all.is(at, "ONLY") && !all.follows(at, "ROW ROWS"))
             && !self.source.renames_columns
             && !self.source.is_partial
+            // The name must mean a real table, and none that a WITH clause defines.
             && !self.may_be_common_table()
             && !all.indexes().any(is_system_column)
             && !self.conditions.uses().any(is_namesake)
@@ -175,9 +180,11 @@ impl<'a> TableUse<'a> {
             .clause(ClauseKind::GroupBy)
             .map(|clause| outline.part(&clause.body).items())
             .unwrap_or_default();
+
+        // A number in ORDER BY or GROUP BY stands for an item of the select list. A parameter may be such a number.
         let has_position = sorted.iter().chain(&grouped).any(|item| item.unwrapped().is_value(0));
         // In these cases the statement may compare the column's values where it does not name the column: in an enclosing query,
-        // a set operation, `ORDER BY 1`, a natural join or DISTINCT.
+        // a set operation such as UNION (`is_operand`), `ORDER BY 1`, a natural join or DISTINCT.
         if !is_main || block.is_operand || has_position || all.has("NATURAL DISTINCT DISTINCTROW") {
             return ColumnUse::Computed;
         }
@@ -196,6 +203,7 @@ impl<'a> TableUse<'a> {
             }
         }
 
+        // Classify each mention of the column or of its alias by where it stands. The most demanding use counts.
         let use_at = |at: usize| {
             if returned.iter().any(|item| item.contains(&at)) {
                 ColumnUse::Returned

@@ -7,6 +7,10 @@
 //!
 //! A `Scope` has the statement's outline and, in a routine or trigger, the names of its variables. A dot is a token, so `c` has
 //! one token, `t.c` has three and `s.t.c` has five. A list of words, as in `is(at, "A B")`, means any one of them.
+//!
+//! A `Predicate` is a tree of AND and OR over comparisons of this table's columns with constants. `Predicate::Unknown` stands for
+//! any other condition, which may be true or false for any row. `Mentions` has the names that the statement uses, or says that it
+//! may depend on every column.
 
 use super::{Mentions, Operand, Predicate, Test, comparisons::ComparisonReader, scope::Scope};
 use crate::{
@@ -35,6 +39,7 @@ pub(crate) struct SourceUse<'a> {
 /// Which names in a condition count as the table's columns.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Names {
+    /// A name without a qualifier counts too.
     Any,
     /// A name without a qualifier may belong to another table, although this one has such a column.
     Qualified,
@@ -53,6 +58,7 @@ impl SourceUse<'_> {
 
     /// `parts` are the tokens whose names count as mentioned.
     fn restriction_by(self, parts: Vec<Span>) -> Restriction {
+        // The source may be a derived table, a function, or a name that a WITH clause defines.
         let may_be_query =
             self.source.table().is_none_or(|name| self.scope.outline.may_be_common_table(name));
         // The names in the condition need not mean the columns of the real table, so nothing is known.
@@ -94,6 +100,8 @@ impl SourceUse<'_> {
         let is_irregular = has_optional_left_side || block.has_nested_joins && has_outer_join;
         let mut parts =
             Vec::from_iter(block.clause(ClauseKind::Where).map(|clause| self.read(&clause.body, names)));
+
+        // This table may be on an optional side, so turn each `IS NULL` into `Unknown`.
         if is_irregular || source.join == Join::Left {
             parts = parts.iter().map(|part| part.keep(|_, test| *test != Test::IsNull)).collect();
         }
@@ -106,7 +114,8 @@ impl SourceUse<'_> {
             let inner_joins = later.filter(|one| one.join == Join::Inner && source.join == Join::Inner);
             parts.extend(inner_joins.filter_map(|one| on(one, Names::Qualified)));
         }
-        // A join, a limit or a partition may leave out rows that meet the predicate. The unknown part records that.
+        // A join, a limit, PARTITION or TABLESAMPLE may leave out rows that meet the predicate. With `AND Unknown`, the predicate
+        // can still be false for a row, but never certainly true.
         let leaves_rows_out = block.sources.len() > 1 || block.has_limit() || source.is_partial;
         parts.extend(leaves_rows_out.then_some(Predicate::Unknown));
         Predicate::all(parts)
@@ -121,16 +130,20 @@ impl SourceUse<'_> {
             };
             (is_own && !self.scope.is_variable(name)).then(|| name.last_name())?
         };
+
+        // The other side of a comparison is one constant or variable, or a column of a derived table that lists constants.
         let values =
             |value: Cursor<'_>| self.listed_column(value).or_else(|| Some(vec![self.scope.operand(value)?]));
         ComparisonReader { column: &column, values: &values }.read(self.part(condition))
     }
 
-    /// Whether a dotted name has this table's alias or name before its last part.
+    /// Whether a qualified column name, `t.c` or `s.t.c`, certainly belongs to this use of the table.
     fn is_qualified_by_it(self, name: Cursor<'_>) -> bool {
         let all = self.scope.outline.cursor();
         let reference = |source: &Source| all.name(source.reference()?);
-        // Tables of two schemas may have the same name. With a schema, the name may mean a table of an enclosing query.
+
+        // Tables of two schemas may have the same name, so `t.c` counts only if one source of the block is called `t`. `s.t.c`
+        // may mean a table of an enclosing query, so it counts only if this source is written with the same schema.
         let own = self.source.full_reference().map(|own| self.part(&own));
         let has_schema =
             |own: Cursor<'_>| own.qualifier().is_some() && own.qualifier() == name.name(0) && name.len() == 5;
@@ -144,6 +157,9 @@ impl SourceUse<'_> {
     /// The constants in a column of a derived table that only lists them, such as `(VALUES (1), (2)) s (id)` or `(SELECT 1 AS id) s`.
     fn listed_column(self, name: Cursor<'_>) -> Option<Vec<Operand>> {
         let all = self.scope.outline.cursor();
+
+        // This works only on PostgreSQL, and for a name of the form `s.id`. On MySQL, a constant in a derived table has a
+        // collation of its own, and may compare differently.
         if !all.dialect().keeps_listed_constants() || name.len() != 3 || !name.is_dotted_name() {
             return None;
         }
@@ -180,6 +196,8 @@ impl SourceUse<'_> {
                 .filter(|_| !row.iter().any(|item| item.follows_punct(item.len(), b'*')))?;
             self.scope.operand(if has_alias(item) { item.before(item.len() - 2) } else { item })
         };
+
+        // The token list may omit the elements of a list after its first `LISTED`, so a list this long may lack rows.
         (rows.len() < LISTED).then(|| rows.iter().map(value).collect())?
     }
 
@@ -199,7 +217,9 @@ impl SourceUse<'_> {
                 || blocks.iter().any(is_target)
         };
 
-        // Collect every name that may be a column. A star, NATURAL, TABLE or CURRENT OF may stand for all columns.
+        // Collect in `possible` every name that may be a column. Those after this table's qualifier also go into `qualified`,
+        // because on PostgreSQL `t.f` may call a function of the whole row. A bare `t` is the whole row there, and goes into both
+        // too. A star, NATURAL, TABLE or CURRENT OF may stand for all columns.
         let mut possible = BTreeSet::new();
         let mut qualified = BTreeSet::new();
         for at in parts.into_iter().flatten() {
@@ -237,6 +257,8 @@ impl SourceUse<'_> {
     fn choosing_parts(self, blocks: &[Block]) -> Vec<Span> {
         let block = self.block;
         let is_main = matches!(self.scope.outline.main_block(), Ok(Some(main)) if std::ptr::eq(main, block));
+
+        // In a MERGE, the WHEN clauses choose rows too, so all of it counts.
         if block.verb == Verb::Merge {
             return vec![block.span.clone()];
         } else if !(block.verb.writes() || is_main || blocks.len() == 1) {

@@ -33,7 +33,8 @@ fn may_be_saved_value(column: &str, value: Cursor<'_>, has_client_rows: bool) ->
         && !is_addition(column, value, MAX_DEPTH)
 }
 
-/// Whether an expression is `column ± value`, also with COALESCE, GREATEST or LEAST around the column or around the sum.
+/// Whether an expression is `column ± value`, also with COALESCE, GREATEST or LEAST around the column or around the sum. `depth`
+/// is how many more such calls may enclose the sum.
 fn is_addition(column: &str, value: Cursor<'_>, depth: usize) -> bool {
     const BOUNDS: &str = "COALESCE IFNULL GREATEST LEAST";
     // In an upsert, `excluded.c` is the value that the client has listed, and not the row's current one.
@@ -63,6 +64,8 @@ impl TableUse<'_> {
         if may_set_all && self.is_target() {
             return table.columns.iter().map(|column| column.name.clone()).collect();
         }
+
+        // An INSERT, a WITH query, a derived table or a table function may all bring in rows of the client's values.
         let has_client_rows = block.insert.is_some()
             || block.sources.iter().any(|source| match &source.kind {
                 SourceKind::Table(name) => outline.may_be_common_table(name),

@@ -43,7 +43,8 @@ impl Scope<'_> {
         self.variables.is_some_and(|variables| first.is_none_or(|first| variables.contains(&first)))
     }
 
-    /// The operand that these tokens are. `None` if they are a column, or have an operator that binds as loosely as a comparison.
+    /// Reads the tokens on the other side of a comparison with a column. Returns `None` if they are a column too. It also does so
+    /// if they have an operator that binds as loosely as a comparison, since `a = b = c` does not compare `a` with `b = c`.
     pub(crate) fn operand(self, tokens: Cursor<'_>) -> Option<Operand> {
         if tokens.is_empty() || first_loose_operator(tokens).is_some() {
             return None;

@@ -28,7 +28,7 @@ pub struct Block {
     pub has_nested_joins: bool,
     /// Its clauses, in order.
     pub clauses: Vec<Clause>,
-    /// The conjuncts of its WHERE clause.
+    /// The parts of its WHERE clause that AND joins.
     pub conjuncts: Vec<Conjunct>,
     /// The SET list of an UPDATE, or of an upsert's update.
     pub assignments: Vec<Assignment>,

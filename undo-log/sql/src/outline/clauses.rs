@@ -70,7 +70,7 @@ pub(super) fn clause_at(tokens: Cursor<'_>, at: usize, current: Option<ClauseKin
         b"WINDOW" if tokens.is(at + 2, "AS") => K::Window,
         b"ORDER" if is_next("BY") => K::OrderBy,
         b"LIMIT" => K::Limit,
-        // On MySQL it may also name a column.
+        // On MySQL it may also name a column. It is a clause there only after LIMIT, or as `OFFSET n ROWS`.
         b"OFFSET" if is_postgres || current == Some(K::Limit) || tokens.is(at + 2, "ROW ROWS") => K::Offset,
         b"FETCH" if is_next("FIRST NEXT") => K::Fetch,
         b"PROCEDURE" if !is_postgres => K::Procedure,
@@ -96,6 +96,8 @@ fn split(tokens: Cursor<'_>, first: usize, grammar: &[&[ClauseKind]]) -> Result<
 
         // INTO may stand anywhere in a query. In a routine it also follows RETURNING.
         let is_free = kind == K::Into && (grammar.contains(&LAST_CLAUSES) || current == Some(K::Returning));
+
+        // Only a locking clause may occur twice. Every clause but INTO must be in the current group or a later one.
         let is_repeated = kind != K::Locking && clauses.iter().any(|clause| clause.kind == kind);
         match grammar[group..].iter().position(|kinds| kinds.contains(&kind)) {
             Some(later) if !is_repeated => group += later,
@@ -127,6 +129,8 @@ pub(super) fn after_modifiers(tokens: Cursor<'_>, verb: Verb) -> usize {
         _ => "",
     };
     let end = (1..).find(|at| !tokens.is(*at, modifiers)).unwrap_or(1);
+
+    // PostgreSQL's `DISTINCT ON (…)` belongs to the modifiers too.
     if tokens.follows(end, "DISTINCT") && tokens.is(end, "ON") { tokens.next(end + 1) } else { end }
 }
 
@@ -213,6 +217,7 @@ fn read_clauses<'a>(
             return Err(Unknown::at(tokens.at(&clause.span), "an empty clause"));
         }
         match clause.kind {
+            // The tables have been read already, and INTO has no expression.
             K::From | K::Using | K::Into => {}
             K::Set => block.assignments = assignments(reader, body)?,
             K::Where => {
@@ -274,6 +279,8 @@ pub(super) fn assignments<'a>(
 ) -> Result<Vec<Assignment>, Unknown> {
     reader.expression(list)?;
     let read = |item: Cursor<'_>| {
+        // MySQL assigns one column, perhaps with `:=` and a table's name. PostgreSQL may assign a list, `(a, b) = …`, or a part
+        // of a column, as in `c.field` and `c[1]`. The column is the first token there.
         let sign = item.top_level().find(|at| item.is_punct(*at, b'='))?;
         let target = item.before(sign - usize::from(item.follows_punct(sign, b':')));
         let columns = match (item.dialect(), target.tuple()) {

@@ -19,6 +19,7 @@ pub(crate) fn conjuncts(condition: Cursor<'_>) -> Vec<Conjunct> {
     let mut pending = vec![condition];
     let mut found = Vec::new();
     while let Some(mut part) = pending.pop() {
+        // Remove the parentheses around a part, unless they are those of a subquery.
         let is_condition = |inner: &Cursor<'_>| !inner.is_empty() && !inner.is(0, "SELECT WITH VALUES TABLE");
         while let Some(inner) = part.enclosed().filter(is_condition) {
             part = inner;
@@ -85,6 +86,8 @@ fn comparison(conjunct: Cursor<'_>) -> Option<Comparison> {
     };
     let left = conjunct.before(start);
     let right = conjunct.skip(start + length);
+
+    // A second loose operator, as in `a = b IS NULL`, may apply to the comparison's result.
     let lacks_list = matches!(operator, Operator::In | Operator::EqualsAny) && right.enclosed().is_none();
     if left.is_empty() || right.is_empty() || first_loose_operator(right).is_some() || lacks_list {
         return None;

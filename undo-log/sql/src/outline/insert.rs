@@ -38,7 +38,8 @@ pub(super) fn block<'a>(
     if has_partition {
         at = tokens.next(at + 1);
     }
-    // On PostgreSQL a column may be named `values`.
+    // A parenthesis here opens the column list, unless it opens a query. On PostgreSQL the first column may be named `values`,
+    // which would look like the start of a query.
     let names_values = tokens.is(at + 1, "VALUES") && tokens.is_any_punct(at + 2, b",)");
     let mut columns = None;
     if tokens.is_punct(at, b'(') && (names_values || !begins_with_query(tokens.skip(at))) {
@@ -56,6 +57,8 @@ pub(super) fn block<'a>(
     let returning = returning.unwrap_or(rest.len());
     let rest = rest.before(returning);
     let conflict = rest.top_level().find(|at| begins_conflict_clause(rest, *at)).unwrap_or(rest.len());
+
+    // MySQL's alias for the new row follows the rows: `VALUES (…) AS new`.
     let mut rows = rest.before(conflict);
     if let Some(word) = rows.find("AS").filter(|word| !is_postgres && is_row_alias(rows, *word)) {
         alias = Some(rows.span().start + word + 1);

@@ -140,6 +140,8 @@ impl<'a> BlockReader<'a> {
             self.add_query(statement);
             return Ok(());
         }
+
+        // `COPY table TO` reads like `TABLE table`, so its tokens up to the column list are read as such a block.
         let direction = tokens.find("TO FROM").filter(|at| tokens.is(*at, "TO"));
         let direction = direction.ok_or_else(|| Unknown::at(tokens, "a COPY into a table"))?;
         let end = tokens.top_level().take_while(|at| *at < direction).find(|at| tokens.is_punct(*at, b'('));
@@ -211,6 +213,7 @@ impl<'a> BlockReader<'a> {
 fn check_tokens(list: &TokenList<'_>) -> Result<(), Unknown> {
     let all = list.cursor();
     for (at, token) in all.tokens().iter().enumerate().filter(|(_, token)| token.conditional) {
+        // The token stands in one of MySQL's version comments (`/*! … */`).
         if !runs_everywhere(all.sql(), all.before(at).bytes().end, token) {
             return Err(Unknown::at(all.skip(at), "a version comment that only some servers run"));
         }
@@ -243,7 +246,9 @@ fn continues_query(rest: Cursor<'_>) -> bool {
 
 /// Whether the inside of a parenthesis in an expression must be read as a query.
 pub(crate) fn is_subquery(inner: Cursor<'_>) -> bool {
-    // `string_agg((a) ORDER BY b)` continues like a query. MySQL also has a function VALUES.
+    // MySQL also has a function VALUES, so that word begins a query here only with a set operator. A query may begin with a
+    // parenthesis, as `(SELECT 1) ORDER BY 1` does. `string_agg((a) ORDER BY b)` continues in the same way, so the first word
+    // must be that of a query too.
     inner.is(0, "SELECT WITH TABLE")
         || inner.is(0, "VALUES") && inner.find(SET_OPERATORS).is_some()
         || inner.is_punct(0, b'(') && continues_query(inner.skip(inner.next(0))) && begins_with_query(inner)

@@ -46,11 +46,15 @@ pub(super) fn read<'a>(
                 break;
             }
             block.has_nested_joins = true;
+
+            // This source is the first in each of the parentheses that were entered.
             let start = content.span().start - list.span().start;
             groups.extend((at..start).map(|_| index));
             at = start;
         }
         block.sources.push(Source { joined_end: index + 1, ..source(reader, list, &operator, &mut at)? });
+
+        // A natural join gets no condition.
         open_joins.extend((!operator.is_natural).then_some(index));
 
         // Read the conditions that follow it. A second one, or one after a parenthesis, belongs to an enclosing join.
@@ -77,6 +81,8 @@ pub(super) fn read<'a>(
             } else {
                 break;
             };
+
+            // The condition belongs to the latest join that has none. That join's right side ends with the current source.
             let joined = open_joins.pop().unwrap_or(index);
             block.has_nested_joins |= joined != index;
             block.sources[joined].condition = condition;
@@ -136,6 +142,8 @@ fn source<'a>(
     }
     let has_as = list.is(*at, "AS");
     *at += usize::from(has_as);
+
+    // Without AS, a name is an alias unless it begins what may follow a table.
     let is_keyword = list.is(*at, "ON USING FOR WITH ORDER GROUP")
         || list.is(*at, if is_postgres { "TABLESAMPLE" } else { "USE FORCE IGNORE" });
     let is_alias = list.is_name(*at) && (has_as || !is_keyword && join_operator(list, *at).is_none());
@@ -156,6 +164,7 @@ fn source<'a>(
     }
     let first_hint = *at;
     while list.is(*at, "USE FORCE IGNORE") && list.is(*at + 1, "INDEX KEY") {
+        // Skip `FOR JOIN`, `FOR ORDER BY` or `FOR GROUP BY`, up to the list of indexes.
         let open = (*at + 2..).find(|word| !list.is(*word, "FOR JOIN ORDER GROUP BY")).unwrap_or_default();
         list.inside(open).ok_or_else(|| Unknown::at(list.skip(*at), "a malformed index hint"))?;
         *at = list.next(open);

@@ -66,6 +66,7 @@ fn statement(mut tokens: Cursor<'_>) -> Statement {
 ///
 /// It takes at most one token more than that from `tokens`.
 pub fn statement_options(sql: &[u8], tokens: impl Iterator<Item = Token>) -> Option<usize> {
+    // A server may skip the tokens of a version comment (`/*! … */`), so the options must have none.
     let mut tokens = tokens.take_while(|token| !token.conditional);
     if !tokens.next()?.is_word(sql, "SET") || !tokens.next()?.is_word(sql, "STATEMENT") {
         return None;

@@ -37,8 +37,8 @@ pub enum Class {
     Session,
     /// INSERT, UPDATE or DELETE.
     Write(Write),
-    /// Writes that the SQL does not show. The server's counters name the tables, which are searched at the
-    /// end of the local transaction.
+    /// A statement that may write rows to which the proxy cannot add a RETURNING clause. The server's counters show which tables
+    /// it has changed. At the end of the local transaction, the proxy searches those for the changed rows.
     Counted(Counted),
     /// BEGIN or START TRANSACTION.
     Begin,
@@ -121,6 +121,7 @@ impl Class {
             StatementKind::Query => query(outline, || locking(outline)),
             // Only MySQL has REPLACE, so it is an unknown command here.
             StatementKind::Write if tokens.is(0, "REPLACE") => command(outline, tokens),
+            // `write` gives `None` for a form that cannot be captured through RETURNING.
             StatementKind::Write => write(outline).map_or(COUNTED, Self::Write),
             StatementKind::Command => command(outline, tokens),
         }
@@ -161,6 +162,7 @@ fn command(outline: &Outline<'_>, tokens: Cursor<'_>) -> Class {
         "LOCK" => Class::Session,
         "DISCARD" if tokens.is(1, "ALL") => Class::DiscardAll,
         "DISCARD" if tokens.is(1, "PLANS SEQUENCES") => Class::Session,
+        // What remains is DISCARD TEMP, which drops the session's temporary tables.
         "DISCARD" => COUNTED,
         "PREPARE" if tokens.is(1, "TRANSACTION") => unsupported("PREPARE TRANSACTION"),
         "PREPARE" => Class::Session,
@@ -207,7 +209,7 @@ fn query(outline: &Outline<'_>, locking: impl FnOnce() -> Option<Locking>) -> Cl
     }
 }
 
-/// A read that calls a function that may write is counted.
+/// The class of a read: `Counted` if it calls a function that may write, and otherwise `Read`.
 fn counted_if_it_may_call(tokens: Cursor<'_>) -> Class {
     if may_call_writer(tokens) { COUNTED } else { Class::Read }
 }

@@ -33,6 +33,7 @@ pub(super) fn words(text: &str) -> impl Iterator<Item = String> {
 
 /// The words that precede a parenthesis.
 pub(super) fn calls(text: &str) -> impl Iterator<Item = String> {
+    // The piece after the last parenthesis precedes none.
     let before = text.rsplit('(').skip(1).map(|part| part.trim_end().trim_end_matches('"'));
     before.filter_map(|part| part.rsplit(|c| !in_name(c)).next()).map(str::to_ascii_lowercase)
 }
@@ -162,6 +163,7 @@ impl<'t> Statement<'t> {
         let (mut found, executes) = (Self::default(), all.contains(&"execute"));
         for at in 0..all.len() {
             match all[..=at] {
+                // Without a table before it, `FOR UPDATE` locks nothing, unless dynamic SQL supplies the table.
                 [.., "for", "update" | "share"] => found.locks |= !found.read.is_empty() || executes,
                 // The word after a locking clause is not the target of an UPDATE.
                 [.., "for", "update", _] => {}

@@ -13,6 +13,8 @@ use crate::{
 /// The body of a routine in SQL or PL/pgSQL, with the names of all its parameters.
 pub fn code_of_body(body: &str, parameters: &[String]) -> Code {
     let Some(list) = tokens_in_any_session(body.to_owned()) else { return Code::unreadable() };
+
+    // The closure lexes the content of a string in the body, which may be dynamic SQL.
     Code::of_body(list.cursor(), parameters.iter().map(String::as_str), &|string| {
         tokens_in_any_session(content(string)?)
     })
@@ -24,6 +26,8 @@ pub fn code_of_statement(outline: &Outline<'_>) -> Code {
     if !all.is(0, "DO") {
         return Code::of_statement(outline);
     }
+
+    // A DO can be read only if it is in PL/pgSQL, and its only string is the body.
     let has_other_language = all.indexes().any(|at| all.follows(at, "LANGUAGE") && !all.is(at, "PLPGSQL"));
     let strings = Vec::from_iter(all.indexes().filter(|at| all.kind(*at) == Some(Kind::String)));
     match strings[..] {

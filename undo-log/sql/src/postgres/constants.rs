@@ -1,4 +1,7 @@
 //! The expressions that have the same value in a second query: literals and parameters, with casts.
+//!
+//! The proxy copies such values from a client's statement into its own queries. A `Fragment` is the copied SQL, with markers for
+//! the values of each run.
 
 use super::{fragment::Fragment, lexer::tokens};
 use crate::outline::Outline;
@@ -16,6 +19,7 @@ pub fn built_in_value(value: Cursor<'_>) -> Option<Fragment> {
     for (at, token) in value.tokens().iter().enumerate() {
         match token.kind {
             Kind::Number | Kind::Param => {}
+            // The meaning of a backslash depends on the session's `standard_conforming_strings`.
             Kind::String if !value.spelling(at).contains(&b'\\') => {}
             Kind::Punct if value.is_any_punct(at, b"(),:") => {}
             Kind::Word if value.follows_punct(at, b':') && value.is(at, TYPES) => {}

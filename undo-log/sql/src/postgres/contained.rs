@@ -41,6 +41,8 @@ pub(super) fn column_names(rest: Cursor<'_>, reference: Option<String>) -> Optio
         if is_word && REACHING.contains(&&*name) || is_type && !among(&TYPE) || names.len() > MOST_NAMES {
             return None;
         }
+
+        // Any other name must be a column. Otherwise it could be a function of the row, since `t.f` may call `f(t)`.
         let is_table = reference.as_ref() == Some(&name) && !qualified;
         if !(is_table || among(&KEYWORD) || among(&TYPE) || rest.is_call(at)) {
             names.insert(name);

@@ -25,6 +25,7 @@ pub(super) fn control(tokens: Cursor<'_>, standard_strings: bool) -> Option<Resu
 
 /// Parses a SET or RESET of an `atone` setting, or a call of an `atone` function.
 fn set_or_call(tokens: Cursor<'_>) -> Option<Result<Control, Unsupported>> {
+    // A setting is the three tokens `atone . name`. SESSION or LOCAL may stand before it.
     let is_setting =
         |at: &usize| tokens.name(*at).is_some_and(|name| name == "atone") && tokens.is_punct(at + 1, b'.');
     if tokens.is(0, "SET RESET")
@@ -91,6 +92,7 @@ fn argument(item: Cursor<'_>, takes_bytes: bool) -> Option<Argument> {
 /// `None` if one of its literals is not a plain argument. The analysis of the statement's own text then says what is wrong.
 pub fn control_with_values(control: &Control, values: Values<'_>, standard_strings: bool) -> Option<Control> {
     let value = |marker: usize| match values.get(marker)? {
+        // No function takes a number with a sign.
         MarkerValue::Number(written) if written.starts_with(['-', '+']) => None,
         MarkerValue::Number(written) => Some(Argument::Text(written.to_owned())),
         MarkerValue::String(written) if !standard_strings && written.contains('\\') => None,
@@ -98,6 +100,8 @@ pub fn control_with_values(control: &Control, values: Values<'_>, standard_strin
         MarkerValue::Null => Some(Argument::Null),
         MarkerValue::Parameter(index) => Some(Argument::Param(index)),
     };
+
+    // In the template's call, a parameter is the number of a marker. `value` finds the client's literal or parameter for it.
     let argument = |argument: &Argument| match argument {
         Argument::Param(marker) => value(*marker),
         Argument::ByteaParam(marker) => as_bytea(value(*marker)?),
@@ -127,6 +131,7 @@ pub fn parse_bytea(mut text: &[u8]) -> Option<Vec<u8>> {
         let (byte, rest) = match text {
             [] => return Some(bytes),
             [b'\\', b'\\', rest @ ..] => (b'\\', rest),
+            // A backslash and three octal digits give one byte.
             [b'\\', high @ b'0'..=b'3', middle @ b'0'..=b'7', low @ b'0'..=b'7', rest @ ..] => {
                 ((high - b'0') << 6 | (middle - b'0') << 3 | (low - b'0'), rest)
             }

@@ -84,6 +84,8 @@ impl<'s> Ddl<'s> {
             at += 1;
         }
         relations.extend(parents);
+
+        // `at` is just after the only relation's name. The tokens from there on decide whether the statement may be additive.
         let altered = (!is_list).then(|| all.name(at - 1).unwrap_or_default());
         let extension = match () {
             () if all.is(0, "ALTER") => additive(all.sql(), all.skip(at).tokens()),
@@ -114,10 +116,14 @@ impl NestedDdl {
             let is_computed = literal.len() < statement.len();
             // Blank out the quotes and operators of the surrounding dynamic SQL, so that the rest can be lexed as DDL.
             let statement = statement.replace(['\'', '$', '%', '|'], " ");
+
+            // A computed statement is ignored in a body that has temporary tables.
             let Some(ddl) = Ddl::read(&statement).filter(|_| !(is_computed && has_temporary)) else {
                 continue;
             };
             let found = found.get_or_insert_default();
+
+            // A name counts only if it stands before the computed part.
             let written_out = ddl.relations.into_iter().filter(|name| literal.contains(name));
             found.relations.extend(written_out.map(str::to_owned));
             found.reaches_further |= is_computed;

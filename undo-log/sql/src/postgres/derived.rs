@@ -55,6 +55,8 @@ pub(super) fn derived(
         if is_bare && outer.sources.iter().any(|other| other.condition.merges_columns()) {
             return None;
         }
+
+        // `j.*` becomes the columns of `j`. A bare `*` also covers the other sources, which keep a star each.
         let (own, whole_row) = columns(outline, inner, alias.text())?;
         let of = |other: &Source| {
             Some(if other == source {
@@ -66,6 +68,8 @@ pub(super) fn derived(
         let covered = outer.sources.iter().filter(|other| is_bare || *other == source);
         let list = covered.map(of).collect::<Option<Vec<_>>>()?.join(", ");
         edits.push((result.bytes(), format!(" {list} ")));
+
+        // The whole-row column is added only once, at the first star.
         edits.extend(whole_row.filter(|_| stars.is_empty()).map(|column| (from..from, column)));
         stars.push(result.span().start);
     }
@@ -82,6 +86,8 @@ pub(super) fn derived(
             && !inner.span.contains(&at)
             && !stars.contains(&at)
     };
+
+    // `FOR UPDATE OF j` does not use the row either. An empty inner select list is not supported.
     let mut before_locking = outer.span.start..outer.start_of(&[ClauseKind::Locking]);
     let is_hidden = !inner.results.is_empty() && !before_locking.any(uses_whole_row);
     is_hidden.then(|| Derived { alias: alias.bytes(), from, tables: 0, edits })

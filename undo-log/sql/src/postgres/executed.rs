@@ -11,7 +11,9 @@ const PLAIN_TYPES: &str = "SMALLINT INT INTEGER BIGINT INT2 INT4 INT8 UUID TEXT 
 /// The values of a statement's parameters in text format. `None` is NULL.
 pub type Parameters = Vec<Option<Vec<u8>>>;
 
-/// The text of the prepared statement, and its parameters if all arguments are integers or plain strings.
+/// The text of the prepared statement, and its parameters. The parameters are `None` unless all arguments are integers or strings
+/// without quotes and backslashes inside, and all declared types are among `PLAIN_TYPES`. `standard` is the session's
+/// `standard_conforming_strings`.
 pub fn executed_text<'a>(
     prepare: &'a str,
     execute: &str,

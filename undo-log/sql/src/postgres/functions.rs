@@ -14,7 +14,7 @@ const VOLATILE: [&str; 7] = ["advisory", "nextval", "pg_sleep", "random", "set_c
 static KNOWN: LazyLock<HashSet<&str>> = LazyLock::new(|| BUILTIN.split_ascii_whitespace().collect());
 static KEYWORD: LazyLock<HashSet<&str>> = LazyLock::new(|| KEYWORDS.split_ascii_whitespace().collect());
 
-/// Whether a call by this name would be assumed not to write.
+/// Whether this is the name of a keyword or of a built-in function, so that a call by this name is assumed not to write.
 pub(super) fn passes_for_builtin(name: &str) -> bool {
     KNOWN.contains(name) || KEYWORD.contains(name)
 }
@@ -64,7 +64,8 @@ pub fn may_run_twice(tokens: Cursor<'_>) -> bool {
     })
 }
 
-/// For a SELECT that writes nothing by itself: the names of the functions that it calls and that are not built in.
+/// The names of the functions that a SELECT calls and that are not built in. `None` for any other statement, for one with a
+/// keyword of a write or INTO, and if such a name cannot be read.
 pub(super) fn calls_of_read(tokens: Cursor<'_>) -> Option<Vec<String>> {
     if tokens.has("INSERT UPDATE DELETE MERGE INTO") || !tokens.is(0, "SELECT WITH") {
         return None;

@@ -64,6 +64,7 @@ impl Iterator for Lexer<'_> {
 
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
+        // The fast path reads the plain words, integers and signs that both dialects share.
         let Some(token) = common_token(self.sql, self.at) else { return self.advance() };
         self.at = token.end;
         self.begun = true;
@@ -72,6 +73,7 @@ impl Iterator for Lexer<'_> {
 }
 
 impl Lexer<'_> {
+    /// Reads the next token by the full rules. `None` at the end of the text.
     fn advance(&mut self) -> Option<Result<Token, LexError>> {
         let next = self.skip_blank().and_then(|more| more.then(|| self.token()).transpose());
         if next.is_err() {
@@ -210,6 +212,9 @@ impl Lexer<'_> {
                 b'\'' if self.peek(1) == b'\'' => self.at += 2,
                 b'\'' => {
                     self.at += 1;
+
+                    // Only a string with escapes must be followed into its next part. Without them, that part is read correctly
+                    // as a string of its own.
                     match self.next_line_of_string().filter(|_| escapes) {
                         Some(next) => self.at = next + 1,
                         None => return Ok(Kind::String),

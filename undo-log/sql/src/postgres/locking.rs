@@ -40,6 +40,8 @@ pub struct Locking {
 pub(super) fn locking(outline: &Outline<'_>) -> Option<Locking> {
     // Parentheses around the statement do not matter, since it only gets further columns.
     let outer = plain_select(outline, &outline.part(&outline.statement()?.span).unwrapped().span())?;
+
+    // The sources that the outer clause locks: those after OF, or else all. There are none without a clause.
     let mut locked = outline.locked_sources(outer)?;
     let mut clauses = Vec::from_iter(&outer.locking);
 
@@ -67,7 +69,8 @@ pub(super) fn locking(outline: &Outline<'_>) -> Option<Locking> {
         locked.splice(..0, tables);
         clauses.extend(&inner.locking);
     }
-    // Give up if another subquery has a locking clause. An outer query without a clause of its own may also group its rows.
+    // Give up if another subquery has a locking clause. Also give up if the outer query may group its rows. The server rules that
+    // out only if the query has a locking clause of its own.
     if clauses.len() != outline.locking_clauses() || outer.locking.is_empty() && may_group(outline, outer) {
         return None;
     }

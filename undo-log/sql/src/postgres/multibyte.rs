@@ -23,6 +23,8 @@ impl Multibyte {
         let mut second = false;
         let mask = |byte: &u8| {
             let masked = if second { byte | 0x80 } else { *byte };
+
+            // A non-ASCII byte begins a pair, unless it is a trailing byte itself, or a half-width katakana of Shift JIS.
             second = !(second || byte.is_ascii() || self.shift_jis && (0xa1..=0xdf).contains(byte));
             masked
         };

@@ -43,6 +43,8 @@ impl Comparisons {
             if !is_constant(value) {
                 continue;
             }
+
+            // Only `=` and IN list their values. Any other comparison pins nothing.
             let count = outline.listed_values(comparison).map(|list| list.len() as u64);
             found.pinned.extend(count.map(|count| (column.clone(), count)));
 
@@ -77,7 +79,8 @@ impl Comparisons {
         table.unique_keys().filter_map(combinations).min()
     }
 
-    /// The part of the WHERE clause that concerns these columns.
+    /// The conjuncts on these columns, joined by AND, with the values of one run. A conjunct is left out if the statement uses
+    /// one of its parameters earlier, because that use decides the parameter's type. `None` if no conjunct remains.
     pub fn condition_on(&self, values: Values<'_>, columns: &[&str]) -> Option<Filled> {
         let mut parts = Vec::new();
         let mut params = Vec::new();

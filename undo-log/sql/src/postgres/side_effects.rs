@@ -187,10 +187,15 @@ impl SideEffects {
         let mut writing = all_writing.clone();
         // Keep only the functions that are named like a built-in. A call of any other is already assumed to write.
         writing.called.retain(|name| passes_for_builtin(name));
+
+        // For the other effects, a routine is used only where it is called. `lockers` takes the objects whose locks have at least
+        // the grade `least`.
         let routes = |to| Routes::to(with_users(to, objects, &saying, &calling));
         let lockers = |least| {
             routes(locking.iter().filter(|(locks, _)| *locks >= least).map(|(_, one)| *one).collect())
         };
+
+        // A routine counts as a claim if its body has both words, `skip` and `locked`.
         let skips = |object: &&Object| {
             saying.get("locked").is_some_and(|all| all.iter().any(|other| other.oid == object.oid))
         };
@@ -376,6 +381,7 @@ impl Text<'_> {
         self.names.get_or_init(read).as_deref()
     }
 
+    /// The names under one value of `standard_conforming_strings`. `None` if the text may have any name.
     fn names_under(&self, standard: bool) -> Option<Vec<NameUse>> {
         let list = match token_list(self.sql, standard) {
             Ok(list) => list,
@@ -422,6 +428,7 @@ fn with_users<'o>(
     let mut found = HashMap::new();
     while let Some(object) = open.pop() {
         if found.insert(object.oid, object).is_none() {
+            // A plain routine is used by the bodies that call it. Any other object is used by those that mention its name.
             let by =
                 if let Role::Routine { like_column: false, .. } = object.role { calling } else { saying };
             let naming = words(&object.name).last().and_then(|word| by.get(&word));

@@ -38,6 +38,8 @@ pub fn analyzed_tables(text: &str) -> Option<Vec<&str>> {
     all.skip(1).items().into_iter().map(table).collect()
 }
 
+/// Like `session_object`, for the tokens under one value of `standard_conforming_strings`. A list of words, as in `is(at, "A
+/// B")`, means any one of them.
 fn object_of(tokens: Cursor<'_>) -> Option<SessionObject> {
     if tokens.statements().len() > 1 {
         return None;
@@ -65,6 +67,8 @@ fn only_reads(query: Cursor<'_>) -> bool {
     Class::of(&Outline::new(query.to_list()), true) == Class::Read
 }
 
+/// Whether the statement creates or drops one function in `pg_temp`. A DROP with CASCADE or a list may drop permanent objects
+/// too.
 fn defines_temporary_function(tokens: Cursor<'_>) -> bool {
     let forms = ["CREATE OR REPLACE FUNCTION", "CREATE FUNCTION", "DROP FUNCTION IF EXISTS", "DROP FUNCTION"];
     let Some(form) = forms.into_iter().find(|form| tokens.is_phrase(0, form)) else { return false };

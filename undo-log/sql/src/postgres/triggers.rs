@@ -27,6 +27,7 @@ pub fn tables_written_by(body: &str) -> Option<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     let mut last_target = None;
     for at in words.indexes() {
+        // A DO block has its code in a string. `DO UPDATE` and `DO NOTHING` belong to an upsert.
         let is_block = words.is(at, "DO") && !words.is(at + 1, "UPDATE NOTHING");
         if is_block || words.is(at, OPAQUE) {
             return None;

@@ -47,7 +47,8 @@ pub fn with_typed_values<'t>(
     let results = first.into_iter().flat_map(|block| &block.results).map(|result| outline.part(result));
     // After a star, the positions are unknown.
     let placed = results.take_while(|result| !result.follows_punct(result.len(), b'*')).enumerate();
-    // An alias, as in `1 AS n`, cannot stand inside the cast.
+    // A bare value is one token, perhaps after a minus. A longer item may have an alias, as in `1 AS n`, which cannot stand
+    // inside the cast.
     let bare = placed.filter(|(_, result)| result.len() <= 2 && is_constant(*result));
     let casts =
         bare.filter_map(|(at, value)| Some((value.bytes(), format!("({})::{}", value.text(), type_at(at)?))));

@@ -30,7 +30,8 @@ pub(super) fn write(outline: &Outline<'_>) -> Option<Write> {
     // The table's name may precede its column list, and CONFLICT its target.
     let is_no_call = |at: usize| table.contains(&at) || all.is(at, "CONFLICT") && all.follows(at, "ON");
     let calls = all.indexes().any(|at| is_unknown_call(all, at) && !is_no_call(at));
-    // A write with a WITH clause or an unknown function may reach other tables.
+    // A write is *contained* if it reaches only its own table (`super::contained`). One with a WITH clause or an unknown function
+    // may reach others.
     let may_be_contained = block.span.start == statement.start && !calls;
     let assigned = block.assignments.iter().flat_map(|assignment| &assignment.columns);
     Some(Write {

@@ -19,7 +19,7 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The variables that hold the result of a claim, by the lower-case name of its table.
+/// For each table that is read with SKIP LOCKED, by its lower-case name: the variables and cursors that hold the claimed rows.
 #[derive(Default)]
 pub(super) struct Claims(BTreeMap<String, BTreeSet<String>>);
 
@@ -34,6 +34,8 @@ pub(super) fn is_within_claim(block: &Block, blocks: &[Block]) -> bool {
 /// The claim's other tables are read as by any query, and so is a subquery in its select list.
 pub(super) fn is_claimed(outline: &Outline<'_>, blocks: &[Block], block: &Block, source: &Source) -> bool {
     let name_of = |source: &Source| outline.part(source.table()?).last_name();
+
+    // A locking clause applies to the sources that it names after OF, or else to all.
     let is_locked = |claim: &Block, source: &Source| {
         let reference = source.reference().and_then(|at| outline.cursor().name(at));
         let names_it = |name: &Span| outline.part(name).last_name() == reference;
@@ -92,8 +94,7 @@ impl Claims {
         let blocks = piece.blocks().unwrap_or_default();
         let all = piece.cursor();
 
-        // A value comes from a claim if it contains one, is a variable that holds one, or is a column of a derived table with
-        // one.
+        // Find the derived tables and common table expressions that contain a claim.
         let has_claim =
             |span: &Span| blocks.iter().any(|one| one.skips_locked() && span.contains(&one.span.start));
         let is_claim = |source: &crate::outline::Source| match &source.kind {
@@ -103,6 +104,10 @@ impl Claims {
         };
         let claims =
             Vec::from_iter(blocks.iter().flat_map(|one| &one.sources).filter(|source| is_claim(source)));
+
+        // A value comes from a claim in four cases. It contains the claim, as a subquery. It is a variable that holds claimed
+        // rows, or a field of one. It has a subquery on one of those `claims`, as in `IN (SELECT id FROM picked)`. Or it is a
+        // column of one, as `picked.id` is.
         let is_claimed = |value: &Span| {
             let first = folded_name(piece.part(value).unwrapped().one(0));
             let is_name = piece.part(value).unwrapped().is_dotted_name();
@@ -130,6 +135,7 @@ impl Claims {
             };
             let names = names
                 .into_iter()
+                // Only `=`, IN and `= ANY` count. `Operator::Other` is `<`, `<>` and the like.
                 .filter(|_| comparison.operator != Operator::Other)
                 .map(|name| piece.part(name));
             columns.extend(

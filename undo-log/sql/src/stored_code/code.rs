@@ -14,6 +14,12 @@
 //! A *block* is one SELECT or write, and a *source* is one of its tables. A `Scope` is a statement's outline with the names that
 //! may be variables in it. An `Operand` is a constant or such a variable. A list of words, as in `is(at, "A B")`, means any one
 //! of them.
+//!
+//! A search starts as `Search::anywhere`: any row of the named table may count. Its `restriction` then narrows that to the rows
+//! which meet the statement's condition. If a table's name cannot be read, there is no search, and the code reaches all tables.
+//!
+//! On MySQL, an UPDATE or DELETE may change any table of its join (`may_assign_joined_tables`). On PostgreSQL it changes only the
+//! first.
 
 use super::{
     RowUse, Search,
@@ -182,6 +188,8 @@ impl Code {
             variables.add(piece);
             claims.add(piece);
         }
+
+        // With an exception handler, the code may go on after a duplicate key, and the client never sees that error.
         let duplicates =
             if body.has_phrase("EXCEPTION WHEN") { Duplicates::MayBeHandled } else { Duplicates::Fail };
         let mut code = Self { assigned: variables.assigned, ..Self::default() };
@@ -196,6 +204,7 @@ impl Code {
     /// anything.
     fn add_dynamic(&mut self, piece: Cursor<'_>, lex: &dyn Fn(Cursor<'_>) -> Option<TokenList<'static>>) {
         for at in piece.indexes().filter(|at| piece.is(*at, "EXECUTE")) {
+            // The string must be the whole text, and not the start of an expression such as `'…' || name`.
             let is_whole = at + 2 == piece.len() || piece.is(at + 2, "INTO USING LOOP");
             let text = Some(piece.one(at + 1)).filter(|text| text.kind(0) == Some(Kind::String) && is_whole);
             let Some(list) = text.and_then(lex) else {
@@ -207,6 +216,8 @@ impl Code {
             let inner = Self::of_body(list.cursor(), [].into_iter(), &|_| None);
             let constant =
                 |operand: &Operand| matches!(operand, Operand::Constant { .. }).then(|| operand.clone());
+
+            // The body of a DO within it is another string, which is not read.
             self.reaches_all |= inner.reaches_all || list.cursor().has("DO");
             self.reads_all |= inner.reads_all;
             self.searches.extend(inner.searches.iter().map(|search| search.given(constant)));
@@ -250,6 +261,8 @@ impl Code {
                     continue;
                 };
                 self.fire_all(&search.name, &Qualifier::of(&search));
+
+                // A statement that only loads rows fires triggers, but chooses no rows.
                 self.searches.extend((!keywords.is_empty()).then_some(search));
             }
             return;
@@ -269,9 +282,12 @@ impl Code {
     fn add_reads(&mut self, scope: Scope<'_>, claims: &Claims) {
         let outline = scope.outline;
         let all = outline.cursor();
+
+        // REFRESH MATERIALIZED VIEW and the functions of `RUN_QUERIES` run a query that the text does not show.
         self.reads_all |=
             all.is(0, "REFRESH") || all.indexes().any(|at| all.is_call(at) && all.is(at, RUN_QUERIES));
-        // `COPY (statement) TO` reads only what that statement reads.
+        // Collect the keywords by which a statement reads a table. MySQL's HANDLER and `COPY table TO` do so without FROM. `COPY
+        // (statement) TO` reads only what that statement reads.
         let is_unparsed =
             |at: usize| all.is(at, "HANDLER") || all.is(at, "COPY") && !all.is_punct(at + 1, b'(');
         let keywords = Vec::from_iter(
@@ -346,7 +362,8 @@ impl Code {
         search.variables = shadowed_variables(scope, &search);
         // The search is `Locked` if the statement locks each row that it finds in this table. Otherwise it stays `Consulted`, for
         // which a row that only matches after an undecided change counts too. In a join or MERGE, a row that matches may keep
-        // another from being written or inserted.
+        // another from being written or inserted. So `Locked` needs a block with one source, or a certain target: PostgreSQL's
+        // first table, or the only table in a MySQL inner join with derived tables or functions.
         let is_only_table = block.sources.iter().all(|other| {
             other.join == Join::Inner && (other.table().is_none() || std::ptr::eq(other, source))
         });
@@ -356,6 +373,7 @@ impl Code {
             search.row_use = RowUse::Locked;
         }
 
+        // Record the write, so that the table's triggers are followed. A MERGE may insert, update and delete.
         match block.verb {
             Verb::Update | Verb::Delete if is_target => {
                 let event = if block.verb == Verb::Update { Event::Update } else { Event::Delete };
@@ -378,6 +396,9 @@ impl Code {
             self.reaches_all = true;
             return;
         };
+
+        // Record a write for each kind of trigger that may fire. REPLACE may also delete a row, and an upsert may update one.
+        // `values` has the listed rows, if the statement has such a list.
         let values = InsertedValues::of(scope, insert);
         let write = |event, values| Write {
             table: search.name.clone(),
@@ -390,7 +411,8 @@ impl Code {
         self.writes.extend((!block.assignments.is_empty()).then(|| write(Event::Update, None)));
 
         // An INSERT that skips a duplicate depends on the existing row. InnoDB locks that row, so the check of the transaction's
-        // locks finds it. PostgreSQL does not lock it, and needs a search.
+        // locks finds it. PostgreSQL does not lock it, and needs a search. `skips` is set for `DO NOTHING` and for `DO UPDATE …
+        // WHERE`, and `locks_duplicates` is true on MySQL.
         let skips =
             insert.on_conflict.as_ref().filter(|conflict| !conflict.updates || conflict.is_conditional);
         if scope.outline.cursor().dialect().locks_duplicates() {
@@ -434,6 +456,9 @@ impl Code {
                 continue;
             };
             let items = all.inside(at + 1).map(Cursor::items).unwrap_or_default();
+
+            // On PostgreSQL a column wins over a variable of the same name. So a plain name passes no value if the statement has
+            // tables.
             let argument = |item: &Cursor<'_>| {
                 let may_be_column =
                     has_tables && item.is_name(0) && item.len() == 1 && item.dialect().may_prefer_columns();
@@ -443,6 +468,8 @@ impl Code {
                 .iter()
                 .flat_map(|item| item.indexes().filter_map(|at| folded_name(item.dotted_name(at))));
             let passed = if is_procedure { names.collect() } else { Vec::new() };
+
+            // In a call, the part before the name is a schema. In `bill.total` it is a table, so the name has no schema.
             let schema = (first < at && (all.is_call(at) || is_procedure)).then(|| all.lower_name(at - 2));
             let qualifier = schema
                 .map_or(Qualifier::Absent, |schema| schema.map_or(Qualifier::Unknown, Qualifier::Schema));
@@ -504,5 +531,7 @@ fn unchanged_values(used: SourceUse<'_>, search: &Search) -> Option<InsertedValu
     let (columns, row): (Vec<_>, Vec<_>) = equalities
         .filter_map(|(column, test)| Some((column.to_owned(), Some(test.only_value()?.clone()))))
         .unzip();
+
+    // If a variable in the condition may really be a column (`search.variables`), the equalities are not certain.
     (!columns.is_empty() && search.variables.is_empty()).then(|| InsertedValues { columns, rows: vec![row] })
 }

@@ -214,6 +214,8 @@ impl StoredCode {
                 Operand::Constant { .. } => Some(operand.clone()),
                 Operand::Variable(name) => run.constants.get(name).cloned(),
             };
+
+            // The searches in the client's own text are left out if its plan has already waited for their rows.
             let is_wanted =
                 run.origin != Origin::Statement || wanted != Wanted::Searches(OwnSearches::Awaited);
             for search in if wanted == Wanted::Reads { &run.code.reads } else { &run.code.searches } {
@@ -256,7 +258,8 @@ impl<'c> Walk<'c> {
 
     /// Whether a name with this qualifier may mean an object of this schema.
     fn may_find(&self, schema: &str, qualifier: &Qualifier, origin: Origin) -> bool {
-        // A session's temporary schema has a number in its name, and may be created at any time.
+        // Without a known `search_path`, any schema may be meant. A session's temporary schema always may, because it has a
+        // number in its name, and may be created at any time.
         let Some(path) = self.path.filter(|_| !schema.starts_with("pg_temp")) else { return true };
         match qualifier {
             Qualifier::Schema(written) => written == schema,
@@ -280,6 +283,8 @@ impl<'c> Walk<'c> {
         // An assignment to `new` also changes `new.id`.
         let is_assigned =
             |name: &str| name.split('.').take(1).chain([name]).any(|part| code.assigned.contains(part));
+
+        // After `MAX_RUNS` runs no constant is kept, so that each further body is followed at most once for each origin.
         constants.retain(|name, _| self.seen.len() < MAX_RUNS && !is_assigned(name));
         if self.seen.insert((code, constants.clone(), origin)) {
             self.open.push(Run { code, constants, origin });
@@ -328,10 +333,15 @@ impl<'c> Walk<'c> {
                 let Definition::View(view) = definition else { continue };
                 if !passed.iter().any(|other| std::ptr::eq(*other, view)) {
                     open.extend(view.narrowed(&search).map(|inner| (inner, [&passed[..], &[view]].concat())));
+
+                    // `narrowed` has given the searches on the view's tables, with this search's condition added. The view's code
+                    // has the rest, such as its calls.
                     self.run(&view.code, Constants::new(), Origin::Code);
                 }
             }
             self.run_policies(&search.name, &Qualifier::of(&search), search.origin);
+
+            // A search behind a view is always wanted, because the statement's plan does not see that table.
             self.found.extend((is_wanted || !passed.is_empty()).then_some(search));
         }
     }
@@ -418,6 +428,7 @@ impl<'c> Walk<'c> {
                 for row in &values.rows {
                     let mut constants = Constants::new();
                     for (position, argument) in row.iter().enumerate() {
+                        // Without a column list, the values are in the order of the table's columns.
                         let column = match values.columns.get(position) {
                             Some(name) => column_named(&routine.parameters, name),
                             None => routine.parameters.get(position),
@@ -431,6 +442,9 @@ impl<'c> Walk<'c> {
                         // tell which text the row has: it may be `'A'`.
                         let is_known = write.event == Event::Insert
                             || !matches!(column.value_type, Some(ValueType::Text(_)));
+
+                        // An INSERT has no `old`, and a DELETE has no `new`. `new.column` is unknown if a BEFORE trigger may
+                        // change it.
                         let new = format!("new.{}", column.name);
                         if is_known && write.event != Event::Insert {
                             constants.insert(format!("old.{}", column.name), value.clone());

@@ -51,7 +51,8 @@ pub struct Search {
     pub(super) restriction: Restriction,
     /// Set for an INSERT that skips or updates duplicates, if it lists its rows. It then takes the place of `restriction`.
     pub(super) conflict: Option<Conflict>,
-    /// It matters only on a table with more than one unique key.
+    /// It matters only on a table with more than one unique key. MySQL's upsert locks the row that it meets, and can miss only
+    /// one that conflicted by another key.
     pub(super) needs_several_keys: bool,
     /// The columns that it equates with the result of a read with SKIP LOCKED.
     pub(super) claimed_columns: Vec<String>,
@@ -119,6 +120,7 @@ impl Search {
     /// What the search says about the rows of this table. `None` if it can miss no row, so that nothing must be waited for. That
     /// is so when it only uses jobs that its transaction has claimed.
     pub fn on(&self, table: &Table) -> Option<Restriction> {
+        // `table.derived` has the keys on expressions or generated columns, each of which may be unique.
         if self.needs_several_keys && table.unique_keys().count() + table.derived.len() < 2 {
             return None;
         } else if let Some(conflict) = &self.conflict {
@@ -155,7 +157,8 @@ impl Conflict {
             self.target.is_empty() || BTreeSet::from_iter(column_names(table, key).cloned()) == self.target
         };
         let keys = Vec::from_iter(table.unique_keys().filter(is_target));
-        // The constraint may be of another kind, such as an exclusion constraint.
+        // Any row may conflict if the target is no known key, as with an exclusion constraint. The same holds if the table has a
+        // key on expressions or generated columns (`derived`), whose values the statement does not list.
         if keys.is_empty() || !table.derived.is_empty() {
             return Restriction::default();
         }

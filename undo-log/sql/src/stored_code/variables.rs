@@ -35,6 +35,8 @@ impl Variables {
     pub(super) fn add(&mut self, piece: &Outline<'_>) {
         let all = piece.cursor();
         let blocks = piece.blocks().unwrap_or_default();
+
+        // A name in parentheses is normally a value, but a declaration may have parameters there, as in `c CURSOR (id int)`.
         let passes_values = !all.has(BINDS_ARGUMENTS);
         let mut depth = 0_usize;
         for at in all.indexes() {
@@ -61,7 +63,8 @@ impl Variables {
             // an argument in parentheses, or stands in a RAISE.
             if is_in_block || !(follows_operator(all, at) || depth > 0 && passes_values || all.is(0, "RAISE"))
             {
-                // A label may qualify a variable, as in `pay.id := 1`.
+                // A label may qualify a variable, so `pay.id := 1` also counts for `id`. `new.id` is a field of the trigger's row
+                // instead.
                 self.assigned.extend(
                     name.split_once('.')
                         .filter(|(first, _)| *first != "new")

@@ -75,7 +75,7 @@ impl View {
         self.table.iter().chain(others)
     }
 
-    /// The search on its only table that this search on the view amounts to.
+    /// For a plain view: the search on its only table that the `outer` search on the view amounts to. `None` for any other view.
     pub(super) fn narrowed(&self, outer: &Search) -> Option<Search> {
         let table = self.table.as_ref()?;
         let names = Search {
@@ -102,7 +102,8 @@ impl View {
     }
 }
 
-/// Whether a query only shows some columns and rows of one table, under their own names.
+/// Whether a query only shows some columns and rows of one table, under their own names. A modifier may be DISTINCT, which merges
+/// rows.
 fn is_plain(outline: &Outline<'_>, block: &Block) -> bool {
     let keeps_name = |(value, name): (Cursor<'_>, _)| value.is_dotted_name() && value.last_name() == name;
     let only_filters = block

@@ -67,11 +67,12 @@ impl ColumnKind {
         matches!(self, Self::Temporal | Self::Timestamp)
     }
 
-    /// Whether a recorded value of this kind means the same in the column's current kind.
+    /// Whether a value that an undo record holds as this kind means the same in the column's current kind, `now`.
     pub fn means_the_same_as(&self, now: &Self) -> bool {
         match (self, now) {
+            // An old record has only the number of an ENUM or SET, and no labels that could be compared.
             (Self::Ordinal, Self::Labels(_)) => true,
-            // Appended labels do not change existing numbers.
+            // Appended labels do not change existing numbers: `enum('a','b')` may have become `enum('a','b','c')`.
             (Self::Labels(then), Self::Labels(now)) => {
                 let more = then.strip_suffix(')').and_then(|then| now.strip_prefix(then));
                 more.is_some_and(|more| more.starts_with([',', ')']))

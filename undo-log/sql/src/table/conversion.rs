@@ -28,6 +28,7 @@ impl Conversion {
                 }
                 _ => Self::None,
             },
+            // The strings name the character sets. Text in ASCII or utf8mb3 has the same bytes in utf8mb4.
             (ColumnKind::Char(then) | ColumnKind::Text(then), ColumnKind::Text(now))
                 if then == now
                     || now == "utf8mb4" && matches!(then.as_str(), "ascii" | "utf8" | "utf8mb3") =>

@@ -187,10 +187,11 @@ impl Operands {
         let is_sign =
             follows_plus_or_minus && before.is_some_and(|before| self.precedes_operand(sql, before, kind));
         let is_operand = if is_sign {
+            // The marker can include the sign only if that touches its number.
             kind == ValueKind::Number && previous.end == token.start
         } else if follows_plus_or_minus {
             // The plus or minus stays in the template. After a keyword that is not known here, as in `ORDER BY -1`, it may be a
-            // sign all the same.
+            // sign all the same. After a comma it is the sign of a list item that must be kept.
             kind != ValueKind::Null && before.is_some_and(|before| !before.is_punct(sql, b','))
         } else {
             self.precedes_operand(sql, previous, kind)
@@ -207,6 +208,7 @@ impl Operands {
 
     /// Whether a literal of this kind is an operand if it follows this token.
     fn precedes_operand(&self, sql: &[u8], previous: Token, kind: ValueKind) -> bool {
+        // A literal is kept beyond `MAX_DEPTH`, and in the size of a type.
         let Some(&list) = self.lists.get(self.depth).filter(|list| **list != List::TypeSize) else {
             return false;
         };

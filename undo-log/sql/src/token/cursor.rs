@@ -324,6 +324,8 @@ impl Cursor<'_> {
         if at >= self.len() {
             return at + 1;
         }
+
+        // Only an opening parenthesis has a later partner. From any other token, go on by one.
         let partner = self.list.partners[self.start + at] as usize;
         (partner.max(self.start + at) - self.start + 1).min(self.len())
     }

@@ -75,6 +75,8 @@ pub(crate) fn collect(
 
 /// Writes an element's shape into `shape`. Each literal becomes a 0 byte, and any other token gets a byte of 1 or 2 before its
 /// text. Returns false if the element must be kept in any case, because it has a parameter or a version comment.
+///
+/// A minus before a number is left out, so that `-1` has the shape of `1`.
 fn shape_of(sql: &[u8], element: &[Token], shape: &mut Vec<u8>) -> bool {
     shape.clear();
     for (at, token) in element.iter().enumerate() {

@@ -111,6 +111,7 @@ impl Class {
         // A write in parentheses is not accepted.
         let is_bare_write = |at| outline.cursor().is(at, WRITES) && !outline.cursor().follows_punct(at, b'(');
         match statement.kind {
+            // `statement.verb` is the index of the main verb, which may follow a WITH clause or opening parentheses.
             StatementKind::Query if statement.verb.is_some() => read(tokens),
             StatementKind::Write if statement.verb.is_some_and(is_bare_write) => Self::Write,
             // What remains is a command, or a WITH statement whose own verb was not found. The latter is a read if it has no word

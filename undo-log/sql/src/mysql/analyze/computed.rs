@@ -103,8 +103,9 @@ pub fn evaluation(text: &str, mode: SqlMode, write: &Write) -> Evaluation {
             Evaluation::Repeatable
         }
     };
-    // An unknown function may be a stored one. In VALUES, it may take the next id from a table that is excluded from capture. In
-    // a query, such a function is refused.
+    // An unknown function may be a stored one. In VALUES, it may take the next id from a table that is excluded from capture, so
+    // it must run only once. If the write has a subquery (`has_query`) or is an INSERT … SELECT (`rows.query`), a function that
+    // writes is refused elsewhere.
     let may_take_id =
         !write.has_query && write.rows.query.is_none() && unknown_calls(all, PURE).next().is_some();
     let least = if may_take_id { Evaluation::Once } else { Evaluation::Repeatable };

@@ -82,7 +82,8 @@ fn call_argument(
     }
 }
 
-/// The call of a template, with the `values` of the statement `sql` in place of its markers.
+/// Fills in a call that was parsed from a template. In `control`, `Argument::Param(n)` is the template's marker number `n`, and
+/// `values[n]` says what the client's text `sql` has there. In the result, `Argument::Param` is a real `?` of the client.
 pub fn control_with_values(
     control: &Control,
     sql: &[u8],

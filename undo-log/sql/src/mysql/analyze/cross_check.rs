@@ -80,8 +80,10 @@ fn respell(tokens: Cursor<'_>, omitted: &[Omission]) -> String {
             Kind::String => plain.push_str("'s'"),
             // A template has a marker for the literal in `DATE '…'` or `_binary '…'`, where no parameter may stand.
             Kind::Param if at > 0 && tokens.kind(at - 1) == Some(Kind::Word) => plain.push_str(" 's'"),
+            // The lexer counts `x'1F'` and `b'01'` as numbers.
             Kind::Number if text.contains('\'') => plain.push_str("'s'"),
             Kind::Number if text.bytes().all(|b| b.is_ascii_digit()) => plain.push('1'),
+            // A name under ANSI_QUOTES gets backticks, since sqlparser would read it as a string.
             Kind::Quoted if text.starts_with('"') => {
                 plain.push_str(&identifier(&tokens.name(at).unwrap_or_default()))
             }
@@ -121,6 +123,8 @@ fn same_insert(insert: &Insert, write: &Write, rows: usize) -> bool {
         return false;
     }
     let ours = write.rows.columns.as_deref().unwrap_or_default();
+
+    // `INSERT … SET a = 1` has one row and no VALUES.
     if !insert.assignments.is_empty() {
         return ours.len() == insert.assignments.len() && write.rows.count == 1;
     }
@@ -129,6 +133,7 @@ fn same_insert(insert: &Insert, write: &Write, rows: usize) -> bool {
     };
     insert.columns.len() == ours.len()
         && insert.columns.iter().zip(ours).all(|(theirs, ours)| same_column(theirs, ours))
+        // `kept` has our rows, or only the first of a very long list.
         && values.rows.iter().map(|row| row.content.len()).eq(write.rows.kept.iter().take(rows).map(Vec::len))
 }
 

@@ -49,7 +49,8 @@ pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
 
 /// Whether a column's `new` definition can hold every value of its current one. `created` is the table's SHOW CREATE TABLE.
 ///
-/// The statement must spell the column exactly as the table does. MySQL would otherwise rename the column.
+/// `new.spellings` has the column's name each time that the statement gives it. Each must be spelt exactly as in the table. MySQL
+/// would otherwise rename the column.
 pub fn widens_column(created: &str, new: &Redefinition) -> bool {
     let old =
         |spelling: &String| created.lines().find_map(|line| line.strip_prefix(&format!("  `{spelling}` ")));
@@ -69,6 +70,8 @@ pub fn write_locked(sql: &[u8], mode: SqlMode) -> Vec<TableName> {
 pub fn loaded_table(statement: Cursor<'_>) -> Option<TableName> {
     let into = statement.find("INTO").filter(|at| statement.is(at + 1, "TABLE"))?;
     let is_one = statement.without_semicolons().statements().len() == 1;
+
+    // A token is `conditional` if it stands in a version comment (`/*! … */`), which the server may skip.
     let is_certain = is_one && !statement.tokens().iter().any(|token| token.conditional);
     TableName::at(statement, into + 2).filter(|_| is_certain)
 }
@@ -121,6 +124,8 @@ fn altered(tokens: Cursor<'_>) -> Option<Taken> {
     if only_switches_keys || clauses.is_phrase(0, "ANALYZE|CHECK|OPTIMIZE|REPAIR PARTITION") {
         return None;
     }
+
+    // `additive` returns an extension if all clauses look additive. Any other ALTER takes the table.
     if let Some(extension) = additive(clauses.sql(), clauses.tokens()) {
         return Some(Taken::Extended(table, extension));
     }

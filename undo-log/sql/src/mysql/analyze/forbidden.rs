@@ -48,7 +48,8 @@ pub(super) fn refuse_forbidden(
         return refuse("a write with a SET_VAR optimizer hint");
     }
 
-    // The rows that a subquery locks are unknown. One on the target table is allowed: job queues use it to pick the rows to write.
+    // The proxy cannot tell which rows a subquery with FOR UPDATE or FOR SHARE locks. Such a clause is allowed only if a subquery
+    // reads the target table, because job queues pick the rows to write in that way.
     let reads_own = |block: &Block| {
         let first = block.sources.first().and_then(|source| outline.part(source.table()?).last_name());
         !block.verb.writes() && first.as_ref() == Some(&table.name)

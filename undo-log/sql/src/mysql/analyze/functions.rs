@@ -3,7 +3,8 @@
 //!
 //! Only well-known functions are treated as native: servers differ, and a quoted name is never native.
 //!
-//! *Native* means built into the server.
+//! *Native* means built into the server. A reserved word (`RESERVED`) is always native. Another built-in name (`BUILTIN`) counts
+//! only if its parenthesis follows without a space.
 
 use crate::{
     mysql::sql::{SqlMode, stream},

@@ -1,4 +1,7 @@
-//! The tables of an UPDATE or DELETE.
+//! The tables of a multi-table UPDATE or DELETE, such as `UPDATE a JOIN b ON … SET b.n = 1`.
+//!
+//! The statement may change any of them, so the proxy needs each table's name, and the text by which a query can refer to its
+//! columns.
 
 use super::names::TableName;
 use crate::{
@@ -33,6 +36,8 @@ pub(super) fn tables(outline: &Outline<'_>, block: &Block, common: &[String]) ->
     for source in &block.sources {
         let Some((name, reference)) = source.table().zip(source.full_reference()) else { continue };
         let name = TableName::of_target(outline.part(name))?;
+
+        // A common table expression is no table, and cannot be written.
         if name.schema.is_none() && common.iter().any(|defined| defined.eq_ignore_ascii_case(&name.name)) {
             continue;
         }

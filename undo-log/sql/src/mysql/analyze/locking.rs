@@ -103,7 +103,7 @@ pub struct Locked {
 /// The functions that a locking read may call, beyond those that all servers have built in.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KnownFunctions<'a> {
-    /// Those that are built into this server, and are deterministic.
+    /// The deterministic functions that this server, MySQL or MariaDB, has built in besides the common ones.
     pub builtins: Builtins,
     /// Further names in lower case, of which the catalog shows that they write and lock nothing. They may give another result each time.
     pub others: &'a [String],
@@ -120,6 +120,8 @@ impl Locks {
         if clauses == 0 {
             return Self::None;
         }
+
+        // Only a single SELECT with one locking clause is analysed. Any other statement with such a clause is `Unclear`.
         let block = plain_statement(outline).filter(|_| clauses == 1);
         // `SELECT 1 FROM DUAL FOR UPDATE` has no row to lock.
         if block.is_some() && matches!(outline.blocks(), Ok([only]) if only.sources.is_empty()) {
@@ -151,6 +153,7 @@ fn plain_statement<'o>(outline: &'o Outline<'_>) -> Option<&'o Block> {
 
 /// Analyzes a SELECT with one locking clause. `None` if no query for its keys can be made from its text.
 fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> Option<Locking> {
+    // The locking clause must end the SELECT, and each result must come from rows that the key query can find.
     let [clause] = &block.locking[..] else { return None };
     let from = block.clause(ClauseKind::From)?;
     let filter = block.clause(ClauseKind::Where);
@@ -158,7 +161,8 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
     if !ends_select || !returns_found_rows(outline, block) {
         return None;
     }
-    // A subquery locks nothing. It is allowed only in WHERE, where it adds no columns.
+    // A subquery locks nothing. It is allowed only in WHERE, where it adds no columns. The first block in the span is the SELECT
+    // itself.
     let subqueries = &outline.blocks_in(&block.span).ok()?[1..];
     if !subqueries.iter().all(|query| filter.is_some_and(|filter| filter.span.contains(&query.span.start))) {
         return None;
@@ -166,7 +170,7 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
     let single = block.sources.len() == 1;
     let calls_unknown = calls_unknown_function(outline.part(&block.span), known)?;
 
-    // The second run of a join evaluates its conditions again, and such a function may then give another result.
+    // The second run of a join evaluates its conditions again, and a function whose result is unknown may then give another one.
     if calls_unknown && !single {
         return None;
     }
@@ -179,7 +183,8 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
     let has_join = |join: Join| block.sources.iter().any(|source| source.join == join);
     let outer = has_join(Join::Left) || has_join(Join::Right);
 
-    // With a limit, the query for the keys must have the same order.
+    // Find the tokens of LIMIT, OFFSET and FETCH, which end at the locking clause. With a limit, the order decides which rows are
+    // locked, so the key query must be able to repeat the ORDER BY (`order::positions`).
     let offset = block.clause(ClauseKind::Offset);
     if offset.is_some() && !block.has_limit() {
         return None;
@@ -189,8 +194,9 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
     let limit = outline.part(&(limit..clause.span.start));
     let positions = if block.has_limit() { order::positions(outline, block, outer)? } else { Vec::new() };
 
-    // A skipped row of a LEFT JOIN yields NULLs. The second run must reproduce that through its ON. That needs no ON if only the
-    // first table is locked, since no row of the right side is skipped then.
+    // In `a LEFT JOIN b ON … FOR UPDATE SKIP LOCKED`, a skipped row of `b` yields NULLs in its place. The second run reproduces
+    // that by adding the locked keys of `b` to that ON. So each LEFT JOIN needs an ON of its own, and RIGHT JOIN is not
+    // supported. No ON is needed if only the first table is locked, since no row of a right side is skipped then.
     let skips = clause.wait == LockWait::SkipLocked;
     let has_plain_on =
         block.sources.iter().zip(&items).all(|(source, item)| source.join != Join::Left || item.on.is_some());
@@ -198,8 +204,9 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
         return None;
     }
 
-    // Per-table keys cannot exclude the join rows that an offset skipped, because other matches share those keys.
-    // `LIMIT offset, count` has two items.
+    // Per-table keys cannot exclude the join rows that an offset skipped, because other matches share those keys. The same holds
+    // for the matches that SKIP LOCKED has left out of a LEFT JOIN. The second run then needs the keys of all tables of each
+    // match, so all must be locked. `LIMIT offset, count` has two items.
     let passes_rows = offset.is_some() || limit.items().len() > 1;
     let by_matches = passes_rows && !single || skips && tables.iter().any(|table| table.on.is_some());
     if by_matches && !items.iter().all(|item| tables.contains(item)) {

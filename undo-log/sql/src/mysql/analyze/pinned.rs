@@ -1,5 +1,8 @@
 //! Finds the columns that a WHERE clause pins to one value: `WHERE id = 5 AND …`. The caller decides whether those columns identify
 //! a row.
+//!
+//! A *conjunct* is one of the conditions that AND joins at the top level of WHERE. Only one of the form `column = value` pins a
+//! column.
 
 use super::rows::Value;
 use crate::outline::{Block, Conjunct, Outline};

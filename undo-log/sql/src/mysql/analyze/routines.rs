@@ -1,7 +1,8 @@
 //! What a stored procedure or function does, from the tokens of its definition. The result over-approximates.
 //!
-//! The error is the reason why a routine cannot be protected. A list of words, as in `is(at, "A B")`, means any one of them. In a
-//! phrase, the words follow each other, and `|` separates alternatives.
+//! In a global transaction, the proxy must know each table that a routine writes or locks, and that the routine neither ends the
+//! local transaction nor changes a setting. An error is the reason why that is not certain. A list of words, as in `is(at, "A
+//! B")`, means any one of them. In a phrase, the words follow each other, and `|` separates alternatives.
 
 use super::{
     Names, TableName, may_commit, names_in,
@@ -50,6 +51,8 @@ impl RoutineEffects {
     pub fn of(sql: &[u8], mode: SqlMode) -> Result<Self, &'static str> {
         let list = token_list(sql, mode).map_err(|_| UNREADABLE)?;
         let mut body = list.cursor();
+
+        // A token is `conditional` if it stands in a version comment (`/*! … */`), which the server may skip.
         if body.is_empty() || body.tokens().iter().any(|token| token.conditional) {
             return Err(UNREADABLE);
         }
@@ -95,6 +98,7 @@ impl RoutineEffects {
                 self.written.push(target(part.skip(at))?);
                 set_is_clause = true;
             } else if is_locking_clause(part, at) {
+                // Every table that the statement reads counts as locked, whichever of its queries has the clause.
                 self.locked.extend(tables_read(&Outline::in_routine(part)).ok_or(UNREADABLE)?);
             } else if part.is(at, "CALL") {
                 // A name of three parts is `schema.package.procedure`.
@@ -120,6 +124,8 @@ impl RoutineEffects {
 fn sets_setting(part: Cursor<'_>, set: usize, variables: &[String]) -> bool {
     // The type `SET('a', 'b')` and the attribute `CHARACTER SET` assign nothing.
     let is_in_type = part.is_punct(set + 1, b'(') || part.follows(set, "CHARACTER CHAR");
+
+    // The sign must follow the name directly. In `SET SESSION x = 1`, the first word is a scope, and no variable.
     let is_harmless = |item: Cursor<'_>| {
         let is_declared = |name: String| variables.iter().any(|known| known.eq_ignore_ascii_case(&name));
         let is_user_variable = item.kind(0) == Some(Kind::Variable) && !item.spelling(0).starts_with(b"@@");

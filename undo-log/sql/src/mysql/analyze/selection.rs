@@ -18,7 +18,7 @@ use crate::{
 };
 use std::ops::Range;
 
-/// Words through which a new row can remove or change rows of the result.
+/// The words of outer joins, aggregates and the like. With one of them, a new table row can remove or change rows of the result.
 const NOT_MONOTONE: &str = "LEFT RIGHT EXCEPT HAVING OVER OFFSET GROUP COUNT SUM MIN MAX AVG GROUP_CONCAT BIT_AND BIT_OR \
     BIT_XOR STD STDDEV STDDEV_POP STDDEV_SAMP VAR_POP VAR_SAMP VARIANCE JSON_ARRAYAGG JSON_OBJECTAGG";
 /// Functions that change a sequence or a named lock.
@@ -26,7 +26,7 @@ const SIDE_EFFECTS: &str = "NEXTVAL SETVAL GET_LOCK RELEASE_LOCK";
 
 /// Each SELECT and TABLE of a statement. `None` if some may be missing.
 fn queries<'o>(outline: &'o Outline<'_>) -> Option<Vec<&'o Block>> {
-    // A long list of subqueries is abridged.
+    // The token list may omit the elements of a list after its first `LISTED`, and those may be subqueries.
     let blocks = outline.blocks().ok().filter(|blocks| blocks.len() < LISTED)?;
     Some(blocks.iter().filter(|block| matches!(block.verb, Verb::Select | Verb::Table)).collect())
 }
@@ -42,6 +42,7 @@ pub struct Selection<'a> {
     sql: &'a str,
     /// `None` if the text cannot be lexed.
     outline: Option<Outline<'a>>,
+    /// The result of `tables_read`.
     tables: Option<Vec<TableName>>,
 }
 

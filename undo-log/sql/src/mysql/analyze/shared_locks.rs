@@ -2,6 +2,9 @@
 //!
 //! A locking clause covers only its own block. Subqueries, derived tables and the parts of a union read the snapshot
 //! unless they have one too, whereas those of a write read the current rows.
+//!
+//! The proxy uses this when it runs a write's query in advance, and needs it to find the same rows as the write. A *block* is one
+//! SELECT of the statement, and a *source* is one item of its FROM clause.
 
 use crate::outline::ClauseKind::{Fetch, Limit, Offset, OrderBy};
 use crate::outline::{Block, Outline, Source, SourceKind};

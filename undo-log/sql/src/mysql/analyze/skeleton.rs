@@ -2,7 +2,8 @@
 //! only its first row.
 //!
 //! sqlparser does not know all expressions of MySQL. Its syntax tree also takes hundreds of bytes per token, and is dropped
-//! recursively. The cross-check compares only names and clauses, which the skeleton keeps.
+//! recursively. The cross-check (`super::cross_check`) uses that third-party parser as a second opinion on a write's table and
+//! columns. It compares only names and clauses, which the skeleton keeps.
 
 use crate::{
     outline::{Block, ClauseKind, InsertedRows, Outline},

@@ -15,6 +15,8 @@ pub fn sole_target_of(outline: &Outline<'_>) -> Option<TableName> {
 /// Like [`sole_target_of`], also if the write has a version comment that every server runs.
 pub(super) fn written_table(outline: &Outline<'_>) -> Option<TableName> {
     let block = outline.sole_block().filter(|block| block.verb.writes())?;
+
+    // `deleted` is the target list of the multi-table form, `DELETE a FROM …`.
     let is_sole = block.sources.len() <= 1 && block.deleted.is_empty();
     TableName::of(outline.part(block.target().filter(|_| is_sole)?.0))
 }

@@ -43,6 +43,7 @@ pub fn body_of_definition(definition: &str, mode: SqlMode) -> Option<&str> {
         // The body follows `FOR EACH ROW`.
         all.find("EACH")? + 2
     } else {
+        // The body follows the name, and the parameter list if there is one.
         let after_name = all.end_of_name(kind + 1 + usize::from(all.is_phrase(kind, "PACKAGE BODY"))) + 1;
         if all.is_punct(after_name, b'(') { all.next(after_name) } else { after_name }
     };
@@ -64,6 +65,8 @@ pub(super) fn effects(body: Cursor<'_>) -> Result<CodeEffects, &'static str> {
         }
         effects.new_columns.extend(assigned_new_column(body, at));
         effects.may_signal |= body.is(at, "SIGNAL RESIGNAL");
+
+        // The first test finds `FOR UPDATE`, `FOR SHARE`, `LOCK IN SHARE MODE` and `NEXT VALUE`.
         effects.has_state |= body.is(at, "UPDATE SHARE VALUE") && body.follows(at, "FOR IN NEXT")
             || body.is(at, "GET_LOCK RELEASE_LOCK RELEASE_ALL_LOCKS LAST_INSERT_ID NEXTVAL SETVAL")
             || body.kind(at) == Some(Kind::Variable);
@@ -91,6 +94,8 @@ fn assigned_new_column(body: Cursor<'_>, at: usize) -> Option<String> {
     if !body.is_punct(at + 1, b'.') || body.lower_name(at)? != "new" {
         return None;
     }
+
+    // `NEW.column` has three tokens. It is assigned in `SET NEW.a = 1, NEW.b = 2`, before `:=`, and after INTO.
     let starts_item = body.follows(at, "SET") || body.follows_punct(at, b',');
     let is_target =
         starts_item && body.is_punct(at + 3, b'=') || body.is_punct(at + 3, b':') || body.follows(at, "INTO");

@@ -161,6 +161,8 @@ impl Write {
         }
 
         refuse_forbidden(outline, blocks, block, &write.table)?;
+
+        // Let the third-party parser sqlparser read the statement too, and refuse it if the two disagree.
         if with.is_empty() && is_basic(block) {
             cross_check::confirm(outline, block, &write)?;
         }
@@ -212,6 +214,8 @@ impl Write {
         self.limit = start_of(ClauseKind::Limit);
         self.order = start_of(ClauseKind::OrderBy).map(|start| start..self.limit.unwrap_or(tail.bytes().end));
         self.stable = self.limit.is_none() && is_stable(tail);
+
+        // With ORDER BY or LIMIT, `pinned` stays empty even if WHERE has such columns.
         if self.order.is_none() && self.limit.is_none() {
             self.pinned = pinned(outline, block);
         }

@@ -24,7 +24,8 @@ pub struct SqlMode {
     pub double_byte: Option<DoubleByte>,
 }
 
-/// The tokens of one statement. Long lists are abridged; see [`crate::token::LISTED`].
+/// The tokens of one statement. A list of over [`crate::token::LISTED`] elements is abridged: it may lack elements that differ
+/// from earlier ones only in their literals.
 pub fn tokens(sql: &[u8], mode: SqlMode) -> Result<Vec<Token>, LexError> {
     collect(sql, stream(sql, mode))
 }
@@ -291,6 +292,7 @@ impl Lexer<'_> {
         Ok(Kind::Number)
     }
 
+    /// Reads `@name`, `@'name'` or `@@scope.name` as one token.
     fn variable(&mut self) -> Result<Kind, LexError> {
         self.at += 1;
         if self.peek(0) == b'@' {
@@ -325,6 +327,7 @@ impl Lexer<'_> {
             }
             match self.peek(0) {
                 b'\\' if escapes => self.at += 2,
+                // Pass both bytes of a character, because the second may look like a backslash or a quote.
                 0x80.. if self.mode.double_byte.is_some_and(|set| set.begins(&self.sql[self.at..])) => {
                     self.at += 2
                 }

@@ -2,6 +2,9 @@
 //! character set.
 //!
 //! Source: MySQL manual, "String Literals" and "Character Set Introducers".
+//!
+//! The analysis needs UTF-8, so such a string is written as a hexadecimal literal. An *introducer* is the character set before a
+//! literal, as in `_latin1 x'e9'`.
 
 use super::{
     lexer::{SqlMode, stream},
@@ -55,7 +58,8 @@ fn in_digits(sql: &[u8], mode: SqlMode, charset: &str, unclear: &dyn Fn(&[u8]) -
         if introduced {
             text.push(' ');
         } else {
-            // The server accepts invalid UTF-8 as raw bytes, but a function may count its characters.
+            // From a UTF-8 client, the server accepts invalid UTF-8 as raw bytes, so `_binary` gives the same value. Inside a
+            // function call it may not, since the function may count characters in one case and bytes in the other.
             let unicode = charset.starts_with("utf8") || charset == "ascii";
             if unicode && open.last() == Some(&true) {
                 return None;

@@ -32,7 +32,8 @@ pub struct Nested {
 /// Repeats the locking clause of `SELECT … FROM (SELECT … LIMIT 1) a … FOR UPDATE` inside the derived table.
 /// Sequelize sends this form to lock those rows. None for any other statement.
 ///
-/// A read with LIMIT is replaced by one of the locked rows, so the server never runs the original.
+/// The proxy replaces a locking read that has a LIMIT by a read of exactly the rows that it has locked. So the server never runs
+/// the client's original text.
 pub fn with_inner_clause(sql: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
     let outline = outline(sql, mode).ok()?;
     let (outer, inner) = blocks(&outline)?;
@@ -66,6 +67,8 @@ pub fn nested_locks(sql: &[u8], mode: SqlMode) -> Option<Locking> {
     if !locking.plain || locking.skips || locking.by_matches || has_other_clause {
         return None;
     }
+
+    // Record where the outer read's parts are. `end` is its locking clause, or its end if it has none.
     let end = outer.start_of(&[ClauseKind::Locking]);
     let order = outer.clause(ClauseKind::OrderBy).map_or(end, |order| order.span.start)..end;
     locking.nested = Some(Box::new(Nested {

@@ -32,6 +32,7 @@ pub(super) fn positions(
 
     let mut positions = Vec::new();
     for item in outline.part(&order.body).items() {
+        // Drop the direction. A number is a position, and must stand for a plain column.
         let item = item.before(item.len() - usize::from(item.follows(item.len(), "ASC DESC")));
         if let Ok(position) = item.text().parse::<usize>() {
             positions.push((item.bytes(), column_at(&results, position)?.bytes()));

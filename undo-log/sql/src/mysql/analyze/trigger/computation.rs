@@ -39,6 +39,8 @@ impl Term {
     /// How it follows from the trigger's row.
     pub fn computation(&self) -> Computation<'_> {
         let parts = &self.0;
+
+        // `one` and `other` are the row's versions, `OLD` or `NEW`.
         if let [Part::Column(one, name), Part::Other(sign), Part::Column(other, same)] = &parts[..]
             && sign == "-"
             && one != other

@@ -73,6 +73,7 @@ pub(super) fn inputs(code: Cursor<'_>, variables: &BTreeSet<String>) -> Inputs {
                 Inputs::Anything
             }
             Kind::Word => inputs_of_word(code, at),
+            // A quoted name may be a variable or a stored function.
             Kind::Quoted | Kind::Variable | Kind::Param => Inputs::Anything,
         });
         at += 1;
@@ -122,6 +123,8 @@ pub(super) fn is_current_time(code: Cursor<'_>) -> bool {
     if !is_clock(code, 0) || code.kind(0) != Some(Kind::Word) {
         return false;
     }
+
+    // The clock may have no parentheses, empty ones, or a precision. UNIX_TIMESTAMP may have another clock as its argument.
     match code.skip(1).tuple().as_deref() {
         None => code.len() == 1,
         Some([argument]) if argument.is_empty() => true,

@@ -128,6 +128,8 @@ impl Term {
     /// Whether it only asks if columns have changed, as `OLD.a <> NEW.a OR NOT (OLD.b <=> NEW.b)` does. It then has the same result
     /// for an UPDATE and for its undo.
     fn is_symmetric(&self) -> bool {
+        // Cut the condition at its parentheses and logical operators. Each piece must compare a column with the same column. An
+        // operator has one part for each of its characters.
         let is_glue = |part: &Part| matches!(part, Part::Other(word) if ["(", ")", "or", "and", "not"].contains(&&**word));
         self.0.split(is_glue).all(|comparison| match comparison {
             [] => true,
@@ -177,7 +179,8 @@ impl RowChange {
             is_variable,
         };
 
-        // Read what it does. Any other form keeps the action `Unknown`.
+        // Read what it does. An UPDATE with ORDER BY or LIMIT but no WHERE, and any form not listed here, keeps the action
+        // `Unknown`.
         let Some(block) = outline.sole_block() else { return change };
         let tail = write.skip(block.start_of(&[ClauseKind::Where, ClauseKind::OrderBy, ClauseKind::Limit]));
         change.condition = Term::of(tail.after("WHERE"));
@@ -186,6 +189,7 @@ impl RowChange {
         } else if block.verb == Verb::Update && (tail.is_empty() || tail.is(0, "WHERE")) {
             change.action = Action::Update;
         } else if let Some(values) = block.insert.as_ref().and_then(|insert| inserted_row(outline, insert)) {
+            // The assignments of an INSERT are those of its ON DUPLICATE KEY UPDATE.
             let overwrites = block.verb == Verb::Replace || !block.assignments.is_empty();
             change.action = if overwrites { Action::Overwrite } else { Action::Insert };
             change.values = values;
@@ -218,11 +222,14 @@ fn inserted_row(outline: &Outline<'_>, insert: &Insert) -> Option<Vec<(Option<St
 fn assignment(outline: &Outline<'_>, item: &Assignment) -> (String, Assigned) {
     let column = outline.cursor().lower_name(item.columns[0]).unwrap_or_default();
     let value = outline.part(&item.value).unwrapped();
+
+    // Whether the tokens are the assigned column itself, as `c` or `t.c`.
     let is_own = |code: Cursor<'_>| {
         Term::of(code).0.last() == Some(&Part::Other(column.clone()))
             && (code.len() == 1 || code.len() == 3 && code.is_punct(1, b'.'))
     };
-    // Split the value at `+` and `-`, and take out the term that is the column itself.
+    // Split the value at `+` and `-`, and take out the term that is the column itself. `reads_only_its_row` accepts only
+    // constants, and deterministic built-in functions of `NEW` and `OLD`.
     let mut terms = terms_of(value);
     let own = terms.iter().position(|(sign, term)| *sign == 1 && is_own(*term)).map(|at| terms.remove(at));
     let assigned = if own.is_some() && terms.iter().all(|(_, term)| reads_only_its_row(*term)) {
@@ -244,6 +251,8 @@ fn assignment(outline: &Outline<'_>, item: &Assignment) -> (String, Assigned) {
 /// Splits a sum into its terms, each with the sign 1 or -1. `a - (b - c)` gives `a`, `-b` and `c`.
 fn terms_of(sum: Cursor<'_>) -> Vec<(i32, Cursor<'_>)> {
     let mut terms = Vec::new();
+
+    // `open` is a stack of the parts that may still be sums. Each is split at its last `+` or `-`.
     let mut open = vec![(1, sum)];
     while let Some((sign, sum)) = open.pop() {
         let sum = sum.unwrapped();

@@ -111,8 +111,10 @@ impl TriggerSource {
     }
 }
 
-/// The tokens between `IF condition THEN` at the start of a body and `END IF` at its end. They are a list of statements only if
-/// that IF has no ELSE and ends there.
+/// The tokens between `IF condition THEN` at the start of a body and `END IF` at its end. BEGIN and END may enclose that IF.
+///
+/// The result may be more than one branch, as in `… ELSE …` or `… END IF; IF …`. `form_of` rejects it then, because it is no list
+/// of statements.
 fn inside_if<'a>(mut body: Cursor<'a>, condition: &str) -> Option<Cursor<'a>> {
     if body.is(0, "BEGIN") && body.is(body.len() - 1, "END") {
         body = body.part(1..body.len() - 1).without_semicolons();

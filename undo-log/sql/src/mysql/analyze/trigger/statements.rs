@@ -1,6 +1,14 @@
 //! Walks the compound statements of a trigger's body, and collects its assignments and writes.
 //!
 //! The server has accepted the body, so the walk checks only as much syntax as it needs to find the end of each statement.
+//!
+//! The result has a `NewAssignment` for each `SET NEW.column = …`, and a `TriggerWrite` and a `RowChange` for each write to
+//! another table. The proxy judges from them what the trigger would do during an undo. To say when a statement runs, the walk
+//! keeps the *tests* that lead to it. In `IF a THEN … ELSEIF b THEN s; END IF`, the statement `s` runs if `a` does not hold and
+//! `b` does.
+//!
+//! A list of words, as in `is(0, "A B")` or `accept("A B")`, means any one of them. A method returns `None` if it does not
+//! understand the body.
 
 use super::super::stored_code::effects;
 use super::expression::{
@@ -28,6 +36,7 @@ struct Test<'a> {
 }
 
 impl Test<'_> {
+    /// The test as an SQL condition. `IS NOT TRUE` also covers NULL, for which the server goes on to the next branch.
     fn sql(&self) -> String {
         let truth = if self.holds { "IS TRUE" } else { "IS NOT TRUE" };
         match self.operand.text() {
@@ -66,6 +75,8 @@ pub(super) fn form_of(statements: Cursor<'_>, is_conditional: bool) -> Option<(T
     if !walk.rest.is_empty() {
         return None;
     }
+
+    // Nothing says when a statement runs, so give each one the description that promises least.
     if walk.has_jumps {
         walk.row_changes.iter_mut().for_each(|change| change.is_variable = true);
         for assignment in &mut walk.form.assignments {
@@ -106,6 +117,8 @@ impl<'a> Walk<'a> {
     fn list(&mut self, depth: usize) -> Option<()> {
         while !self.rest.is_empty() && !self.rest.is(0, "END ELSE ELSEIF WHEN UNTIL") {
             self.statement(depth)?;
+
+            // Pass the semicolon.
             self.advance(1);
         }
         Some(())
@@ -119,9 +132,11 @@ impl<'a> Walk<'a> {
         let has_label = self.rest.is_punct(1, b':');
         self.advance(if has_label { 2 } else { 0 });
         if self.accept("BEGIN") {
+            // Pass both words of MariaDB's `BEGIN NOT ATOMIC`.
             while self.accept("NOT ATOMIC") {}
             self.list(depth + 1)?;
         } else if self.rest.is(0, "IF") {
+            // An IF has no operand, so it gets an empty one.
             self.branches(self.rest.before(0), depth)?;
         } else if self.accept("CASE") {
             let operand = self.until("WHEN")?;
@@ -143,11 +158,14 @@ impl<'a> Walk<'a> {
             let statement = self.until_semicolon();
             return self.simple(statement);
         }
+
+        // A compound statement ends with END, and perhaps a keyword and a label.
         self.until_semicolon().is(0, "END").then_some(())
     }
 
     /// Passes `DECLARE EXIT HANDLER FOR NOT FOUND, SQLSTATE '23000'` and the like.
     fn pass_handler_conditions(&mut self) {
+        // Pass the three words before FOR. Each condition then ends with one token, such as `FOUND` or `'23000'`.
         self.advance(3);
         while self.rest.is(0, "FOR") || self.rest.is_punct(0, b',') {
             self.advance(1);
@@ -188,6 +206,8 @@ impl<'a> Walk<'a> {
             }
         } else {
             self.has_jumps |= statement.is(0, "LEAVE ITERATE");
+
+            // Find the tables that it writes. That fails for a CALL, for DDL, and for a write that names several tables.
             let effects = effects(statement).ok()?;
             let tests = Vec::from_iter(
                 self.tests.iter().flat_map(|test| [(test.operand, test.holds), (test.condition, test.holds)]),
@@ -206,7 +226,17 @@ impl<'a> Walk<'a> {
         let expressions = || self.tests.iter().flat_map(|test| [test.operand, test.condition]).chain([value]);
         let inputs =
             expressions().map(|code| inputs(code, &self.variables)).fold(Inputs::NewRow, Inputs::max);
+
+        // The conditions that are known to hold here. The value after WHEN in `CASE operand` is no condition by itself.
         let known_true = || self.tests.iter().filter(|test| test.holds && test.operand.is_empty());
+
+        // Take the first effect that fits. Examples, in order:
+        // `SET NEW.c = NOW()` outside any IF;
+        // `SET NEW.c = OLD.c + 1` outside any IF;
+        // `SET NEW.c = IFNULL(NEW.c, …)`, or any value under `IF NEW.c IS NULL`;
+        // any value under `IF NEW.c IS NULL OR NEW.c = ''` and no other test;
+        // `SET NEW.c = UPPER(NEW.c)`;
+        // `SET NEW.c = NEW.a + NEW.b`.
         let effect = if self.tests.is_empty() && inputs == Inputs::Environment && is_current_time(value) {
             AssignmentEffect::Stamps
         } else if self.tests.is_empty() && is_increment_of(value, &column) {
@@ -229,11 +259,13 @@ impl<'a> Walk<'a> {
     }
 }
 
+/// What a write does to the rows of its table. REPLACE and an upsert count as `Update`, since they may change an existing row.
 fn write_kind(write: &Outline<'_>) -> TriggerWriteKind {
     let all = write.cursor();
     match write.sole_block().and_then(|block| block.insert.as_ref()) {
         _ if all.is(0, "DELETE") => TriggerWriteKind::Delete,
         Some(insert) if all.is(0, "INSERT") && !all.has("UPDATE") => {
+            // A priority may stand between INSERT and IGNORE.
             if all.before(3).has("IGNORE") {
                 return TriggerWriteKind::InsertIgnore;
             }
