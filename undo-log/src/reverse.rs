@@ -11,6 +11,9 @@
 //! Reverse SQL writes only changed columns and timestamps. The caller runs the steps. It postpones a step that a key constraint
 //! blocks until the others have run, and can split one with `apart` or `recreated`. Before it deletes or moves a row, it looks
 //! for the row's cascading children under lock.
+//!
+//! The record has an *entry* in `rows` for each key that the branch has written, with its after image. Its `changes` list each
+//! change in order, with the index of its entry and the image before it. `moved_to` is the entry of the new key.
 
 mod merged;
 mod mysql;
@@ -116,7 +119,8 @@ pub fn reverse<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<R
 pub fn as_found(record: &UndoRecord, current: &[Option<Row>]) -> UndoRecord {
     let mut found = record.clone();
 
-    // Where someone has changed a column that the branch has left alone, the before images take the current value.
+    // Where someone has changed a column that the branch has left alone, the before images take the current value, so that the
+    // undo keeps it. `left` is the value that the branch has left in the column.
     for (at, changes) in updates_by_row(record) {
         let (Some(after), Some(Some(row))) = (&record.rows[at].after, current.get(at)) else { continue };
         // If the old key of a moved row is in use again, the two are restored separately.
@@ -189,7 +193,8 @@ fn unexpected_rows(
     let mut dirty = Vec::new();
     for ((row_entry, current), first) in record.rows.iter().zip(current).zip(&first) {
         let table = &tables[row_entry.table as usize];
-        // Without a key, a missing copy may have been changed rather than deleted.
+        // A row is dirty unless it equals its after image or its first before image. In a table without a key, the latter does
+        // not suffice: an inserted copy that is missing may have been changed rather than deleted.
         if row_entry.after != *current && (current.as_ref() != *first || table.is_keyless() && !forced) {
             dirty.push(describe(table, row_entry, current.as_ref()));
         }
@@ -229,7 +234,8 @@ fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], f
             continue;
         };
 
-        // Move the same row back, so that references to its other keys stay intact.
+        // This change has moved the row from the entry `at` to the entry `to`. Move the same row back, so that references to its
+        // other keys stay intact.
         let at_new_key = std::mem::take(&mut state[to]);
         if !is_restored[at] && !is_restored[to] {
             // That needs the row at its new key, and the old key free.
@@ -284,7 +290,8 @@ fn vanished(
     origin.into_iter().filter_map(gone).collect()
 }
 
-/// MySQL: the UPDATE that writes these columns of a restored row once more, unless the row equals `image`. `row` is its index in the record.
+/// MySQL: the UPDATE that writes these columns of a restored row once more, and that matches nothing if the row equals `image`.
+/// `row` is its index in the record. `None` if there is no column, or if a value does not match its column's type.
 pub fn rewrite_columns(
     table: &Table,
     record: &UndoRecord,

@@ -1,6 +1,8 @@
 //! The committed rows of a table: its rows, with those of undecided transactions replaced by their first before images.
 //!
-//! Each dialect has a query that gives them, and that takes the table's place in a read.
+//! A transaction may change a row several times. The before image of its first change is the version that was committed before it
+//! began. A read at `read_committed` must see that version. Each dialect has a query that gives these rows, and that takes the
+//! table's place in the read.
 
 use atone_sql::table::{Datum, Row, Table};
 use std::collections::BTreeSet;
@@ -22,6 +24,8 @@ pub struct OldRow {
 /// which then differ from those of `*`.
 pub fn selected_columns(table: &Table, names: Option<&[String]>) -> Option<Vec<usize>> {
     let stored = table.columns.iter().map(|column| &column.name);
+
+    // `insert_order` has the columns that `*` selects.
     if names.is_none() && !stored.clone().eq(&table.insert_order) {
         return None;
     }

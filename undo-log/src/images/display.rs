@@ -39,6 +39,7 @@ pub fn formatted(kind: &ColumnKind, value: &[u8]) -> Formatted {
             Some(literal) => Formatted::Computed(format!("CAST({literal} AS CHAR)")),
             None => Formatted::Ready(bytes(value)),
         },
+        // A leading zero byte only marks the image as inexact, and is no part of the text.
         ColumnKind::Json => Formatted::Ready(text(&lossy(value.strip_prefix(&[0]).unwrap_or(value)))),
         ColumnKind::Binary | ColumnKind::Geometry => Formatted::Ready(bytes(value)),
         ColumnKind::Postgres(name) => match name.strip_prefix("pg_catalog.").unwrap_or_default() {
@@ -63,6 +64,8 @@ fn labelled(full_type: &str, value: &[u8]) -> Option<String> {
         let at = usize::try_from(number).ok()?.checked_sub(1);
         return at.map_or(Some(String::new()), |at| labels.get(at).cloned());
     }
+
+    // A SET has one bit for each label.
     let is_set = |at: usize| at < 64 && number >> at & 1 == 1;
     let set: Vec<String> =
         labels.into_iter().enumerate().filter(|(at, _)| is_set(*at)).map(|l| l.1).collect();

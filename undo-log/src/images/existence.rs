@@ -9,7 +9,8 @@
 use super::{mysql, postgres};
 use atone_sql::table::{ColumnKind, Key, KeyBytes, KeyPart, Table};
 
-/// The name and bytes of each [referenced key](atone_sql::table::referenced_key) that has only columns of the row key.
+/// The name and bytes of each [referenced key](atone_sql::table::referenced_key) that has only columns of the row key. The result
+/// is empty if `row_key` cannot be split into its values.
 pub fn existence_keys<'t>(table: &'t Table, row_key: &[u8]) -> Vec<(&'t str, Vec<u8>)> {
     let Some(values) = split(table, row_key) else { return Vec::new() };
     let bytes_of = |key: &Key| {
@@ -22,6 +23,7 @@ pub fn existence_keys<'t>(table: &'t Table, row_key: &[u8]) -> Vec<(&'t str, Vec
                     Some(number) => bytes.push_value(&number.to_be_bytes()),
                     None => bytes.push_value(value),
                 },
+                // `true` selects the encoding of a foreign key's values.
                 kind => mysql::push_part(&mut bytes, kind, value, true),
             }
         }

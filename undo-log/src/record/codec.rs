@@ -20,6 +20,8 @@ const USUAL_BODY: usize = 32 << 10;
 /// No branch is larger, so a greater length is corruption and must not be allocated.
 const BODY_LIMIT: usize = 1 << 30;
 
+/// The stored form: the header, and then the body, which may be compressed. `environment` is what the undo needs of the writer's
+/// session.
 pub(super) fn encode(record: &UndoRecord, environment: &Environment) -> Vec<u8> {
     // Write the parts in the order in which `Reader::record` reads them.
     let mut body = Writer(Vec::with_capacity(USUAL_BODY));
@@ -99,6 +101,7 @@ fn with_compressed<T>(body: &[u8], read: impl FnOnce(&[u8]) -> T) -> T {
     })
 }
 
+/// Reads a stored form of any known version.
 pub(super) fn decode(bytes: &[u8]) -> Result<(UndoRecord, Environment), DecodeError> {
     // Check the header, and then the body against it.
     let damaged = DecodeError::Damaged;

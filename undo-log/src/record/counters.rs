@@ -4,10 +4,10 @@
 //! exclusive global lock. If a branch has changed 10 to 13 and others have since made it 20, the undo must leave 17. To *rebase*
 //! the record is to rewrite its images to 17 and 20, so that the ordinary undo does that.
 //!
-//! A table can declare two more kinds of columns. An *ignored* column, such as `updated_at`, may be set by any counter update,
-//! and the undo never compares it. A *version* column is one that optimistic locks compare. The undo advances it and never sets
-//! it back, because an application that has read the undone row could otherwise pass its check when a later write reaches that
-//! version.
+//! A *shared* column is any that other counter updates may have changed. A table can declare two more kinds of columns. An
+//! *ignored* column, such as `updated_at`, may be set by any counter update, and the undo never compares it. A *version* column
+//! is one that optimistic locks compare. The undo advances it and never sets it back, because an application that has read the
+//! undone row could otherwise pass its check when a later write reaches that version.
 //!
 //! In this file, `current` has the present image of each of the record's rows, or `None` if the row does not exist.
 
@@ -71,6 +71,8 @@ impl UndoRecord {
         declared: impl Fn(usize) -> DeclaredColumns,
     ) -> Result<(), String> {
         self.advance_versions(current, &declared);
+
+        // For each table with counters, find its columns by their names, and rebase the rows that got only counter updates.
         for counters in std::mem::take(&mut self.counters) {
             let (shape, now) = (&self.tables[counters.table as usize], declared(counters.table as usize));
             let [columns, ignored, shared, versions] =
@@ -155,6 +157,7 @@ impl UndoRecord {
 impl Places {
     /// Rebases the images of one row. The error is the name of a counter whose value would not fit.
     fn rebase<'s>(&self, shape: &'s Shape, [before, after]: [&mut Row; 2], now: &Row) -> Result<(), &'s str> {
+        // Whether the branch has a net change in any counter of this row.
         let adds = self.counters.iter().any(|at| before.0[*at] != after.0[*at]);
 
         // The branch has set only ignored columns, and nobody has changed the row since. The ordinary undo restores it.
@@ -165,8 +168,10 @@ impl Places {
             let (old, new, now) = (before.0[at].as_deref(), after.0[at].as_deref(), now.0[at].as_deref());
             let is_counter = self.counters.contains(&at);
 
-            // An ignored column, or a shared one that the branch has left alone, keeps its current value, unless it is a version
-            // that must advance. A counter that others have changed since loses what the branch has added.
+            // Decide what the undo must leave in this column. `old` and `new` are its values before and after the branch. An
+            // ignored column keeps its current value, and so does a counter or shared column that the branch has left alone. If
+            // such a column is a version, it advances instead, provided that the undo changes a counter. A counter that others
+            // have changed since becomes `now - (new - old)`.
             let restored = match new {
                 _ if self.ignored.contains(&at)
                     || old == new && (is_counter || self.shared.contains(&at)) =>

@@ -1,4 +1,8 @@
 //! The undo of a row that someone has changed directly since, without the proxy.
+//!
+//! Such a *direct write* takes no global lock, so it may change a row whose branch is undecided. The row then differs from its
+//! after image, which would block the undo. If the two changes do not conflict, the undo can keep the direct write and take back
+//! only the branch's part.
 
 use super::{UndoRecord, decimal::without_change};
 use atone_sql::table::{Datum, Row};
@@ -31,6 +35,7 @@ impl UndoRecord {
             moved.extend(change.moved_to.iter().flat_map(|to| [change.row as usize, *to as usize]));
         }
 
+        // Put the values to keep into each before image of the row, and make its current state the after image.
         for (row, (changes, now)) in changes_of.iter().zip(current).enumerate() {
             let Some(now) = now.as_ref().filter(|_| !moved.contains(&row)) else { continue };
             let Some(values) = self.values_to_keep(row, changes, now, shared) else { continue };

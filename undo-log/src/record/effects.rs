@@ -18,7 +18,8 @@ pub struct Effect<'r> {
 }
 
 impl<'r> Effect<'r> {
-    /// Whether it has added or removed the row, or changed one of these columns. `None` stands for all.
+    /// Whether the branch has added or removed the row, or changed one of these `columns`. Without a list, any written row
+    /// counts. `shape` describes the row's table.
     pub fn changes(&self, shape: &Shape, columns: Option<&[String]>) -> bool {
         let (Some(before), Some(after), Some(columns)) = (self.before, &self.row.after, columns) else {
             return true;

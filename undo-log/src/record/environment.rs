@@ -1,4 +1,7 @@
 //! The environment of a branch: what its undo needs to evaluate the tables' own expressions as the writes did.
+//!
+//! For example, a generated column such as `DATE(paid)` of a TIMESTAMP depends on the session's time zone. The undo runs in
+//! another session, so it must take over that setting to get the same results.
 
 use std::collections::BTreeMap;
 

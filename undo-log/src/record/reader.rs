@@ -1,4 +1,7 @@
-//! Reads the parts of a record's body.
+//! Reads the parts of an undo record's body, in the layout that `super::codec` writes.
+//!
+//! A number has 32 bits and is little-endian. Bytes, texts and lists follow their length, and a flag byte precedes what may be
+//! absent.
 
 use super::{Change, CounterTable, Environment, RowEntry, Shape, UndoRecord};
 use atone_sql::table::{Column, ColumnKind, Datum, Row};

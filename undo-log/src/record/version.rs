@@ -35,7 +35,8 @@ pub(super) fn next_version(kind: &ColumnKind, value: &[u8]) -> Option<Vec<u8>> {
                     Some(i64::from_be_bytes(value.try_into().ok()?).checked_add(1)?.to_be_bytes().into())
                 }
                 ("timestamp" | "timestamptz", 8) => {
-                    // The column's precision is not known, but it covers the last digit of the value that is not 0.
+                    // The column's precision is not known, but it covers the last digit of the value that is not 0. So the step
+                    // is one unit of that digit, and at most a second: `12:00:00.25` becomes `12:00:00.26`.
                     let micros = i64::from_be_bytes(value.try_into().ok()?);
                     let step =
                         (0..=6).rev().map(|digits| 10_i64.pow(digits)).find(|step| micros % step == 0)?;

@@ -1,4 +1,7 @@
 //! One reverse statement for many rows of a table.
+//!
+//! A `Step` undoes one change of one row. It takes the row from the image `from` to the image `to`, where `None` means that the
+//! row does not exist. A large undo merges steps of the same kind, to save round trips.
 
 use super::{Statement, Step, mysql, postgres, unique_columns};
 use atone_sql::table::ColumnKind;

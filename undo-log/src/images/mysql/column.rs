@@ -3,6 +3,10 @@
 //! Selecting the column directly loses information. The server converts TIMESTAMP to the session's time zone
 //! (ambiguous for an hour a year), converts strings to the session's character set, and prints FLOAT with six
 //! digits.
+//!
+//! A `ColumnKind` is a family of types whose values are read and written alike. `Ordinal` is BIT, `Labels` is ENUM or SET, and
+//! `Name` is UUID, INET4 or INET6. `Char` and `Text` hold the name of their character set. `Storage` says how a column pads or
+//! rounds a value when it stores it.
 
 use super::json;
 use atone_sql::{
@@ -137,11 +141,15 @@ impl MySqlColumn for ColumnKind {
             Self::Temporal | Self::Name => quoted(ascii()?),
             Self::Timestamp => {
                 let text = ascii().filter(|t| is_number(t))?;
+
+                // The image counts seconds since 1970. The value 0 stands for the zero TIMESTAMP, which FROM_UNIXTIME does not
+                // give.
                 let zero = text.bytes().all(|b| matches!(b, b'0' | b'.'));
                 Some(if zero { "'0000-00-00 00:00:00'".to_owned() } else { format!("FROM_UNIXTIME({text})") })
             }
             // PostgreSQL values are sent as parameters.
             Self::Postgres(_) => None,
+            // After its leading zero byte, an inexact image has a text that does not show the types of all its values.
             Self::Json if !self.is_exact(value) => json::with_types(std::str::from_utf8(&value[1..]).ok()?),
             Self::Json => Some(format!("CONVERT({} USING utf8mb4)", hex(value))),
         }

@@ -18,6 +18,9 @@
 //!
 //! An `OldRow` is one undecided row. It has no `image` if it was inserted, and no `changed` columns if it was inserted or
 //! deleted.
+//!
+//! A `ColumnKind` is a family of types: `Ordinal` is BIT, `Labels` is ENUM or SET, and `Name` is UUID, INET4 or INET6. Among the
+//! numbers, `Storage::Plain` is an integer and `Storage::Scaled` is a DECIMAL.
 
 use super::MySqlColumn;
 use crate::images::committed::OldRow;
@@ -72,7 +75,9 @@ pub fn compares_exactly(literal: &str) -> bool {
 fn widest_use(table: &Table, column: &ReadColumn<'_>, context: ReadContext<'_>) -> Option<ColumnUse> {
     let is_unsigned = column.full_type.contains("unsigned");
     Some(match (&table.columns[column.index].kind, table.storage(column.index)) {
+        // An expression would lose the leading zeros.
         _ if column.full_type.contains("zerofill") => return None,
+        // A BIGINT expression may be compared as a double (see `compares_exactly`).
         (ColumnKind::Number, Storage::Plain)
             if column.full_type.starts_with("bigint") && !context.has_exact_values =>
         {
@@ -84,11 +89,13 @@ fn widest_use(table: &Table, column: &ReadColumn<'_>, context: ReadContext<'_>) 
         (ColumnKind::Number, Storage::Plain | Storage::Scaled(..)) | (ColumnKind::Binary, _) => {
             ColumnUse::Computed
         }
+        // The session expects the padding, which an image lacks.
         (ColumnKind::Char(_), _) if context.pads_char => return None,
         (ColumnKind::Char(_) | ColumnKind::Text(_), _) if !column.is_json_text => ColumnUse::Computed,
         (ColumnKind::Temporal, _) => ColumnUse::Sorted,
         (ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Timestamp | ColumnKind::Labels(_), _)
         | (ColumnKind::Ordinal | ColumnKind::Json | ColumnKind::Name, _) => ColumnUse::Returned,
+        // The number that is left here is YEAR.
         (ColumnKind::Number | ColumnKind::Float | ColumnKind::Geometry | ColumnKind::Postgres(_), _) => {
             return None;
         }
@@ -171,6 +178,8 @@ impl RowKey {
         let mut equalities = Vec::new();
         for (part, value) in table.key.parts.iter().zip(&row.key) {
             let column = &table.columns[part.column];
+
+            // These kinds have a literal that finds its row in any session. A TIMESTAMP, for example, depends on the time zone.
             let is_exact = matches!(
                 column.kind,
                 ColumnKind::Number
@@ -213,6 +222,8 @@ pub fn committed_rows(
     context: ReadContext<'_>,
 ) -> Option<String> {
     let keys = rows.iter().map(|row| RowKey::of(table, row, context)).collect::<Option<Vec<_>>>()?;
+
+    // A row with an image and no changed columns was deleted.
     let has_deleted_row = rows.iter().any(|row| row.image.is_some() && row.changed.is_none());
 
     // Build the select list for the table's own rows. A column that no row has changed stays a plain column. With a deleted row,
@@ -236,6 +247,8 @@ pub fn committed_rows(
             items.push(name);
             continue;
         }
+
+        // The column becomes an expression, so give up if the read does more with it than is safe.
         widest_use(table, column, context).filter(|widest| column.used <= *widest)?;
         let own = own_value(table, column);
         items.push(match prefilter(table, &changed_keys) {
@@ -254,6 +267,8 @@ pub fn committed_rows(
     if !left_out.is_empty() {
         let keys = Vec::from_iter(left_out.iter().map(|(_, key)| *key));
         let has_key = || Vec::from_iter(keys.iter().map(|key| key.condition.as_str())).join(" OR ");
+
+        // For a key of one column, the list of first values is already the exact condition.
         let is_left_out = match prefilter(table, &keys) {
             Some(is_listed) if table.key.parts.len() == 1 => is_listed,
             Some(may_be_listed) => format!("{may_be_listed} AND ({})", has_key()),

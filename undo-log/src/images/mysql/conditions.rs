@@ -63,6 +63,7 @@ pub fn operand_values(
     let mut values = Vec::with_capacity(operands.len());
     let mut has_other_than_integers = false;
     for operand in operands {
+        // An operand is one marker, or an expression that may have markers in it, such as `UNHEX(?3)`.
         let sql = match marker_number(operand.as_bytes()) {
             Some(number) => Cow::Borrowed(literals.get(number)?.as_str()),
             None => Cow::Owned(Fragments::of((*operand).to_owned(), SqlMode::default()).fill(literals)),

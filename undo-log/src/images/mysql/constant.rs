@@ -6,7 +6,8 @@
 //! Source: MySQL manual, "Type Conversion in Expression Evaluation".
 //!
 //! An *image* is a value as the proxy captures it, such as `1.50` for a `DECIMAL(5, 2)`. `Storage` says how the column pads or
-//! rounds what it stores. `Builtins` says which functions the server has.
+//! rounds what it stores: `Plain` not at all, `Filled` as BINARY(n), `Padded` as ZEROFILL, `Scaled` as DECIMAL, and `Moment` as a
+//! date or time. `Builtins` says which functions the server has.
 
 use super::column::is_number;
 use atone_sql::{
@@ -56,7 +57,9 @@ pub(super) fn image_of_constant(table: &Table, column: usize, sql: &str) -> Opti
         }
     }
 
-    // With NO_BACKSLASH_ESCAPES a string is longer than it is read here. It then equals no value of a column of the same fixed width.
+    // The meaning of a backslash depends on `sql_mode`, so such a constant is left to the server. The exception is a plain
+    // literal for a BINARY(n) column. It gets an image only if it has n bytes with its escapes resolved. Under
+    // NO_BACKSLASH_ESCAPES it would be longer than that, and so equal no value of the column.
     let has_fixed_width = matches!(storage, Storage::Filled(_)) && !sql.ends_with(')');
     if sql.len() > MAX_LENGTH || sql.contains('\\') && !has_fixed_width {
         return None;
@@ -78,7 +81,7 @@ pub(super) fn image_of_constant(table: &Table, column: usize, sql: &str) -> Opti
             let digits = const_hex::encode(uuid_bytes(text.as_bytes())?);
             Some([0..8, 8..12, 12..16, 16..20, 20..32].map(|group| &digits[group]).join("-").into())
         }
-        // Of all texts, only a UUID is accepted.
+        // A collation may take several texts for equal. So of all texts, only a UUID is accepted.
         (ColumnKind::Char(_) | ColumnKind::Text(_), Constant::Text(text)) => {
             uuid_bytes(text.as_bytes()).map(|_| text.into())
         }
@@ -121,6 +124,7 @@ fn evaluate(sql: &str, expression: &[Token], builtins: Builtins) -> Option<Const
         _ if is_number(written) => Some(Constant::Number(written.to_owned())),
         [word] if is(word, &["TRUE"]) => Some(Constant::Number("1".into())),
         [word] if is(word, &["FALSE"]) => Some(Constant::Number("0".into())),
+        // One token without quotes may be a hexadecimal literal.
         [_] if !written.starts_with(['\'', '"']) => bytes_of(written).map(Constant::Bytes),
         [string] => ascii(string).map(Constant::Text),
         [word, string] if is(word, &["_binary"]) => bytes_of(&sql[string.span()]).map(Constant::Bytes),

@@ -33,6 +33,8 @@ pub(super) fn expressions(index: &Derived) -> Vec<String> {
             }
         }
     };
+
+    // A part without a `kind` is an expression, whose type only the server knows.
     let shown = |part: &DerivedPart| match &part.kind {
         Some(ColumnKind::Binary) => format!("HEX({})", part.value),
         Some(_) => part.value.clone(),
@@ -52,6 +54,7 @@ pub(super) fn canonical<'w>(
     index: &Derived,
     answers: &mut impl Iterator<Item = &'w Option<Datum>>,
 ) -> Option<Canonical> {
+    // All of the key's results are taken even after a NULL, so that the caller's next key starts at its own.
     let (mut bytes, mut complete) = (KeyBytes::new(), true);
     for (part, value) in index.parts.iter().zip(answers.by_ref()) {
         let Some(value) = value else {

@@ -15,6 +15,9 @@
 //! 1. `given` returns the rows whose key values the run spells out.
 //! 2. `keys` turns each into lock keys. For a string it needs the collation weight from the server, which `image_query` asks for.
 //! 3. Unless `is_complete` says that those are all rows, `query` reads the keys of the rows that match.
+//!
+//! An *image* is a value or row in the exact form in which the proxy captures it. `splice` copies a part of the statement, with
+//! numbered markers in place of its `?`.
 
 use super::column::MySqlColumn;
 use super::{
@@ -102,12 +105,15 @@ impl ExpectedRows {
         max_rows: usize,
     ) -> Self {
         let markers = numbered_markers(write.params.len());
+
+        // An `INSERT … SELECT` lists no values. Without a column list, an INSERT fills the columns of `insert_order`.
         if let ([(table, None)], Some(source)) = (tables, write.rows.query.clone()) {
             let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
             return Self::of_selected(table, names, &splice(sql, source, write, &markers), mode);
         }
 
-        // Find the values that it gives: in its new rows, its assignments and its condition.
+        // Find the values that it gives: in its new rows, its assignments and its condition. `pinned` has the columns that WHERE
+        // equates with one value.
         let text = Text { sql, mode, places: &write.params, markers: &markers };
         let mut given = Vec::new();
         if let [(table, None)] = *tables {
@@ -124,7 +130,8 @@ impl ExpectedRows {
             ));
         }
 
-        // Build the query for the keys of the rows that match.
+        // Build the query for the keys of the rows that match, from the write's tables (`target`) and its WHERE, ORDER BY and
+        // LIMIT (`tail`). A write with a WITH clause gets none.
         let mut query = None;
         if write.verb != Verb::Insert && write.with.is_none() {
             let keys = tables.iter().flat_map(|(table, reference)| {
@@ -147,6 +154,7 @@ impl ExpectedRows {
 
     /// Analyses an `INSERT … SELECT`. `names` are the inserted columns, and `source` is the query.
     fn of_selected(table: &Table, names: &[String], source: &str, mode: SqlMode) -> Self {
+        // The value for each inserted column is the query's column at the same position, such as `s.c0`.
         let operand =
             |(at, name): (usize, &String)| Some((table.column(name)?, Operand::Constant(format!("s.c{at}"))));
         let columns =
@@ -171,6 +179,8 @@ impl ExpectedRows {
     pub fn of_read(read: &LockingRead<'_>, mode: SqlMode) -> Self {
         let locking = read.locking;
         let mut given = Vec::new();
+
+        // Only a read of one table (`single`), which is not inside a larger read (`nested`), gives keys in its WHERE clause.
         if let [table] = &read.tables[..]
             && locking.single
             && locking.nested.is_none()
@@ -209,7 +219,8 @@ impl ExpectedRows {
         self.selected.as_ref().map(|columns| columns.spelled(table, &[]))
     }
 
-    /// Whether these given values name all rows that the run can match.
+    /// Whether these given values name all rows that the run can match. That is so if WHERE gives the whole row key, or if the
+    /// statement has no query for its rows.
     pub fn is_complete(&self, table: &Table, given: &[GivenRow<'_>]) -> bool {
         self.needs_no_query || given.iter().any(|row| !row.new && row.has(&table.key))
     }
@@ -256,6 +267,8 @@ impl ExpectedRows {
                 .filter_map(|key| value(key, true))
                 .filter(|_| self.intent == Intent::Delete),
         );
+
+        // The parents' keys are built in both encodings, each time from the same weights.
         let parents = |across| {
             let mut weights = weights.clone();
             let values = table.parents.iter().filter(|_| given.new).filter_map(|parent| {
@@ -395,6 +408,7 @@ impl GivenRow<'_> {
         has_all_parts(key, |column| self.values[column].is_some())
     }
 
+    /// The image of its value for a column, if it has one that the proxy can convert.
     fn image(&self, table: &Table, column: usize) -> Option<Datum> {
         exact_image(table, column, self.values[column].as_deref()?)
     }
@@ -411,6 +425,7 @@ fn exact_image(table: &Table, column: usize, sql: &str) -> Option<Datum> {
 
 /// Whether `column = literal` compares as the column's index does, and the key of that value can be computed.
 fn names_one_value(table: &Table, column: usize, literal: &str) -> bool {
+    // A text column that is compared with a number or a binary string does not compare by its collation.
     let is_string = literal.starts_with(['\'', '"', '_']);
     match table.columns[column].kind {
         ColumnKind::Char(_) | ColumnKind::Text(_) => is_string && !literal.starts_with("_binary"),

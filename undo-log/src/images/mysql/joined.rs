@@ -46,6 +46,8 @@ pub fn keys_of_join(
             list.push(column.kind.expression_of(name));
         }
     }
+
+    // Choose the locking clause.
     let mut lock = "FOR UPDATE".to_owned();
     let sources = write.join.iter().flat_map(|join| &join.sources);
     let (written, read): (Vec<_>, Vec<_>) =
@@ -61,6 +63,8 @@ pub fn keys_of_join(
     }
     let part = |part| splice(sql, part, write, params);
     let (with, tail) = (with_clause(sql, write, params), write.tail.clone().map(part).unwrap_or_default());
+
+    // `ALL_ROWS` is a LIMIT that overrides the session's `sql_select_limit`.
     let limit = if write.limit.is_none() { ALL_ROWS } else { "" };
     format!("{with}SELECT {} FROM {} {tail}\n{limit} {lock}", list.join(", "), part(write.target.clone()))
 }

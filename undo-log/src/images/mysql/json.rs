@@ -21,6 +21,7 @@ pub(super) fn with_types(text: &str) -> Option<String> {
     let mut path: Vec<Result<usize, &str>> = Vec::new();
     let (mut typed, mut rest) = (String::new(), text);
     while let Some(first) = rest.chars().next() {
+        // Take the next token: a string, a number, or one other character.
         let length = match first {
             '"' => string_length(rest)?,
             '-' | '0'..='9' => rest.find([',', ']', '}']).unwrap_or(rest.len()),
@@ -28,6 +29,8 @@ pub(super) fn with_types(text: &str) -> Option<String> {
         };
         let token;
         (token, rest) = rest.split_at(length);
+
+        // Keep `path` up to date. A comma advances an array's index, and a string before a colon is an object's key.
         match first {
             '[' => path.push(Ok(0)),
             '{' => path.push(Err("")),

@@ -27,6 +27,8 @@ fn types_of(value: &str) -> String {
 /// at all.
 pub fn restorable(table: &Table, rows: &[&Row], column: usize) -> Option<Vec<String>> {
     let name = identifier(&table.columns[column].name);
+
+    // `rebuilt` is the SQL of the value that the undo would write.
     let query = |rebuilt: &str, rows: &[&Row]| {
         Some(format!(
             "SELECT CAST(MIN({name} = {rebuilt} AND CAST({} AS BINARY) = CAST({} AS BINARY) AND {} = {}) AS BINARY) \
@@ -40,7 +42,8 @@ pub fn restorable(table: &Table, rows: &[&Row], column: usize) -> Option<Vec<Str
         ))
     };
 
-    // The server can make the text of a value again, so those that are restored from their text share a query.
+    // An *exact* image is restored from its text alone. The server can make that text again from the column, so such rows share a
+    // query. Any other row needs a query of its own, with the expression that rebuilds its value.
     let mut queries = Vec::new();
     let mut as_text = Vec::new();
     for row in rows {

@@ -6,6 +6,9 @@
 //! A row has several keys, always in this order: its row key, its other unique keys, the keys that foreign keys reference, its
 //! own foreign keys, and the *derived* keys, which are on generated columns or expressions. The weights are selected and consumed
 //! in that order. `Captured` is a row image with all these keys.
+//!
+//! Among the `ColumnKind`s, `Ordinal` is BIT, `Labels` is ENUM or SET, and `Name` is UUID, INET4 or INET6. `Storage::Plain` means
+//! that a column neither pads nor rounds, which for a number means a plain integer.
 
 use super::column::MySqlColumn;
 use super::derived;
@@ -52,6 +55,8 @@ pub(super) fn weight_expressions_of(table: &Table, spelled: &dyn Fn(usize) -> St
 
 /// Adds the canonical keys to a row, given weights in the order of [`weight_expressions`]. A key that
 /// contains a NULL is omitted, because NULLs are never equal.
+///
+/// Returns `None` if that is so for the row key itself.
 pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Datum>]) -> Option<Captured> {
     let weights = &mut weights.iter();
     let key = match table.is_keyless() {
@@ -90,6 +95,9 @@ pub(super) fn canonical<'w>(
     for part in &key.parts {
         let kind = &table.columns[part.column].kind;
         let value = row.0[part.column].as_deref();
+
+        // Find the bytes by which the index compares this part: a string's weight, or the indexed prefix of a binary value. After
+        // a NULL the loop goes on, so that the next key starts at its own weights.
         let compared = match kind {
             ColumnKind::Char(_) | ColumnKind::Text(_) => weights.next()?.as_deref(),
             ColumnKind::Binary => {
@@ -122,6 +130,7 @@ pub fn key_of_numbers(table: &Table, digits: &[String]) -> Option<Canonical> {
 /// The values that foreign keys may reference, for the row whose key has these digits. `None` unless all their columns belong to
 /// the row key.
 pub fn referenced_by_numbers(table: &Table, digits: &[String]) -> Option<Vec<Canonical>> {
+    // A foreign key on a generated column or an expression (`links`) has values that only the server can compute.
     let row = row_of_numbers(table, digits).filter(|_| !table.derived.iter().any(Derived::links))?;
     let known = |key: &Key| key.parts.iter().all(|part| row.0[part.column].is_some());
     let key = |key| canonical(table, key, &row, &mut std::iter::empty(), true);
@@ -201,6 +210,7 @@ pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<
     let literal = match (kind, value) {
         (Number | Float, KeyValue::Number(text)) => digits(text),
         (Number | Float, KeyValue::String { text, .. }) => text.as_deref().and_then(digits),
+        // A BIT column stores the bytes of a string or of `x'…'` as a number.
         (Ordinal, KeyValue::Number(text)) if text.starts_with(['x', 'X']) => Some(stored_bits(text)),
         (Ordinal, KeyValue::String { literal, .. }) => Some(stored_bits(literal)),
         (Ordinal | Labels(_), KeyValue::Number(text)) => Some(text.clone()),
@@ -234,6 +244,7 @@ pub fn naming_literal(kind: &ColumnKind, storage: Storage, value: &KeyValue) -> 
     const EXACT: usize = 15;
     let integer = |text: &String| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     match (kind, value) {
+        // Only integer columns are handled, and not DECIMAL or YEAR.
         (ColumnKind::Number, _) if matches!(storage, Storage::Scaled(..) | Storage::Year) => None,
         (ColumnKind::Number, KeyValue::Number(digits)) => integer(digits).then(|| digits.clone()),
         (ColumnKind::Number, KeyValue::String { text: Some(text), .. }) => {

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 pub enum NewPart {
     /// It is not assigned.
     Kept,
-    /// The same literal in every row.
+    /// The same literal in every row. This is for the types whose conversion the image query cannot compute, such as ENUM.
     Literal(String),
     /// The image query computes it for each row, by the expression with this index in `KeyChange::expressions`.
     Computed(usize),
@@ -42,7 +42,7 @@ pub struct KeyChange {
 pub type Computed = Vec<Option<Datum>>;
 
 impl KeyChange {
-    /// Whether this row's key is certainly unchanged.
+    /// Whether this row's key is certainly unchanged. That needs a `plain` assignment, whose predicted values equal the old ones.
     pub fn keeps(&self, table: &Table, row: &Row, computed: &Computed) -> bool {
         self.plain && self.values(table, row, computed).is_some_and(|new| new == old(table, row))
     }
@@ -81,7 +81,8 @@ impl KeyChange {
             unread.push(Some(row));
         }
 
-        // Pair each old row with the row at its predicted key, if their unassigned columns agree.
+        // Pair each old row with the row at its predicted key, if their unassigned columns agree (`elsewhere`). The other old
+        // rows go into `rest`.
         let (mut pairs, mut rest) = (Vec::new(), Vec::new());
         for (row, computed) in before.into_iter().zip(computed) {
             let place = self.values(table, &row.row, computed).map(|new| self.comparable(table, new));
@@ -176,6 +177,7 @@ fn in_order(pairs: Vec<(Captured, Captured)>) -> Option<Vec<(Captured, Captured)
     for start in 0..pairs.len() {
         let (mut chain, mut at) = (Vec::new(), Some(start));
         while let Some(place) = at.filter(|place| pairs[*place].is_some()) {
+            // The chain has come back to one of its moves, so they form a cycle.
             if chain.len() > pairs.len() || chain.first() == Some(&place) {
                 return None;
             }

@@ -13,6 +13,8 @@
 //! * `by_matches`: it is a join whose rows can be found again only by the keys of all tables together.
 //! * `skips`: it has SKIP LOCKED.
 //! * `nested`: the analysis describes a derived table within a larger read, which may lock further tables.
+//!
+//! `ALL_ROWS` is a LIMIT that overrides the session's `sql_select_limit`. A `Captured` is a row image with its lock keys.
 
 use super::{
     Literal, key,
@@ -133,10 +135,11 @@ impl LockingRead<'_> {
         let (mut edits, mut conditions) =
             (Vec::new(), Vec::from_iter(self.filter().filter(|_| !keys_suffice)));
 
-        // Restrict each table to its locked rows.
+        // Restrict each table to its locked rows. `one_of` is the condition that the table's row is one of those.
         for (at, locked) in locking.tables.iter().enumerate().take(self.inner_tables()) {
             let one_of = self.one_of(at, found.iter().filter_map(|row| row[at]))?;
-            // With the hinted index the server would scan and lock all rows.
+            // With the index of the client's hint, the server would scan and lock all rows. So a single table gets a hint for its
+            // key, and a table of a join gets none.
             if !locked.hint.is_empty() && !self.tables[at].is_keyless() {
                 let by_key = format!(" FORCE INDEX ({})", identifier(&self.tables[at].key.name));
                 edits.push((locked.hint.clone(), if locking.single { by_key } else { String::new() }));
@@ -144,16 +147,20 @@ impl LockingRead<'_> {
             match locked.on.as_ref().filter(|_| locking.skips) {
                 // A skipped row of a LEFT JOIN yielded NULLs, and must do so again.
                 Some(on) => edits.push(self.joined_if(on, &one_of)),
+                // In an outer join, a result row may also have no row of this table.
                 None if locking.outer => conditions.push(format!("{one_of} OR {}", self.none(at)?)),
                 None => conditions.push(one_of),
             }
         }
+
+        // The keys of each table alone would also allow combinations that were not locked, so list the combinations.
         if locking.by_matches && !found.is_empty() {
             let matches: Option<Vec<_>> = found.iter().map(|row| self.matched(row)).collect();
             conditions.push(matches?.join(" OR "));
         }
 
-        // Keep the order. If the keys suffice, they have replaced the LIMIT too.
+        // Keep the order. If the keys suffice, they have replaced the LIMIT too. `ALL_ROWS` then takes its place, since the
+        // client's LIMIT would have overridden `sql_select_limit`. For a derived table, append the rest of the outer read.
         let behind = locking.order.iter().chain(locking.limit.as_ref().filter(|_| !keys_suffice));
         let unlimited = (keys_suffice && locking.limit.is_some() && locking.nested.is_none())
             .then(|| ALL_ROWS.to_owned());

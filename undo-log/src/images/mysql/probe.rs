@@ -8,7 +8,8 @@
 //! `with_values`).
 //!
 //! A *value* of a key is a list of SQL literals, one for each of its columns. A `Derived` is an index on generated columns or
-//! expressions.
+//! expressions. `ALL_ROWS` is a LIMIT that overrides the session's `sql_select_limit`. Among the `ColumnKind`s, `Ordinal` is BIT,
+//! and `Labels` is ENUM or SET.
 
 use super::column::MySqlColumn;
 use super::column::cast_type;
@@ -30,6 +31,9 @@ pub fn stored_value(table: &Table, column: usize, expression: &str) -> Option<St
     let (kind, storage) = (&table.columns[column].kind, table.storage(column));
     // The newlines end trailing comments.
     let cast = |target: &str| Some(kind.expression_of(format!("CAST((\n{expression}\n) AS {target})")));
+
+    // `cast_type` is set for the columns that convert as a CAST does: BINARY(n), DECIMAL, and dates and times. A DATE needs more
+    // than that, because the servers differ in rounding to it.
     match (kind, cast_type(storage)) {
         _ if matches!(storage, Storage::Moment(Moment::Day, _)) => {
             Some(kind.expression_of(stored_date(expression)))
@@ -150,6 +154,8 @@ pub fn with_values(
 /// if the row has it: `010` means the second of three values. `generated` are the table's generated columns, each with its
 /// expression.
 pub fn probe(table: &Table, generated: &[(String, String)], key: &Key, values: &[Vec<String>]) -> String {
+    // The key may stand for a unique index on generated columns or expressions. Its parts are then the stored columns from which
+    // the index follows. `links()` would mean a foreign key instead.
     let computed = table.derived.iter().find(|index| !index.links() && index.name == *key.name);
     let condition = |values: &[Vec<String>]| {
         let each = |value: &Vec<String>| match computed {
@@ -316,6 +322,8 @@ fn by_index(table: &Table, index: Option<&str>) -> String {
 pub fn index_on<'c>(created: &'c str, columns: &[&str]) -> Option<&'c str> {
     let list: Vec<String> = columns.iter().map(|column| identifier(column)).collect();
     let list = format!(" ({}", list.join(","));
+
+    // A hint cannot name an index that is INVISIBLE, or IGNORED on MariaDB.
     created.lines().filter(|line| !line.contains("INVISIBLE") && !line.contains(" IGNORED")).find_map(
         |line| {
             let (head, _) = line.split_once(&list).filter(|(_, rest)| rest.starts_with([',', ')', ' ']))?;

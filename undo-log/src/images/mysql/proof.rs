@@ -57,6 +57,8 @@ impl<'a> Form<'a> {
         }
         let sql = sql.as_bytes();
         let Ok(found) = tokens(sql, mode) else { return Self::Expression };
+
+        // A literal is one token, or two if a type or a character set precedes it, as in `DATE '…'` or `_binary '…'`.
         match &found[..] {
             [word] if word.is_word(sql, "NULL") => Self::Null,
             [word] if word.is_word(sql, "TRUE") || word.is_word(sql, "FALSE") => Self::Integer,
@@ -92,7 +94,7 @@ impl<'a> Form<'a> {
     }
 }
 
-/// Whether any literal can prove the image of this column.
+/// Whether any literal can prove the image of this column. None can for FLOAT, DOUBLE, YEAR or ZEROFILL (`Padded`).
 pub fn is_provable(table: &Table, column: usize) -> bool {
     table.columns[column].kind != ColumnKind::Float
         && !matches!(table.storage(column), Storage::Year | Storage::Padded)
@@ -130,6 +132,7 @@ pub fn literal_proves(table: &Table, column: usize, sql: &str, mode: SqlMode) ->
 
 /// Whether a comparison of a key column with this literal finds the row that an INSERT of it has stored, and no other.
 pub fn names_stored_key(table: &Table, column: usize, literal: &str, mode: SqlMode) -> bool {
+    // The number of the literal's fractional digits, without trailing zeros.
     let fraction = || {
         let digits = literal.rsplit_once('.').map_or("", |(_, digits)| digits);
         digits.trim_end_matches(['0', '\'']).len()
@@ -197,6 +200,8 @@ fn is_iso_time(kind: &ColumnKind, storage: Storage, text: &[u8]) -> bool {
         return false;
     }
     let is_time = |time: &str| has_pattern(time.as_bytes(), "##:##:##");
+
+    // `moment` says which parts the column has: only a time, only a day, or both.
     match (moment, whole.split_once([' ', 'T'])) {
         (Moment::Time, _) => is_time(whole),
         (Moment::Day | Moment::Both, None) => is_valid_date(text),

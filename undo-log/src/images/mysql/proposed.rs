@@ -90,6 +90,8 @@ impl ProposedKeys {
     /// The keys in one row of its result. A key is left out if one of its values is NULL, such as a number that is yet to be generated.
     pub fn keys(&self, mut values: Vec<Option<Datum>>) -> Vec<Canonical> {
         let table = &self.table;
+
+        // The row's columns are followed by the collation weights of its strings, which the keys consume in order.
         let weights = values.split_off(table.columns.len().min(values.len()));
         if values.len() != table.columns.len() {
             return Vec::new();
@@ -137,6 +139,8 @@ fn value_for<'v>(table: &Table, column: usize, names: &[String], values: &'v [Va
 fn values_query(sql: &str, mode: SqlMode, write: &Write, table: &Table) -> Option<String> {
     let markers = numbered_markers(write.params.len());
     let text_of = |span| splice(sql, span, write, &markers);
+
+    // A default that is an expression is not evaluated. Its column gets NULL, which gives no key.
     let default = |column: usize| match table.defaults.get(column) {
         Some(Some(ColumnDefault::Literal(default))) => default.clone(),
         Some(Some(ColumnDefault::Expression(_)) | None) | None => "NULL".to_owned(),
@@ -194,6 +198,8 @@ fn wrapping(table: &Table, generated: &[&(String, String)]) -> [String; 2] {
     let mut typed = Vec::from_iter(
         stored.iter().enumerate().map(|(at, name)| format!("IF(FALSE, t.{name}, v.c{at}) AS {name}")),
     );
+
+    // For each generated column, pass on a NULL of its type as `atone type N`. The loop below uses it to type the expression.
     let mut all = stored;
     for (at, (name, _)) in generated.iter().enumerate() {
         typed.push(format!("t.{} AS `atone type {at}`", identifier(name)));

@@ -154,7 +154,8 @@ pub fn on_captured_rows(
 /// Locks and reads rows by key; several queries when there are many. None when a key's value is damaged.
 pub fn image_of_rows(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<String>> {
     let mut literals = literals_of_keys(table, keys)?;
-    // If the key's index has all the columns, the server scans a small table despite FORCE INDEX, and locks every row.
+    // If the key's index has all the columns, the server scans a small table despite FORCE INDEX, and locks every row. So a few
+    // rows of such a table are read with a query each.
     if table.columns.len() == table.key.parts.len() && (2..=MAX_SINGLE_LOOKUPS).contains(&keys.len()) {
         let mut seen = HashSet::new();
         literals.retain(|key| seen.insert(key.clone()));
@@ -182,7 +183,8 @@ pub fn image_of_inserts(table: &Table, keys: &[Vec<String>]) -> Vec<String> {
 /// The most INSERTs whose rows one query reads. Each row is compared with the keys of all of them.
 const INSERTS_PER_QUERY: usize = 64;
 
-/// How many of the first INSERTs, given by their keys, [`image_of_several`] can read. One or none: use [`image_of_inserts`].
+/// How many of the first INSERTs, given by their keys, [`image_of_several`] can read with one query. If the result is 0 or 1, the
+/// caller uses [`image_of_inserts`] instead.
 pub fn inserts_at_once<'k>(table: &Table, inserts: impl Iterator<Item = &'k [Vec<String>]>) -> usize {
     // If the key's index has all the columns, the server may scan and lock the whole table for several keys.
     let max_inserts = if table.columns.len() == table.key.parts.len() { 1 } else { INSERTS_PER_QUERY };
@@ -229,6 +231,9 @@ pub fn is_named_by(table: &Table, row: &Row, key: &[String]) -> bool {
         let (kind, Some(value)) = (&table.columns[part.column].kind, &row.0[part.column]) else {
             return false;
         };
+
+        // A literal counts if it is the one that the proxy would write for the value. A quoted string also counts if it has the
+        // value's bytes, and the column's character set extends ASCII.
         let extends_ascii =
             |charset: &str| ["utf8", "latin1", "ascii"].iter().any(|name| charset.starts_with(name));
         let is_text =

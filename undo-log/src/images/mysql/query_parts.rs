@@ -109,7 +109,8 @@ pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec
     sql
 }
 
-/// Pads or rounds a literal as the column does.
+/// Pads or rounds a literal as the column does when it stores it, so that a comparison finds the stored value. `Moment::Day` is a
+/// DATE, `Scaled` and `Moment` have their number of fractional digits, and `Filled(n)` is BINARY(n).
 pub(super) fn filled(literal: &str, storage: Storage) -> Cow<'_, str> {
     let fraction = || {
         literal.rsplit_once('.').map_or(0, |(_, rest)| rest.bytes().take_while(u8::is_ascii_digit).count())

@@ -101,6 +101,8 @@ fn rewrite(
         let is = |token: Option<&Token>, signs: &[u8]| {
             token.is_some_and(|token| signs.iter().any(|sign| token.is_punct(sql, *sign)))
         };
+
+        // A word beside a dot is a part of a name, whatever it spells. So it is never among the `listed` words.
         let (called, qualified) = (is(next, b"("), is(before, b".") || is(next, b"."));
         let listed =
             |list: &str| !qualified && list.split_ascii_whitespace().any(|word| token.is_word(sql, word));
@@ -118,6 +120,8 @@ fn rewrite(
             Kind::Number if is_number(text) && !called => out += text,
             Kind::Param if is_marker(text.as_bytes()) && !called => out += text,
             Kind::String => {
+                // A string that is not plain ASCII is written in hexadecimal. It gets a character set, unless the client has put
+                // one before it.
                 let value = String::from_utf8(content(text.as_bytes(), mode)?).ok()?;
                 let introduced = before.is_some_and(|before| before.text(sql).starts_with(b"_"));
                 out += &quoted(&value).unwrap_or_else(|| {
@@ -148,6 +152,7 @@ pub fn reads_local_time(query: &str) -> bool {
     words.any(|word| CLOCKS.iter().any(|clock| word.eq_ignore_ascii_case(clock.as_bytes())))
 }
 
+/// Whether a number token is a decimal or hexadecimal literal. A bit literal is not accepted.
 fn is_number(text: &str) -> bool {
     let digits = text
         .strip_prefix("0x")

@@ -97,7 +97,8 @@ pub fn key_values(table: &Table, mut canonical: &[u8], shown: &str) -> Option<Ve
         canonical = rest;
         values.push(match table.columns[part.column].kind {
             _ if part.prefix.is_some() => return None,
-            // The canonical form has only the collation's weights.
+            // The canonical form of a string has only its collation weights, so take the text from the display form. That fails
+            // if the text was cut off, has a `, ` that splits it, or is not UTF-8.
             ColumnKind::Char(_) | ColumnKind::Text(_) => {
                 let text = shown.get(at).filter(|_| shown.len() == parts.len())?;
                 let text = text.strip_prefix('\'')?.strip_suffix('\'')?;
@@ -134,6 +135,8 @@ pub fn excluding(
     let rows =
         condition_by(table, &table.key, &qualifier, &keys.iter().map(literal).collect::<Option<Vec<_>>>()?);
     let part = |range| splice(sql, range, write, params);
+
+    // Find the subquery's condition, or the empty place where its WHERE would be. Its offsets count from the subquery's start.
     let (start, end) =
         read.filter.as_ref().map_or((read.condition, read.condition), |filter| (filter.start, filter.end));
     let (start, end) = (block.start + start, block.start + end);
@@ -149,8 +152,8 @@ pub fn rows_with(table: &Table, columns: &[&str], values: &[Vec<String>]) -> Vec
     values.chunks(ROWS_PER_QUERY).map(query).collect()
 }
 
-/// Returns queries that select those of `rows` that can be locked through this key without a wait, and the list of rows that
-/// those queries try. Rows with a NULL in the key are not tried.
+/// Returns the queries that lock these `rows` through this key with SKIP LOCKED, and so select those that can be locked without a
+/// wait. The second result has the rows that the queries try, which are those without a NULL in the key.
 pub fn lockable<'r>(
     table: &Table,
     key: &Key,

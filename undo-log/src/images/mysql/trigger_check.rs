@@ -23,7 +23,9 @@ pub fn changes_column(table: &Table, column: usize, assignment: &NewAssignment) 
     let NewAssignment { value, condition, .. } = assignment;
     let kind = &table.columns[column].kind;
     let stored = format!("NEW.{}", identifier(&table.columns[column].name));
-    // The value is converted as storing it would convert it.
+    // Convert the value as storing it would, and compare it with the stored one. A CAST does that for DECIMAL, BINARY(n), dates
+    // and times. An integer column rounds. A float or a BIT (`Ordinal`) is compared as a number. Anything else is compared as
+    // bytes, so that a collation cannot hide a change of case.
     let is_same = match (kind, cast_type(table.storage(column))) {
         (_, Some(cast)) => format!("CAST(({value}) AS {cast}) <=> {stored}"),
         (ColumnKind::Number, None) => format!("ROUND({value}) <=> {stored}"),

@@ -138,6 +138,8 @@ pub(super) fn shown(type_name: &str, value: &[u8]) -> String {
         })
     };
     let hex = || const_hex::encode(&value[..value.len().min(64)]);
+
+    // `citext` comes from an extension, and so may be in any schema.
     let own = if type_name.ends_with(".\"citext\"") { "citext" } else { "" };
     match type_name.strip_prefix("pg_catalog.").unwrap_or(own) {
         "int2" | "int4" | "int8" => int().map_or_else(hex, |n| n.to_string()),
@@ -147,6 +149,7 @@ pub(super) fn shown(type_name: &str, value: &[u8]) -> String {
         },
         "date" => int().and_then(shown_date).unwrap_or_else(|| format!("\\x{}", hex())),
         "bool" => (value == [1]).to_string(),
+        // The text follows a byte with the format's version.
         "jsonb" => match value.get(1..).map(std::str::from_utf8) {
             Some(Ok(text)) => format!("'{}'", text.chars().take(120).collect::<String>()),
             _ => hex(),

@@ -12,7 +12,7 @@ use atone_sql::{
 /// The query that reads rows by key. `keys` is the number of keys. Its parameters are one array for each column of the key if
 /// [`key_array_types`] has types for those, and otherwise each key's values in turn.
 ///
-/// Its columns are the table or partition of the row, and the row in binary form.
+/// Its two columns are the OID of the row's table or partition, and the row in binary form.
 pub fn before_images(table: &Table, keys: usize) -> String {
     images_after(0, table, keys)
 }

@@ -61,6 +61,7 @@ pub fn committed_rows(
         }
     }
 
+    // Put the query together. The key is selected once more under the names `atone 0`, `atone 1` and so on, for the filter.
     let name = |column: &usize| quote(&table.columns[*column].name);
     let key_names = Vec::from_iter((0..key.len()).map(|at| format!("\"atone {at}\"")));
     let renamed_key =

@@ -177,6 +177,8 @@ fn json(value: &[u8]) -> Option<Vec<u8>> {
     // The binary form is the version byte 1, and then the text.
     let (1, text) = value.split_first().map(|(version, text)| (*version, text))? else { return None };
     let mut out = Vec::with_capacity(text.len());
+
+    // Copy everything but the numbers as it is. `quoted` is true inside a string.
     let (mut at, mut quoted) = (0, false);
     while at < text.len() {
         let byte = text[at];
@@ -191,6 +193,8 @@ fn json(value: &[u8]) -> Option<Vec<u8>> {
             at += 1;
             continue;
         }
+
+        // A number begins here. Cut the trailing zeros of its fraction, and then a point that has no digit left.
         let numeral = |b: &u8| b.is_ascii_digit() || matches!(b, b'-' | b'+' | b'.' | b'e' | b'E');
         let number = &text[at..at + text[at..].iter().take_while(|b| numeral(b)).count()];
         at += number.len();

@@ -16,7 +16,7 @@
 //!
 //! A `Fragment` is a query with markers that each run fills in. `TableKeys` has what the catalog says about a table's keys. A
 //! *derived* key is one on generated columns or expressions. `across` selects the encoding of a value that is compared across a
-//! foreign key.
+//! foreign key. A table's `insert_order` has the columns that an INSERT without a column list fills.
 
 use super::extra_columns::{Columns, rewrite_locking_read};
 use super::{
@@ -155,7 +155,9 @@ impl ExpectedRows {
             None => assigned(&outline, block),
         };
 
-        // If it has one table, collect the constants that its WHERE clause lists for that table's columns.
+        // Collect the constants that the WHERE clause lists for the columns of the written table, or of the only locked one. That
+        // table is found by the bytes of its alias or name (`reference`). A read that locks rows inside a derived table gives
+        // none.
         let reference = match class {
             Class::Write(write) => Some(&write.reference),
             Class::Locking(Some(Locking { tables, derived: None, .. })) if tables.len() == 1 => {
@@ -211,11 +213,14 @@ impl ExpectedRows {
         if insert.columns.is_some() && self.columns.is_empty() {
             return None;
         }
+
+        // Use the VALUES list if it can be copied, with built-in functions at most.
         if let Some(source) = listed_rows(&self.outline, insert, Evaluated::BuiltIns) {
             return Some(ProposedRows { columns: self.columns.clone(), source });
         }
 
-        // Otherwise a query computes the rows.
+        // Otherwise a query computes the rows. It runs once more than the client has asked for, so it must neither lock rows, nor
+        // call a function with effects or varying results.
         let InsertedRows::Query(query) = &insert.rows else { return None };
         let with = self.outline.cursor().before(block.span.start);
         if ![with, self.outline.part(query)].into_iter().all(may_run_twice)
@@ -242,6 +247,9 @@ impl ExpectedRows {
         if !self.needs_server(keys, is_written) {
             return None;
         }
+
+        // Select the new value of each key column. A column that is not assigned keeps its own. Give up if one is assigned in
+        // part or in a list, or gets DEFAULT or a value that cannot be evaluated twice.
         let mut columns = Vec::new();
         let mut values = Vec::new();
         for column in keys.columns() {
@@ -292,7 +300,8 @@ impl ExpectedRows {
                 });
             !has_generated && columns().any(&is_written) && !columns().all(is_given)
         };
-        // A derived key needs the server whenever one of its inputs is written.
+        // A derived key needs the server whenever the write sets one of its stored columns, or a column that one of its
+        // expressions uses (`inputs`).
         let derived = keys.derived().flat_map(Derived::names).filter_map(|name| keys.column_named(name));
         table.unique_keys().any(needs_plain) || derived.chain(keys.inputs()).any(&is_written)
     }
@@ -324,6 +333,7 @@ impl ExpectedRows {
 
     /// Works out which of its values make which keys of this table.
     pub fn key_sources(&self, table: &Table, layout: &Layout) -> KeySources {
+        // Find the unique keys for each of whose columns the WHERE clause lists values.
         let mut matched = Vec::new();
         for (position, key) in table.unique_keys().enumerate() {
             let allowed = |part: &KeyPart| self.conditions.get(&table.columns[part.column].name).cloned();
@@ -337,6 +347,7 @@ impl ExpectedRows {
             }
         }
 
+        // In each inserted row or in the SET list, find the constants that go to key columns.
         let place = |column: usize| Some((column, self.place_of(table, column)?));
         let places = Vec::from_iter(layout.key_columns(table).into_iter().filter_map(place));
         let constants = |values: &Vec<Option<Constant>>| -> Vec<_> {
@@ -353,6 +364,7 @@ impl ExpectedRows {
             Class::Locking(Some(locking)) => self.unlocked(
                 &rewrite_locking_read(locking, sql, Columns::default(), keys).apply_to_template(sql),
             ),
+            // `sent` is the row, or only its key parts, as a binary record. The empty column stands where the old row would.
             Class::Write(write) => {
                 self.select(&format!("{}, ''", sent(&sql[write.reference.clone()], keys.first()?.as_ref())))
             }
@@ -385,6 +397,8 @@ impl KeySources {
                 given.own.push(value);
                 complete |= std::ptr::eq(key, &table.key);
                 given.names_rows = true;
+
+                // A DELETE also makes the values disappear that foreign keys may reference.
                 if self.intent == Intent::Delete {
                     given.own.extend(table.referenced.iter().filter_map(|key| canonical(key, &row, true)));
                 }
@@ -467,6 +481,7 @@ impl Argument<'_> {
             "int2" => i16::try_from(integer()?).ok()?.to_be_bytes().into(),
             "int4" => i32::try_from(integer()?).ok()?.to_be_bytes().into(),
             "int8" => integer()?.to_be_bytes().into(),
+            // Unless it has the 16 bytes of the binary format, a UUID is text.
             "uuid" if !binary || value.len() != 16 => {
                 u128::from_str_radix(&text()?.replace('-', ""), 16).ok()?.to_be_bytes().into()
             }

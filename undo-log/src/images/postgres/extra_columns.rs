@@ -48,6 +48,7 @@ pub fn rewrite_write(write: &Write, sql: &str, columns: Columns, keys: Option<&K
     let row = &sql[write.reference.clone()];
     let before = sent("\"atone old\"", keys);
     // The old row needs a `WITH (OLD AS …)` directly after RETURNING, so it is available only in a clause that the proxy adds.
+    // Only a write that assigns columns has an old row that differs from the returned one.
     let (clause, old) = match (write.returning, columns.old_rows && !write.assigned.is_empty()) {
         (true, _) => (",", "''"),
         (false, false) => (" RETURNING", "''"),
@@ -84,6 +85,9 @@ pub fn rewrite_locking_read(
         let values = [extra.named_table(name), oid, image, "''".to_owned()];
         columns.extend(values.map(|value| format!("{value} AS \"atone column\"")));
     }
+
+    // The columns go before FROM. A `bare` read has an empty select list. A derived table's own edits spell out the stars that
+    // would show its extra columns.
     let comma = if read.bare { "" } else { ", " };
     edits.push((read.from..read.from, format!("{comma}{} ", columns.join(", "))));
     edits.extend(read.derived.iter().flat_map(|derived| derived.edits.iter().cloned()));

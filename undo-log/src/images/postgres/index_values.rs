@@ -89,9 +89,13 @@ impl IndexValues {
                     && words.is_punct(at - 2, b':')
                     && tokens[at - 4].kind == Kind::String
             };
+
+            // A dot is harmless if it follows `pg_catalog`, or something that is no name.
             let native = |at: usize| words.name(at - 1).is_none_or(|qualifier| qualifier == "pg_catalog");
             let common = dots.iter().all(|at| native(*at) || label(*at));
             let built_in = dots.iter().all(|at| native(*at));
+
+            // Every column whose name occurs in the expression counts as an input.
             let names: Vec<String> = (0..tokens.len()).filter_map(|at| words.name(at)).collect();
             used.extend((0..columns.len()).filter(|at| names.contains(&columns[*at].0)));
             values.expressions.push(IndexExpression {
@@ -147,7 +151,7 @@ impl IndexValues {
         self
     }
 
-    /// Adapts the expressions to the table's current columns. Empty if a column that they use is gone.
+    /// Finds the inputs' places among the table's current `columns`. The result has no expressions if one of the inputs is gone.
     pub fn moved(&self, columns: &[String]) -> Self {
         let input = |input: &Input| {
             let place = columns.iter().position(|name| *name == input.name)?;

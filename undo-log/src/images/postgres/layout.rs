@@ -82,7 +82,8 @@ impl Layout {
         self.fields.iter().find(|field| field.column == Some(column)).map_or(0, |field| field.kind)
     }
 
-    /// The layout that decodes rows of [`Table::project`].
+    /// The layout for a table that [`Table::project`] has reduced to the columns `used`. It still reads whole binary rows, and
+    /// keeps only those columns.
     pub fn project(&self, used: &[usize]) -> Self {
         let field = |field: &Field| Field {
             column: used.iter().position(|at| Some(*at) == field.column),
@@ -198,6 +199,7 @@ impl Layout {
         }
         let mut parts = Parts::new();
         for part in &index.parts {
+            // A part is a stored column, or else a generated column or an expression, whose value is in `others`.
             let stored = table.columns.iter().position(|column| column.name == part.value);
             let (value, form) = match stored {
                 Some(column) => (row.0[column].as_deref(), self.forms.get(column)?.clone()),
@@ -209,6 +211,7 @@ impl Layout {
             match (value, &part.kind) {
                 // Under NULLS NOT DISTINCT, NULL is a value like any other. Otherwise a key with a NULL has no value.
                 (None, _) if self.nulls_equal.contains(&index.name) => parts.null(),
+                // The key is one side of a foreign key, so it needs the encoding that both sides share.
                 (Some(value), Some(ColumnKind::Postgres(kind))) if index.links() => {
                     parts.value(&linking(kind, value)?, kind, value);
                 }
@@ -227,6 +230,8 @@ impl Layout {
         for part in &table.key.parts {
             let (length, rest) = canonical.split_first_chunk()?;
             let (value, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+
+            // Only with these forms are the canonical bytes still a value of the type, and equal to the row's.
             let is_kept = matches!(self.forms.get(part.column)?, Form::Plain | Form::Sent | Form::Padded);
             values.push(is_kept.then(|| value.into())?);
             canonical = rest;
@@ -283,6 +288,8 @@ impl Layout {
         folds: &Folds,
     ) -> Option<GivenKeys> {
         let (row, others) = self.split_keys(table, index_values, bytes)?;
+
+        // Take its unique keys, on stored columns and derived. A derived key that `links()` belongs to a foreign key instead.
         let plain = table.unique_keys();
         let mut own = Vec::from_iter(plain.filter_map(|key| self.canonical(table, key, &row, folds, false)));
         for index in table.derived.iter().filter(|index| !index.links()) {
@@ -303,6 +310,8 @@ impl Layout {
         others: &'r IndexValues,
         bytes: &'r [u8],
     ) -> Option<(Row, Others<'r>)> {
+        // The record has the stored key columns, then the generated ones, and then either all index expressions or none. A column
+        // of another type shows that the table has changed.
         let (values, columns) = (record(bytes)?, self.key_columns(table));
         let fields = self.generated_columns(table);
         let (stored, rest) = values.split_at_checked(columns.len())?;
@@ -421,7 +430,8 @@ fn compared<'a>(form: &Form, value: &'a [u8], folds: &'a Folds) -> Option<Cow<'a
     }
 }
 
-/// The canonical bytes across a foreign key whose columns are compared as this type.
+/// The canonical bytes across a foreign key whose columns are compared as this type. Every whole number takes eight bytes, so
+/// that an integer of any size matches an equal `numeric`.
 fn linking(kind: &str, value: &[u8]) -> Option<Vec<u8>> {
     let whole = |number: i64| number.to_be_bytes().to_vec();
     match kind {

@@ -68,6 +68,7 @@ impl MentionedValues {
 
     /// Adds the values of a row. Outside a global transaction it has no image, and only its keys are known.
     pub fn add_row(&mut self, table: &Table, row: &Captured) {
+        // The values of a key are taken from its text for display, such as `7, 'abc'`.
         for key in [&row.key].into_iter().chain(&row.references.referenced) {
             key.shown.split(", ").for_each(|part| self.add_value(part.trim_matches('\'')));
         }

@@ -121,6 +121,7 @@ impl<'r> Matching<'r> {
 /// further columns only lets the server use an index. The condition uses IN and not OR, because the server joins a subquery by an
 /// index or a hash, but would try each part of an OR on each row.
 fn is_copy(table: &Table, rows: &[&Row], wanted: &str) -> String {
+    // A column with a NULL in some wanted row cannot be compared by `=`.
     let is_indexable = |at: &usize| {
         let name = kind(table, *at).strip_prefix("pg_catalog.");
         name.is_some_and(|name| INDEXABLE.contains(&name)) && rows.iter().all(|row| row.0[*at].is_some())

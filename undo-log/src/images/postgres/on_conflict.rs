@@ -61,11 +61,14 @@ pub fn skipping_inserts_of<'o>(outline: &'o Outline<'_>) -> Result<Vec<SkippingI
     Ok(outline.blocks()?.iter().filter_map(|block| skipping_insert(outline, block)).collect())
 }
 
+/// Reads a block that is an INSERT with DO NOTHING, or with a DO UPDATE that has a WHERE. `None` for any other.
 fn skipping_insert(outline: &Outline<'_>, block: &Block) -> Option<SkippingInsert> {
     let insert = block.insert.as_ref()?;
     let conflict =
         insert.on_conflict.as_ref().filter(|conflict| !conflict.updates || conflict.is_conditional)?;
     let rows = outline.inserted_columns(insert).zip(listed_rows(outline, insert, Evaluated::Constants));
+
+    // The statement's row count is this INSERT's only if nothing, such as a WITH clause, comes before it.
     let full_count = match &rows {
         Some((_, Source::Values(rows))) if block.span.start == 0 => Some(rows.len() as u64),
         Some(_) | None => None,
@@ -81,6 +84,7 @@ fn arbiter(target: Cursor<'_>) -> Arbiter {
     if target.is_empty() {
         Arbiter::AnyKey
     } else if target.is(0, "ON") {
+        // The tokens are `ON CONSTRAINT name`.
         target.name(2).map_or(Arbiter::Other, Arbiter::Constraint)
     } else if let Some(parts) = target.inside(0) {
         Arbiter::Parts(parts.items().iter().map(|part| part.name(0).filter(|_| part.len() == 1)).collect())
@@ -101,6 +105,8 @@ impl SkippingInsert {
         keys: &TableKeys<'_>,
         given: Values<'_>,
     ) -> Option<Filled> {
+        // Build the proposed rows as the subquery `v`, and a test for each unique index that the conflict target may mean. A test
+        // is usable only if `v` has the real values (`known`) of all its columns.
         let mut params = Vec::new();
         let relation = rows.relation(keys, &keys.columns(), given, &mut params)?;
         let table = keys.table;
@@ -168,11 +174,16 @@ impl SkippingInsert {
         let mut columns =
             values.input_names().map(|name| keys.column_named(name)).collect::<Option<Vec<_>>>()?;
         let mut conditions = Vec::new();
+
+        // In a partial index, both rows must meet the predicate. The existing row gets each expression exactly as the index has
+        // it, so that the server can use that index.
         if let Some(predicate) = &index.condition {
             let existing = values.as_indexed(predicate)?;
             let proposed = values.of_row(predicate, "v")?;
             conditions.push(format!("({existing}) AND {proposed}"));
         }
+
+        // Both rows must then be equal in each part, which is an expression or a stored column.
         for part in &index.parts {
             if is_index_value(&part.value) {
                 let Some(ColumnKind::Postgres(kind)) = &part.kind else { return None };

@@ -26,7 +26,7 @@ struct Family {
 }
 
 const FAMILIES: [Family; 9] = [
-    // Some drivers send every number as `numeric` or `float8`.
+    // Some drivers send every number as `numeric` (1700) or `float8`. 20, 21 and 23 are `int8`, `int2` and `int4`.
     Family {
         names: &["int2", "int4", "int8", "smallint", "int", "integer", "bigint"],
         oids: &[20, 21, 23, FLOAT8, 1700],
@@ -73,6 +73,9 @@ pub fn operand_value(kind: &ColumnKind, operand: &str, arguments: Arguments<'_, 
 pub fn array_values(kind: &ColumnKind, operand: &str, arguments: Arguments<'_, '_>) -> Option<Vec<Datum>> {
     let (name, family) = family_of(kind)?;
     let array = argument_of(without_casts(operand, family, "[]"), arguments)?;
+
+    // Find the type of the elements. A binary array names it. For an array in text it follows from the declared type, or is 0 if
+    // the server infers that.
     let declared = ARRAYS.iter().find(|(oid, _)| *oid == array.kind).map(|(_, element)| *element);
     let (kind, elements) = match array.binary {
         true => binary_elements(&array.value)?,
@@ -110,6 +113,7 @@ fn converted(name: &str, family: &Family, mut argument: Argument<'_>) -> Option<
     }
     let value = argument.value.as_ref();
     match name {
+        // The server would compare as `float8`, in which so long a number may equal several integers.
         _ if argument.kind == FLOAT8 && value.len() > EXACT_DIGITS => None,
         "bool" => match (argument.binary, value) {
             (true, [0]) | (false, b"f" | b"false" | b"FALSE" | b"0") => Some([0].into()),
@@ -227,7 +231,8 @@ fn microseconds(argument: &Argument<'_>, has_zone: bool) -> Option<Datum> {
         return (value.len() == 8).then(|| value.into());
     }
 
-    // The server takes a leap second for the next minute.
+    // The server takes a leap second for the next minute, so such a text is left to it. Any other must be a date, perhaps
+    // followed by a time.
     let text = std::str::from_utf8(value).ok().filter(|text| !text.contains(":60"))?;
     let is_plain = value.iter().all(|byte| byte.is_ascii_digit() || b"-: T.+Z".contains(byte));
     if !is_plain
@@ -241,5 +246,7 @@ fn microseconds(argument: &Argument<'_>, has_zone: bool) -> Option<Datum> {
     let moment =
         if has_zone { Offset::UTC.to_datetime(text.parse().ok()?) } else { text.parse::<DateTime>().ok()? };
     let nanoseconds = moment.duration_since(date(2000, 1, 1).into()).as_nanos();
+
+    // The server would round a fraction of a microsecond.
     (nanoseconds % 1000 == 0).then_some(i64::try_from(nanoseconds / 1000).ok()?.to_be_bytes().into())
 }

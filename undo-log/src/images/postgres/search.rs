@@ -118,7 +118,9 @@ pub fn net(table: &Table, made: &[Captured], before: Vec<Captured>, taken: Vec<C
     let (mut net, mut stayed, mut moved) = (Vec::new(), Vec::new(), Vec::new());
     let (mut gone, mut replaced) = (Vec::new(), Vec::new());
 
-    // Classify each created row. One with another identity value than the old row at its key has replaced that row.
+    // Classify each created row. If an old row had its key, the row was updated in place (`stayed`). But if its GENERATED ALWAYS
+    // identity value differs, which an undo cannot set by UPDATE, it has `replaced` the old row, and that is `gone`. A row with a
+    // new key has `moved` there if one of the `lost` rows fits it, and is otherwise new.
     for row in made {
         match before.remove(&row.key.bytes) {
             Some(was) if lost.same_number(&was, row) => stayed.push(Net::Was(was)),
