@@ -6,7 +6,7 @@ use atone_proxy_isolation::{lock_check::CheckError, server_wait::Stopped};
 use bytes::Bytes;
 use std::io;
 
-/// MySQL's error code.
+/// MySQL's error code for a duplicate key.
 pub(crate) const DUPLICATE_KEY: u16 = 1062;
 
 /// Why a local commit failed.
@@ -30,7 +30,8 @@ pub enum CommitError {
     Changed(String),
     /// Changes to a table cannot be captured: table and reason.
     Unsupported(String, String),
-    /// Like `Unsupported`, but no query has failed, so the local transaction is still usable.
+    /// PostgreSQL: the commit cannot search a table for the rows that triggers or functions have changed: table and reason.
+    /// Unlike with `Unsupported`, no query has failed, so the local transaction is still usable.
     Unsearchable(String, String),
     /// The server would refuse the undo: table and reason.
     Unrestorable(String, String),

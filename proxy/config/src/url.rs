@@ -68,6 +68,8 @@ pub struct Url {
 }
 
 impl Url {
+    /// Parses a URL. `${NAME}` in place of the whole text, or of one part or value, stands for that variable of the
+    /// `environment`.
     pub fn parse(text: &str, environment: Environment<'_>) -> Result<Self, String> {
         let text = text.trim();
         let whole = variable(text, environment)?;

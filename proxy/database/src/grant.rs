@@ -1,9 +1,13 @@
-//! A right that the service account lacks. The start of the proxy, `atone init` and `atone doctor` all use each dialect's one list.
+//! A right that the service account lacks.
+//!
+//! Each dialect has one list of the rights that it needs. The proxy checks that list at its start, and `atone init` and `atone
+//! doctor` use it too.
 
 use crate::{BackendError, Finding};
 use std::fmt;
 
-/// The statement that grants a right. An optional right has one of its own, because a hosted server's administrator may lack it.
+/// The GRANT statement for a missing right. An optional right gets a separate statement, because the administrator of a hosted
+/// server may be unable to grant it.
 pub struct Grant {
     statement: String,
     /// What an optional right is for. `None`: the proxy does not start without it.
@@ -19,7 +23,7 @@ impl Grant {
         Self { statement, purpose: Some(purpose) }
     }
 
-    /// Fails if one of the `missing` rights is required.
+    /// Fails if one of the `missing` rights is required. `name` is the database's name in the configuration.
     pub(crate) fn require(name: &str, missing: &[Self]) -> Result<(), BackendError> {
         let required =
             Vec::from_iter(missing.iter().filter(|grant| grant.purpose.is_none()).map(Self::to_string));

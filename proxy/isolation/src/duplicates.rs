@@ -89,8 +89,10 @@ fn indexes<'t>(entry: &Entry, table: &'t Table) -> Vec<(&'t str, bool)> {
 }
 
 impl Duplicate {
-    /// `names_index` tells whether the server's error names an index. `value` is the text in which it shows the value, if it does.
-    /// `None` if the table never has global locks.
+    /// Describes the duplicate-key error of a write to the table `entry`. Returns `None` if the table never has global locks.
+    ///
+    /// `names_index` tells whether the server's error names the index that it is given. `value` is the text in which the error
+    /// shows the value, if it does. `reserved` has all keys that the statement has reserved.
     pub fn new(
         entry: &Arc<Entry>,
         names_index: impl Fn(&str) -> bool,
@@ -117,7 +119,8 @@ impl Duplicate {
         self.index.is_some()
     }
 
-    /// Asks the view for the branches that may have stored the value. `since` is a mark from before the write ran.
+    /// Asks the view for the branches that may have stored the value. `xid` is the writer's own transaction, and `since` is a
+    /// mark from before the write ran.
     ///
     /// A branch that has only changed columns outside the index does not count. The row had its value before that branch, so the
     /// error stands whatever becomes of it.
@@ -126,6 +129,8 @@ impl Duplicate {
             let key = table.unique_keys().find(|key| Some(&key.name) == self.index.as_ref())?;
             Some(Vec::from_iter(key.parts.iter().map(|part| table.columns[part.column].name.clone())))
         });
+
+        // Ask about one part of the table: the keys that `may_be` accepts, and the index's columns.
         let parts = [Part {
             keys: PartKeys::Matching(self),
             columns: columns.as_deref(),
@@ -141,6 +146,8 @@ impl Duplicate {
         let question =
             Question { xid, window: Window::since(since), changes: Changes::Storable, depth, parts: &parts };
         let met = Box::pin(examine(undecided, &NoConstants, &question, &mut BTreeSet::new())).await;
+
+        // `planted` is true only in a test build with a deliberate bug.
         let met = if planted(Bug::IgnoreHiddenRows) { Met::Nobody } else { met };
         Finding::new(met, Purpose::Keys(since, Changes::Storable), &parts)
     }

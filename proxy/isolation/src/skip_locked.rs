@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 /// The maximum number of runs of one read.
 const MAX_RUNS: usize = 256;
-/// The maximum number of runs that may return the same locked row. The service account may fail to lock it
-/// once by chance, or always if the reader's own transaction or a sharer holds the row lock.
+/// The maximum number of runs that may return the same locked row. The service account may fail to lock it once by chance, or
+/// always if the reader's own transaction holds the row lock, or another one has a shared lock on the row.
 const MAX_RUNS_PER_ROW: usize = 16;
 
 /// The runs so far.

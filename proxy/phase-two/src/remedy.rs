@@ -27,7 +27,8 @@ pub(crate) fn dropped(remedy: Remedy) -> Dropped {
     if remedy == Remedy::Restore { Dropped::Skip } else { Dropped::Refuse }
 }
 
-/// Rewrites the record so that its undo is the remedy. `current` are its rows now.
+/// Rewrites the record so that its undo is the remedy. `entries` describes the record's tables, and `current` has its rows as
+/// they are now, both in the record's order.
 pub(crate) fn adjust(
     backend: &Backend,
     record: &mut UndoRecord,
@@ -44,7 +45,8 @@ pub(crate) fn adjust(
     match remedy {
         // The current rows become the after images, so no row is dirty.
         Remedy::Restore => *record = as_found(record, current),
-        // Without an entry in `atone.resolutions`, nobody would learn of the direct write. So it blocks the undo.
+        // The database lacks the table `atone.resolutions`, which reports kept direct writes to operators. Nobody would learn of
+        // this one, so the record stays unchanged, and the write blocks the undo.
         Remedy::Undo if !backend.records_resolutions() => {}
         Remedy::Undo | Remedy::Difference => {
             record.keep_direct_writes(current, &Vec::from_iter(entries.iter().map(shared)))
@@ -53,7 +55,8 @@ pub(crate) fn adjust(
     }
 }
 
-/// A hash of a branch's rows as they are now. It leaves out the declared counters, which other transactions keep changing.
+/// A hash of a branch's rows as they are now, by which a remedy notices that they have changed since an operator's preview. It
+/// leaves out the declared counters, which other transactions keep changing.
 pub(crate) fn digest(
     backend: &Backend,
     record: &UndoRecord,

@@ -1,8 +1,8 @@
 //! Reads the current state of an undo record's rows.
 //!
-//! In these functions, `at` is the index of a table in the record, and `current` has a place for each of the record's rows, with
-//! `None` for a row that does not exist. A *canonical key* is a key's bytes in a form that is the same for all values which the
-//! index treats as equal.
+//! In these functions, `at` is the index of a table in the record, `entry` is the catalog's description of that table, and
+//! `current` has a place for each of the record's rows, with `None` for a row that does not exist. A *canonical key* is a key's
+//! bytes in a form that is the same for all values which the index treats as equal.
 
 use super::copies::Copies;
 use atone_proxy_database::{BackendError, Entry, Tx};
@@ -34,12 +34,14 @@ pub(crate) async fn rows_of(
     (at, entry): (usize, &Entry),
     current: &mut [Option<Row>],
 ) -> Result<Result<(), String>, BackendError> {
+    // A table without a key may have several equal rows, so the copies of each row are counted.
     if record.tables[at].key.is_empty() {
         let copies = Copies::count(tx, record, (at, entry)).await?;
         let damaged = || format!("a row of {} in the undo record is damaged", entry.name);
         return Ok(copies.map(|copies| copies.assign(record, at, current)).ok_or_else(damaged));
     }
 
+    // If the undo changes no key, it takes row locks that let other sessions go on adding children to these rows.
     let keeps_keys = entry.table.as_ref().is_ok_and(|table| keeps_keys(record, at, table));
     let Some(read) = tx.rows(entry, &keys_of(record, at), keeps_keys).await? else {
         return Ok(Err(format!("a key of {} in the undo record is damaged", entry.name)));
@@ -73,7 +75,8 @@ pub(crate) fn place_rows(
 }
 
 /// The current definition of the record's table `at`, with only the columns that the record has. It also converts the record's
-/// rows to the current types. The inner error describes why the rows cannot be compared.
+/// rows to the current types. `dropped` says whether columns that were dropped since the branch are skipped or refused. The inner
+/// error describes why the rows cannot be compared.
 pub(crate) async fn adapt_table(
     tx: &mut Tx,
     record: &mut UndoRecord,

@@ -4,12 +4,9 @@
 //! A *dirty write* is a change that bypassed the global locks. It blocks the undo, unless it is of other columns or an operator has
 //! chosen a remedy. The transaction around these steps belongs to `restore`.
 //!
-//! An `Order` has that remedy, and perhaps the *digest* of the rows that the operator has previewed. The remedy `Restore`
-//! *forces* the undo over dirty writes. A *step* reverses one change of a row (`steps`). The `Environment` has the writer's
-//! settings on which the tables' expressions depend, such as the time zone.
+//! A *step* reverses one change of a row (`steps`).
 //!
-//! A row's *first image* is its state before the branch. *Copies* are equal rows of a table without a key. A `Difference` is a
-//! row that does not equal its first image after the steps.
+//! A row's *first image* is its state before the branch.
 
 use super::{
     copies::Copies,
@@ -41,13 +38,18 @@ const RECHECK_AFTER: Duration = Duration::from_millis(50);
 pub(crate) struct Undo<'a> {
     pub(crate) tx: &'a mut Tx,
 
-    /// Indexes of the record's tables for which the server's foreign key checks were off.
+    /// Indexes of the record's tables for which the server's foreign key checks were off in some step. The undo checks those keys
+    /// itself afterwards.
     pub(crate) unchecked: BTreeSet<usize>,
 }
 
 impl Undo<'_> {
     /// Restores the rows. Returns the branch's entry for `atone.resolutions`, unless it is a normal undo of rows that nobody else
     /// has changed.
+    ///
+    /// `order` has the remedy, and perhaps a *digest*, which is a hash of the rows that the operator has previewed. The remedy
+    /// `Restore` *forces* the undo over dirty writes. `environment` has the writer's settings on which the tables' expressions
+    /// depend, such as the time zone.
     pub(crate) async fn run(
         &mut self,
         mut record: UndoRecord,
@@ -74,13 +76,15 @@ impl Undo<'_> {
             }
         }
 
-        // Check an operator's preview. Then account for what other transactions have added to the same counters since.
+        // Check that the rows are still those of an operator's preview. Then account for what other transactions have added to
+        // the same counters since.
         let known = || Vec::from_iter(entries.iter().cloned().map(Some));
         order.check_digest(|| remedy::digest(backend, &record, &known(), &current))?;
         record.rebase(&current, |at| backend.counters().for_undo(&entries[at])).map_err(Stop::Blocked)?;
 
-        // Plan the steps. `found` keeps the images as they were before the remedy has rewritten them, for `atone.resolutions`.
-        // Only a branch with direct writes, or an operator's order, needs that.
+        // Plan the steps. `direct_writes` are the rows that have changed since the branch. `found` keeps the images as they were
+        // before the remedy has rewritten them, for `atone.resolutions`. Only a branch with such rows, or an operator's order,
+        // needs that.
         let direct_writes = dirty_rows(&record, &tables, &current);
         let found = (order.remedy != Remedy::Undo || !direct_writes.is_empty()).then(|| Found {
             record: record.clone(),
@@ -99,6 +103,8 @@ impl Undo<'_> {
             Verdict::Dirty(rows) => return Err(Stop::Blocked(remedy::in_words(&rows))),
             Verdict::Damaged(why) => return Err(Stop::Blocked(why)),
         };
+
+        // Describe for `atone.resolutions` the rows as they were found, and what each becomes.
         let mut resolution = None;
         if let Some(found) = found {
             let becomes = Vec::from_iter(record.first_images().into_iter().map(|row| row.cloned()));
@@ -107,7 +113,7 @@ impl Undo<'_> {
         }
 
         // Take the steps, unless one would fire a trigger with effects beyond its own row. Rows without a key cannot be read
-        // back, so their copies are counted before and after.
+        // back, so the equal rows (*copies*) are counted before and after.
         triggers::check(&record, &entries, &steps, backend.rules())?;
         if entries.iter().any(|entry| !entry.triggers.is_empty()) {
             // On MySQL the undo fires triggers. Set the variable by which they recognize an undo, and give them the writer's time
@@ -144,7 +150,8 @@ impl Undo<'_> {
         Ok(resolution)
     }
 
-    /// The current entries of the record's tables, adapted to it. On PostgreSQL no trigger may fire.
+    /// The current descriptions of the record's tables, with only the record's columns. It blocks the undo if a PostgreSQL table
+    /// has a trigger that the undo would fire.
     async fn entries(&mut self, record: &mut UndoRecord, dropped: Dropped) -> Result<Vec<Arc<Entry>>, Stop> {
         let mut entries = Vec::new();
         for at in 0..record.tables.len() {
@@ -203,6 +210,8 @@ impl Undo<'_> {
         }
         for difference in &differences {
             let correction = difference.correction().ok_or_else(|| Stop::Blocked(difference.reason()))?;
+
+            // `false` leaves the foreign key checks on.
             self.tx.take(difference.entry, &correction, false).await?;
         }
         match self.differences(record, entries).await?.first() {
@@ -211,7 +220,7 @@ impl Undo<'_> {
         }
     }
 
-    /// Reads the rows with keys again, and compares them with their before images.
+    /// Reads the rows with keys again, and returns those that do not equal their first images.
     async fn differences<'r>(
         &mut self,
         record: &'r UndoRecord,

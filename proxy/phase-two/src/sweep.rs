@@ -1,13 +1,13 @@
-//! Deletes guards and undone records that are no longer needed.
+//! Deletes the rows that finished transactions have left in the undo table: guards and undone records.
 //!
-//! Their global transaction must be finished. For a guard, every older database transaction must also have
-//! ended, because one of those could be the branch, about to insert its undo record.
+//! A *guard* takes the place of a branch's undo record, so that the branch can never commit (`guard`). An *undone record* is the
+//! row that remains of an undo record after its undo.
 //!
-//! An undone record stays for [`UNDONE_RETENTION`] after that. A proxy that has lost the coordinators learns of an undo only from
-//! the undo table, and must not miss one between two of its lists.
+//! Their global transaction must be finished. For a guard, every older database transaction must also have ended, because one of
+//! those could be the branch, about to insert its undo record.
 //!
-//! A *guard* is a row in the undo table that takes the place of a branch's undo record, so that the branch can never commit
-//! (`guard`).
+//! An undone record stays for [`UNDONE_RETENTION`] after its transaction is found to be finished. A proxy that has lost the
+//! coordinators learns of an undo only by listing the undo table, and must not miss one between two of its lists.
 
 use atone_protocol::{TxStatus, Xid};
 use atone_proxy_coordinator_client::Client;
@@ -41,7 +41,7 @@ impl Sweeper {
         backend: &Backend,
         coordinator: &Client,
     ) -> Result<bool, BackendError> {
-        // After an error, a later round finds the batch's records again.
+        // Delete the batches that have waited long enough. After an error, a later round finds the batch's records again.
         while let Some(batch) = self.finished.front()
             && batch.found_at.elapsed() >= UNDONE_RETENTION
             && let Some(batch) = self.finished.pop_front()

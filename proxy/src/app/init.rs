@@ -10,6 +10,8 @@ use std::{
     path::Path,
 };
 
+/// Writes `file` for the databases in `flags`. Each gets these `schemas`, or if there are none, those that its URL names.
+///
 /// Fails if the file exists already. It also fails if a database cannot be examined, but the new file then stays.
 pub async fn run(flags: &Flags, schemas: &[String], file: &Path) -> Result<(), String> {
     let shown = file.display();

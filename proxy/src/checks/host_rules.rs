@@ -10,7 +10,8 @@ use atone_proxy_database::Postgres;
 const REMEDY: &str = "Set allow_from to the applications' networks, such as [\"10.0.0.0/8\"], or GRANT EXECUTE ON \
     FUNCTION pg_hba_file_rules() to the service account";
 
-/// Whether it listens for other hosts, and names none of them. A database that a pattern has matched has no listener.
+/// Whether the database's listener accepts connections from other hosts, and neither `allow_from` nor `treat_as_local` names any.
+/// A section that a pattern for database names has produced (`matched_database`) has no listener of its own.
 pub(crate) fn depends_on_host_rules(config: &Database) -> bool {
     let access = config.access();
     config.matched_database.is_none()

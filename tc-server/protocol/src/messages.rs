@@ -2,23 +2,6 @@
 //!
 //! A *resource* is one database, under the name that it has in the proxies' configuration. A *branch* is one local transaction
 //! that belongs to a global one. The *hello* is the first message on a proxy's stream.
-//!
-//! Other terms in these messages:
-//!
-//! * The *feed* is the leader's stream of lock events, from which a proxy keeps its *view*, a copy of the global locks.
-//! * An *open branch* is a local transaction that has written under an xid and has not ended.
-//! * A *reservation* is a statement's place in the queue for a global lock, taken before the row lock.
-//! * A table is *enlisted* if it can hold global locks.
-//! * The *binding* of a connection is the global transaction in which it works.
-//! * The *guard insert* puts a row under the key of a branch's undo record. If that succeeds, the branch has not committed, and
-//!   never can.
-//! * A *dirty* row matches neither image of its branch, because a write has bypassed the proxy.
-//! * A *probe* is a proxy's check of which server answers at a database's address.
-//! * A *target* is an HTTP service or a broker that receives TCC calls, saga steps or messages. The *messages* of a transaction
-//!   wait in an *outbox* table of its database until they are delivered to a target.
-//! * An *owner* is the process that will decide a transaction. When it is gone, its transactions are rolled back.
-//! * A *failed write* is a statement that Atone has failed. It keeps its transaction from committing until it is repeated.
-//! * *Coverage* counts how often each write has run with and without an xid.
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::coverage::CoverageList;
@@ -151,7 +134,7 @@ impl RowLockWait {
     }
 }
 
-/// The binding of a connection whose row locks others wait for.
+/// The *binding* of a connection whose row locks others wait for, which is the global transaction in which it works.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bound {
     /// The resource name.
@@ -214,9 +197,11 @@ pub enum ToProxy {
     DeadlockRequest(DeadlockRequest),
     /// An operator's request for client sessions.
     Sessions(SessionRequest),
-    /// An operator's request for coverage, with the id to reply under.
+    /// An operator's request for *coverage*, with the id to reply under. Coverage counts how often each write has run with and
+    /// without an xid.
     Coverage(u64),
-    /// An operator's request for undelivered messages.
+    /// An operator's request for undelivered messages. The messages of a transaction wait in an *outbox* table of its database
+    /// until they are delivered.
     Outbox(OutboxRequest),
     /// Whether the proxy's server is the primary.
     Verdict(Verdict),
@@ -257,12 +242,14 @@ pub enum Request {
         timeout: Duration,
         /// The only account that may commit it, or empty. An operator always may.
         creator: String,
-        /// The id of its [owner](crate::owners), or empty.
+        /// The id of its [owner](crate::owners), or empty. That is the process that will decide it. When the owner is gone, its
+        /// transactions are rolled back.
         owner: String,
     },
-    /// Enlists tables, or takes a lease on the set of enlisted tables.
+    /// Enlists tables, or takes a lease on the set of enlisted tables. A table is *enlisted* if it can hold global locks.
     Enlistment(EnlistmentRequest),
-    /// Announces an open branch, so that a commit waits for it.
+    /// Announces an *open branch*, so that a commit waits for it. That is a local transaction that has written under an xid and
+    /// has not ended.
     Open(OpenBranch),
     /// An open branch has ended without its writes.
     Close {
@@ -271,7 +258,8 @@ pub enum Request {
         /// True if its session has ended, and false if it has rolled back.
         lost: bool,
     },
-    /// Waits for keys before their row locks are taken.
+    /// Waits for keys before their row locks are taken. The statement's place in the queue for their global locks is a
+    /// *reservation*.
     Reserve(Reserve),
     /// Registers a branch before its local commit.
     Register(Register),
@@ -280,6 +268,7 @@ pub enum Request {
     /// Waits for the writers of a read.
     CheckRead(CheckRead),
     /// Asks for the feed's newest event, or takes or returns a *lease*, during which the proxy may trust its view without asking.
+    /// The *feed* is the leader's stream of lock events, from which a proxy keeps its *view*, a copy of the global locks.
     Feed(FeedRequest),
     /// A registered branch did not commit locally, and never will.
     Failed {
@@ -288,7 +277,8 @@ pub enum Request {
         /// The branch.
         branch: BranchId,
     },
-    /// Records failed writes.
+    /// Records *failed writes*, which are statements that Atone has failed. Each keeps its transaction from committing until it
+    /// is repeated.
     WritesFailed(WritesFailed),
     /// Records the undecided transactions whose rows a global transaction has read.
     Depend(Dependencies),
@@ -328,7 +318,8 @@ pub enum Request {
         /// How long to wait for its branches before answering "rolling back".
         wait: Duration,
     },
-    /// Registers a TCC branch, an XA branch or a branch of messages, or concerns the delivery of a message.
+    /// Registers a TCC branch, an XA branch or a branch of messages, or concerns the delivery of a message. A *target* is an HTTP
+    /// service or a broker that receives TCC calls, saga steps or messages.
     Target(TargetRequest),
     /// Asks for the active transaction whose xid has this prefix.
     FindActive {
@@ -402,7 +393,7 @@ pub enum FromProxy {
     Release(Vec<Ticket>),
     /// All open branches of the proxy. It follows the hello.
     OpenBranches(OpenBranches),
-    /// The primary that a probe has just found.
+    /// The primary that a *probe* has just found. That is the proxy's check of which server answers at a database's address.
     Primary(Resource),
     /// A statement starts or stops waiting for row locks.
     RowLockWait(RowLockWait),
@@ -491,6 +482,9 @@ pub enum Answer {
 pub struct TaskId(pub u64);
 
 /// What phase two asks of a proxy.
+///
+/// The *guard insert* puts a row under the key of a branch's undo record. If that succeeds, the branch has not committed, and
+/// never can. A *dirty* row matches neither image of its branch, because a write has bypassed the proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TaskKind {
     /// Runs the guard insert and reports whether the branch is locally committed.

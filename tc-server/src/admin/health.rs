@@ -31,6 +31,9 @@ pub(super) async fn health(
 
     // A request that another node has passed on must not be passed on again.
     let caller = forwarded.is_none().then_some(Caller(&principal, &headers));
+
+    // `obstacle` has the status and the reason if this node is not ready. A follower also fetches the leader's own reply to this
+    // request, `leaders_page`.
     let Readiness { leader, leaders_page, obstacle } = Readiness::of(&admin, caller).await;
     let code = if obstacle.is_some() { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
     let (status, reason) = obstacle.unzip();
@@ -79,7 +82,7 @@ pub(super) async fn health(
         }
         (None, Err(why)) => body.proxies_unknown = Some(why),
     }
-    // The leader does not know about the registration of another node.
+    // A follower adds a problem with its own registration in Nacos, the service registry, since the leader does not know of that.
     if leader.is_none()
         && let Some(problem) = admin.nacos_problem()
     {

@@ -1,7 +1,9 @@
 //! Handlers for transactions and locks.
 //!
 //! A read is *linearized* first: the node confirms with a majority that it still leads. Each change is written to an audit log
-//! before it runs. `by` in a request is the name of the operator.
+//! before it runs. `admin.requests` is the log for applications' routine requests, and `admin.audit` is that for operators'
+//! actions. `by` in a request is the name of the operator. `answer_http` answers for the given tenant, or with `None` for an
+//! operator.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -118,6 +120,7 @@ pub(super) async fn list(
         before = leader.read_origins(|state, origins| {
             let mut last = None;
             for (xid, tx) in newest(state, wanted, before).take(SCAN_STEP) {
+                // `origins` says which sessions have run a transaction.
                 let record = origins.of(xid);
 
                 // A commit or a saga can also have a blocked branch, although its status is not `blocked`.
@@ -214,6 +217,7 @@ pub(super) async fn commit(
         if by.is_empty() && admin.begun.is_of(xid, &principal) { &admin.requests } else { &admin.audit };
     let by = event.who.clone();
     let act = async {
+        // Without `only_own`, the caller need not be the transaction's creator.
         match leader.answer_http(None, Request::Commit { xid, by, only_own: false }).await {
             Answer::Status(status, _) => Ok(outcome(xid, status)),
             answer => {
@@ -275,6 +279,8 @@ pub(super) async fn locks(
     let holder = parameters.get("xid").map(|text| xid(&admin, text)).transpose()?;
     let filter = LockFilter::new(&parameters);
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
+
+    // `waiters` has the waits for each lock. `waiting` below gives their counts.
     let mut waiters: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for wait in leader.waits() {
         waiters.entry(wait.lock.clone()).or_default().push(wait);

@@ -1,4 +1,7 @@
 //! Checks the keys of a `[[target]]` that several kinds of target share. No error shows a secret.
+//!
+//! A *target* is an HTTP service or a message broker that the coordinator calls for TCC branches, saga steps and messages. A
+//! *pause* is the time between two attempts of a call.
 
 use crate::config::TargetConfig;
 use atone_protocol::targets::{Headers, Policy};
@@ -76,6 +79,8 @@ pub fn policy(config: &TargetConfig) -> Result<Policy, String> {
     let timeout = duration("timeout_ms", config.timeout_ms, MAX_TIMEOUT_MS)?.unwrap_or(default.timeout);
     let calls = within("max_concurrency", config.max_concurrency, MAX_CONCURRENCY)?;
     let max_concurrency = calls.map_or(default.max_concurrency, |calls| calls as usize);
+
+    // Only a Kafka message may have NULL as its payload.
     let takes_null = scheme(config)? == Scheme::Kafka;
     Ok(Policy { max_attempts, timeout, max_concurrency, retry_initial, retry_max, takes_null })
 }

@@ -3,11 +3,7 @@
 //! After a failover, an address may lead to another server, and the proxies may disagree. So each proxy *probes* its databases
 //! regularly, and reports the server that it finds. The leader's *verdict* gives that server's *standing*: it is the primary, it
 //! is refused, or that is undecided. While it is undecided, the leader starts a numbered *round*, in which the proxies probe
-//! again. The *maintainer* is the proxy that the leader has chosen for a database's background work. See
-//! `atone_protocol::primaries`.
-//!
-//! The table `atone.progress` holds a time that proxies keep advancing. A server that shows an older time than it is known to
-//! have had has been restored, or has lost commits in a failover. A *hello* is the first message of a stream to the leader.
+//! again. See `atone_protocol::primaries`.
 
 use super::Client;
 use atone_protocol::primaries::{Evidence, Maintainer, Progress, Standing, Verdict};
@@ -18,18 +14,19 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// A hello names a primary only if it was probed this recently. An older one may have been replaced.
+/// The *hello*, which is the first message of a stream to the leader, names a primary only if it was probed this recently. An
+/// older one may have been replaced.
 const MAX_AGE: Duration = Duration::from_secs(3);
 /// Minimum interval between reports of an unchanged primary.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// A database counts as unreached once its probes have had no answer for this long.
 const UNREACHED_AFTER: Duration = Duration::from_secs(1);
-/// The most servers in a history.
+/// The most servers in a *history*, the list of those that this proxy has found at a database's address.
 const MAX_HISTORY: usize = 16;
 
 /// What is known of one database that this proxy serves.
 struct Served {
-    /// As of the last probe.
+    /// The database's name, its address and the identity of its server, as of the last probe.
     resource: Resource,
     probed_at: Instant,
     reported_at: Instant,
@@ -38,8 +35,10 @@ struct Served {
     /// The last round that the leader has started.
     round: u64,
     verdict: Option<Verdict>,
-    /// The newest time that the primary is known to have in `atone.progress`, or 0.
+    /// The newest time that the primary is known to have in `atone.progress`, or 0. Proxies keep advancing the time in that
+    /// table. A server that shows an older one has been restored, or has lost commits in a failover.
     progress: u64,
+    /// The proxy that the leader has chosen for the database's background work.
     maintainer: Maintainer,
 }
 

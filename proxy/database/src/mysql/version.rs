@@ -4,8 +4,10 @@
 //! so the count has changed by the time a branch holds the table's metadata lock. It also changes for other tables,
 //! which only costs a comparison of the whole definition.
 //!
-//! MySQL's version query is costly, so branches share it, and skip it while `COM_STATISTICS` shows no newly opened
-//! table.
+//! An *entry* is the proxy's cached description of a table. It is still right if the version is the one at which it was last
+//! confirmed.
+//!
+//! MySQL's version query is costly, so branches share it, and skip it while `COM_STATISTICS` shows no newly opened table.
 
 use super::{MySql, batch::batch, connect::connected};
 use crate::{Entry, catalog::schema_version::Version, pool_limits::CONNECT_TIMEOUT, primary::Server};
@@ -17,7 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The longest wait for a renewal. The caller then reads the definition instead, which reports any error.
+/// The longest wait in `renew`. The caller then reads the definition instead, which reports any error.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// This table needs no privilege, and works with `performance_schema=OFF`.
@@ -38,7 +40,7 @@ pub(super) fn of(rows: Option<Vec<Row>>) -> Option<Version> {
     Some(Version::of(rows?.pop()?.take_opt::<Vec<u8>, _>(0)?.ok()?))
 }
 
-/// None if the server does not tell.
+/// Reads the version on this connection. `None` if the server does not tell.
 pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Option<Version> {
     // Branches ask often, so the query stays prepared where the server has room for it.
     let answer: Option<Vec<u8>> = match conn.exec_first(query(mariadb), ()).await {
@@ -49,7 +51,8 @@ pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Option<Version> {
 }
 
 impl MySql {
-    /// Extends the life of an expired entry, if its table is unchanged.
+    /// Extends the life of an expired entry and returns it, if its table is unchanged. After `None`, the caller must read the
+    /// table's definition.
     #[dyn_future]
     pub(super) async fn renew(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
         let asked = self.catalog.is_renewable(schema, table).then(Instant::now)?;

@@ -3,9 +3,10 @@
 //! A table's owner chooses the code that a statement on the table runs, in CHECKs, indexes and generated columns. That code must
 //! not get the rights of the service account. A `Runner` says as whom, and with which settings, a statement runs.
 //!
-//! SET ROLE is not enough, because the owner's code could run RESET ROLE. Inside a SECURITY DEFINER function it cannot. But that
-//! code can still leave something in the session for the service account's later statements. So the round trip of each call also
-//! has:
+//! SET ROLE is not enough, because the owner's code could run RESET ROLE. So the proxy creates a temporary SECURITY DEFINER
+//! function that belongs to the owner, and has it run the statements. A *call* is a call of that function. Inside it, the owner's
+//! code cannot change its role. But that code can still leave something in the session for the service account's later
+//! statements. So the round trip of each call also has:
 //!
 //! 1. A reset of the settings, cursors, channels and advisory locks.
 //! 2. A check that aborts the transaction if the code has replaced a prepared statement. `CHECK_SESSION` does that by a division
@@ -14,8 +15,8 @@
 //!    code gains nothing by altering the function.
 //!
 //! The [function](super::owner_function) is temporary, and stays with its connection. A large undo must reuse it. The server
-//! keeps a lock on each function that is dropped, which would fill its lock table. And it passes all earlier versions of a
-//! replaced function on each look-up, which would make the undo's time quadratic.
+//! keeps a lock on each function that is dropped, which would fill its lock table. And each look-up of a replaced function steps
+//! over all its earlier versions, which would make the undo's time quadratic.
 //!
 //! `Texts` says where a function gets its statements. With `InBody` they are part of it, so the server keeps their plans. With
 //! `InArguments` each call passes them, so one function serves many statements.
@@ -40,7 +41,7 @@ use tokio_postgres::{Error, Row, error::SqlState, types::Type};
 pub(super) const PARAMS_AS_OWNER: usize = 1_600;
 
 /// The session's temporary objects. A function comes with the version of its row in `pg_proc`, which every change of it changes.
-/// It names nothing that a temporary object could hide.
+/// All names in the query have their schema, so that no temporary object can take their place.
 macro_rules! temporary_objects {
     () => {
         "ARRAY(SELECT pg_catalog.concat_ws(' ', classid, objid, \
@@ -101,7 +102,7 @@ impl Definition {
 }
 
 impl<'a> Call<'a> {
-    /// The request that makes the call. It stays prepared if the function has its plans too.
+    /// The request that makes the call. It stays prepared if the function exists already and has its statements in its body.
     pub(super) fn request(&self, definition: &Definition) -> Request<'a> {
         let sql = call(definition.name(), self.values.len());
         match (self.function.texts(), definition) {
@@ -175,9 +176,11 @@ impl Session {
     }
 
     /// The call that runs these statements as `owner`. Those that return rows must have the same columns. Together they may have
-    /// [`PARAMS_AS_OWNER`] parameters, where each text counts as one.
+    /// [`PARAMS_AS_OWNER`] parameters, where the SQL text of each statement counts as one. `search_path` is the function's SET
+    /// clause for that setting, or empty.
     ///
-    /// The function gets its texts as arguments if that is wanted, or if the connection has no room for another that holds them.
+    /// The function gets the SQL texts as arguments if `wanted` says so, or if the connection has no room for another function
+    /// with texts in its body.
     pub(super) async fn plan_call<'a>(
         &mut self,
         owner: &str,
@@ -344,6 +347,7 @@ impl Session {
         Ok(results.swap_remove(call_at))
     }
 
+    /// Drops all temporary objects of the session, including its functions. If that fails, the connection is spoiled.
     async fn drop_owner_functions(&mut self) -> Result<(), BackendError> {
         self.owner_functions().clear();
         let dropped = self.run(DROP_ALL).await;

@@ -138,6 +138,8 @@ impl Postgres {
         }
         let sql = before_images(table, keys.len());
         let statements = [Query { sql: &sql, params: &tx::bound(&values), columns: COLUMNS }];
+
+        // The function gets no search path, and has the query in its body, so that the server keeps its plan.
         let call = session.plan_call(owner, "", &statements, Texts::InBody).await?;
 
         // A new function is committed first, because the read is rolled back.
@@ -154,8 +156,9 @@ impl Postgres {
 
         let table_name = qualified(&table.schema, &table.name);
 
-        // The rollback takes back all that the owner's code may have done to the session, except for advisory locks and prepared
-        // statements. `CHECK_SESSION` covers these two. The rows are the result of the third request.
+        // `assert_owner` aborts the transaction if the read could run code of another role than this owner. The rollback takes
+        // back all that the owner's code may have done to the session, except for advisory locks and prepared statements.
+        // `CHECK_SESSION` covers these two. The rows are the result of the third request.
         let requests = [
             Request::command(format!("{BEGIN}; LOCK TABLE {table_name} IN ACCESS SHARE MODE")),
             assert_owner(entry, &table_name, owner, &self.trusted_owners),
@@ -163,7 +166,7 @@ impl Postgres {
             Request::command(format!("ROLLBACK; {CHECK_SESSION}")),
         ];
         let results = session.batch(&requests).await;
-        // An error may have come from the last check, or may hide that check's own.
+        // After an error, `CHECK_SESSION` has either failed or its result is unknown. So the connection must not be used again.
         session.is_spoiled |= results.is_err();
         Ok(Some(results?.swap_remove(2)))
     }

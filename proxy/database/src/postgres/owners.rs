@@ -1,12 +1,12 @@
 //! Decides who may run a statement on a table: the service account, the table's owner, or nobody.
 //!
-//! A statement runs code that the owner controls: the functions of CHECK constraints, indexes, generated columns,
-//! partition keys, domains and casts, and the triggers that a cascade fires. Even a SELECT does, because the planner
-//! evaluates constant calls in index expressions. A write also runs the code of [its neighbors](neighbors) across foreign keys.
+//! A statement runs code that the owner controls: the functions of CHECK constraints, indexes, generated columns, partition keys,
+//! domains and casts, and the triggers that a cascade fires. Even a SELECT does, because the planner evaluates constant calls in
+//! index expressions. A write also runs the code of [its neighbors](neighbors), which are the tables across its foreign keys.
 //! Such code must not get the service account's privileges.
 //!
-//! A role is *privileged* if it could get those privileges anyway, and *trusted* if it is privileged or listed in
-//! `trusted_owners`. The *authors* of a table are the roles whose code a statement on it may run.
+//! A role is *privileged* if it could get those privileges anyway, and *trusted* if it is privileged or listed in the
+//! configuration's `trusted_owners`. The *authors* of a table are the roles whose code a statement on it may run.
 
 use super::code_sql::{
     expressions_and_types, family_has_code, functions_in_x, is_code, is_privileged, parts_of_y, y_has_code,
@@ -303,6 +303,8 @@ pub(super) async fn diagnose_owners(
         let run_as = RunAs::read(row.as_ref(), &of_neighbors, trusted)?;
         if let RunAs::Refused(why) = run_as {
             let warning = format!("table {table} cannot be written in a global transaction: {why}");
+
+            // With `false`, the finding is always the warning.
             refused.push(Finding::unless(name, false, "", &warning));
         }
     }

@@ -46,7 +46,8 @@ impl Postgres {
         session.finish(rows.iter().map(|row| row.try_get(0)).collect())
     }
 
-    /// The id of a transaction that begins now. It is higher than every id that has been assigned before.
+    /// The id of a transaction that begins now. It is higher than every id that has been assigned before, so the client's queries
+    /// use it as an upper bound for the ids of its own subtransactions.
     #[dyn_future]
     pub async fn newest_transaction(&self) -> Result<u64, BackendError> {
         let (mut session, _) = self.query_connection().await?;
@@ -56,7 +57,8 @@ impl Postgres {
     }
 
     /// The ids of the open or aborted transactions that have deleted or updated some rows of system catalogs, as an array
-    /// literal. Each of `sources` selects such rows, in the form `catalog t WHERE condition`.
+    /// literal. Each of `sources` selects such rows, in the form `catalog t WHERE condition`, such as `pg_catalog.pg_largeobject
+    /// t WHERE true`. The caller then checks whether the client's transaction is among them.
     pub async fn removers(&self, sources: &[String]) -> Result<String, BackendError> {
         let queries = sources
             .iter()
@@ -67,8 +69,8 @@ impl Postgres {
         session.finish(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())
     }
 
-    /// The positions of the rows that meet a condition and have a non-zero `xmax`. Such a row is or was locked, deleted or
-    /// updated. `None` if there are more than `HELD_LIMIT`.
+    /// The positions of the *held* rows that meet an SQL `condition`. A row is held if it has a non-zero `xmax`, so it is or was
+    /// locked, deleted or updated. `None` if there are more than `HELD_LIMIT`.
     #[dyn_future]
     pub async fn held(
         &self,

@@ -4,6 +4,8 @@
 //! cheap fingerprint of the catalog shows whether they must be read again.
 //!
 //! The same load reads the *stored code*, which is the views, routines, triggers and policies (`super::stored_code`).
+//!
+//! In the queries, `>= 16384` selects the objects that are not built in.
 
 use super::stored_code::{self, stored_code_versions};
 use super::{Postgres, owner_function::others_functions, partition_names::PartitionNames};
@@ -30,8 +32,9 @@ const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
 /// The first covers [`OBJECTS`], [`PARTITIONS`] and the stored code, and is much cheaper to compute than those. It is the number
 /// of their catalog rows with the sum of their `xmin`, which DDL changes.
 ///
-/// The second is the fingerprint of the *names*. It covers what may hide another object: operators, and the types and functions
-/// that share their name. Each table and view has a type of its name. Temporary objects are left out.
+/// The second is the fingerprint of the *names*. It covers the objects that may take the place of another one with the same name
+/// on a search path: operators, and the types and functions whose name is not unique. Each table and view has a type of its name.
+/// Temporary objects are left out.
 const VERSION: &str = concat!(
     "SELECT concat(count(*), ' ', sum(made::text::int8)), \
     (SELECT coalesce(bit_xor(hashnameextended(name, id::int8 << 32 | schema::int8)), 0) FROM ( \
@@ -54,7 +57,8 @@ const VERSION: &str = concat!(
     UNION ALL SELECT (SELECT xmin FROM pg_type WHERE oid = checked.oid) FROM checked) things (made)"
 );
 
-/// Returns each object's OID, name, role, flag, body, dependencies, and whether it only computes. The `role` is the kind of
+/// Returns each object's OID, name, role, flag, body, dependencies, and whether it only computes. A function only computes if it
+/// is IMMUTABLE, and either belongs to an extension or has a body that uses no table or other function. The `role` is the kind of
 /// object. The `flag` says that a routine can be called like a column, as `t.name`, that a view locks rows, or that a cast may be
 /// implicit.
 ///
@@ -101,6 +105,7 @@ pub(super) struct Snapshot {
 }
 
 impl Postgres {
+    /// The side effects as of the last load. It sends no query.
     pub fn side_effects(&self) -> Arc<SideEffects> {
         self.side_effects.read().unwrap_or_else(PoisonError::into_inner).all.clone()
     }

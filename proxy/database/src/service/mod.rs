@@ -44,17 +44,21 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A database, as the service account uses it.
 pub struct Backend {
+    /// Its name in the configuration, by which the coordinator knows it too.
     name: String,
     account: Reloadable<Account>,
     /// How a local transaction becomes a branch.
     mode: Mode,
+    /// PostgreSQL: its name on the server.
     database: String,
     read_only: bool,
     /// Why the last probe failed.
     probe_failure: Mutex<Option<Arc<BackendError>>>,
     /// The server has refused the login of a probe, and accepted none since.
     is_locked_out: AtomicBool,
+    /// The state for `atone.enlisted`, the list of the tables that may have global locks.
     enlisted: enlisted::Enlisted,
+    /// The state for `atone.progress`, the table by which the coordinator tells which branches a failover or restore has lost.
     progress: progress::Progress,
     /// Signals that the primary should be probed.
     probe_requested: Notify,
@@ -62,8 +66,9 @@ pub struct Backend {
     usage: Usage,
     /// Whether this proxy does the database's background work.
     upkeep: upkeep::Upkeep,
+    /// Whether its pools are closed and its background tasks paused, because nobody uses it.
     dormancy: dormancy::Dormancy,
-    /// The connection that holds the embedded coordinator's lock.
+    /// The connection that holds the lock which allows only one embedded coordinator for each database.
     claim: tokio::sync::Mutex<Option<claim::Dedicated>>,
     /// Notified when the connection in `claim` has answered a heartbeat.
     claim_answered: tokio::sync::Notify,
@@ -80,11 +85,14 @@ pub struct Backend {
     messaging: Messaging,
     /// The counters and version columns that the configuration declares.
     counters: DeclaredCounters,
+    /// The configured rules for writes, such as whether local writes are checked for global locks.
     rules: WriteRules,
     /// The last result of the query for sessions that wait for an XA branch.
     prepared_waits: xa::WaitCache,
     side: Side,
+    /// Lets concurrent callers of `row_lock_waits` share one query.
     row_lock_waits: SharedQuery<Vec<(u64, u64)>>,
+    /// The user-level locks for which clients' sessions wait on the server, while they really wait for a global lock.
     wait_locks: wait_locks::WaitLocks,
 }
 
@@ -325,7 +333,7 @@ impl Backend {
         }
     }
 
-    /// The query that identifies a connection's server. It returns one text value.
+    /// The query for the *identity* of a connection's server. That is one text value, which changes with a failover.
     pub fn identity(&self) -> &'static str {
         match &self.side {
             Side::MySql(mysql) => mysql.identity(),
@@ -333,13 +341,14 @@ impl Backend {
         }
     }
 
-    /// Finds out which server is the primary.
+    /// Finds out which server is the primary, with a new probe.
     #[dyn_future]
     pub async fn probe(&self) -> Result<PrimaryInfo, BackendError> {
         self.probe_unless(&|_| false).await
     }
 
-    /// Probes the primary, unless the last result satisfies `unless` when this probe's turn comes.
+    /// Probes the primary. Probes run one at a time, and this one is skipped if the last result satisfies `unless` when its turn
+    /// comes.
     #[dyn_future]
     async fn probe_unless(
         &self,

@@ -58,8 +58,8 @@ impl Tx {
         on!(&self.side, tx => tx.session())
     }
 
-    /// Inserts a guard row unless the branch has a row, locks the row and returns its status. Waits for the outcome of an
-    /// uncommitted row.
+    /// Inserts a guard row unless the branch has a row, locks the row and returns its status: `GUARD`, `NORMAL` or `UNDONE`.
+    /// `None` if no row is found after the insert. Waits for the outcome of an uncommitted row.
     pub async fn place_guard(&mut self, xid: Xid, branch: BranchId) -> Result<Option<String>, BackendError> {
         on!(&mut self.side, tx => tx.place_guard(xid, branch).await)
     }
@@ -92,7 +92,8 @@ impl Tx {
         }
     }
 
-    /// The uncompressed size of the record that the guard insert has found. `None` if it has several parts, which are still unread.
+    /// The uncompressed size in bytes of the record that `place_guard` has found. A large record is stored in several rows, its
+    /// *parts*. The result is then `None`, because those are still unread.
     pub fn record_size(&self) -> Option<usize> {
         on!(&self.side, tx => crate::signature::claimed_size(tx.record.as_deref()?))
     }
@@ -131,8 +132,9 @@ impl Tx {
         on!(&mut self.side, tx => tx.entry(schema, table).await)
     }
 
-    /// Reads rows by key, in any order, and locks them unless the transaction is read-only. Missing rows are
-    /// omitted. None if a key does not match its type. With `keeps_keys`, others may go on adding children to them.
+    /// Reads rows by key, in any order, and locks them unless the transaction is read-only. Missing rows are omitted. None if a
+    /// key does not match its type. `keeps_keys` says that the undo changes no key of these rows. PostgreSQL then takes locks
+    /// that let others go on adding children to them.
     pub async fn rows(
         &mut self,
         entry: &Entry,
@@ -145,7 +147,7 @@ impl Tx {
         }
     }
 
-    /// Like [`Self::rows`] for a table without a key: every copy of these rows, and perhaps other rows too.
+    /// Like [`Self::rows`] for a table without a key. It returns every row that equals one of these, and perhaps other rows too.
     pub async fn copies(
         &mut self,
         entry: &Entry,
@@ -159,6 +161,7 @@ impl Tx {
     pub(crate) async fn share(&mut self, entry: &Entry, keys: &[Vec<Datum>]) -> Result<bool, BackendError> {
         match (&mut self.side, &entry.table) {
             (Open::Postgres(tx), _) => Ok(tx.lock_free_rows(entry, keys, "SHARE").await? == keys.len()),
+            // On MySQL, a hold without `weak` takes shared locks.
             (Open::MySql(_), Ok(table)) => self.hold((entry, table), keys, false).await.map(|_| false),
             (Open::MySql(_), Err(_)) => Ok(false),
         }
@@ -169,8 +172,8 @@ impl Tx {
         matches!(self.side, Open::MySql(_))
     }
 
-    /// Locks these rows with SKIP LOCKED. `table` must describe at least their keys. `weak` means that the
-    /// lock must conflict with the weakest row lock too: FOR KEY SHARE, or on MySQL FOR SHARE.
+    /// Takes a hold on these rows, with SKIP LOCKED. `table` must describe at least their keys. `weak` says that even a read with
+    /// the weakest row lock must skip them: FOR KEY SHARE, or on MySQL FOR SHARE. The hold then needs a stronger lock.
     ///
     /// Returns the queries that have taken shared locks on MySQL, each with the number of its rows.
     pub(crate) async fn hold(

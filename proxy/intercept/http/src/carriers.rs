@@ -33,7 +33,8 @@ pub(crate) fn take_xids(headers: &mut HeaderMap) -> Vec<String> {
 
     // These headers are comma-separated lists of `key=value` members. Only Atone's members are removed.
     for (name, key) in [(TRACESTATE, "atone"), (BAGGAGE, "atone.xid")] {
-        // The proxy decodes an SQL comment before it splits it, so an encoded comma could hide a member.
+        // The application may copy the header into an SQL comment, which the proxy decodes before it splits it. There,
+        // `e=f%2Catone%3DXID` would be two members. So each member is decoded and split here too.
         let xids = |member: &[u8]| -> Vec<String> {
             let text = decoded(member);
             let pairs = text.split(',').filter_map(|pair| pair.split(';').next()?.split_once('='));

@@ -78,7 +78,8 @@ pub(crate) struct Record<'a> {
     pub timestamp_ms: i64,
 }
 
-/// A request with only this record, without compression. Without a stamp it is not idempotent.
+/// A request with only this record, without compression. The `stamp` has the producer id, epoch and sequence number by which the
+/// broker recognizes a repeated record. Without one, the request is not idempotent.
 pub(crate) fn produce(
     topic: &str,
     partition: i32,

@@ -46,8 +46,10 @@ struct Connection<'a> {
     seata: &'a Seata,
     address: SocketAddr,
     tenant: &'a str,
+    /// `None` until the first hello.
     client: Option<Arc<Client>>,
     outbox: mpsc::Sender<Outgoing>,
+    /// The encoded frames that have not been sent yet.
     output: Writer,
     /// The running requests. Each also returns its part of `backlog`.
     requests: FuturesUnordered<BoxFuture<'a, (Envelope, Vec<Response>, usize)>>,
@@ -55,6 +57,7 @@ struct Connection<'a> {
     backlog: usize,
     /// The phase-two requests that wait for the client's response, by frame id.
     tasks: BTreeMap<u32, oneshot::Sender<u8>>,
+    /// The frame id of the coordinator's last command.
     last_id: u32,
 }
 

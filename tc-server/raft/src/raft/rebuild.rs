@@ -55,7 +55,7 @@ impl Rebuild {
             .filter(|voters| voters.contains_key(&identity.node))
             .ok_or_else(no_member)?;
 
-        // Compute the new cluster's state: the snapshot, every later entry of the log, and the rebuild's own command.
+        // Compute the new cluster's state: the snapshot (`image`), every later entry of the log, and the rebuild's own command.
         let image = loaded.image.clone().unwrap_or_default();
         let mut state = image.state;
         for entry in
@@ -69,7 +69,8 @@ impl Rebuild {
         Ok(Self { directory, loaded, identity, voters, state })
     }
 
-    /// Writes the rebuild to the data directory, and returns the new cluster's id. After a crash it can be run again.
+    /// Writes the rebuild to the data directory, and returns the new cluster's id. After a crash it can be run again. This node
+    /// becomes the `founder`, which starts the cluster instead of waiting for a leader.
     pub fn write(mut self) -> Result<ClusterId, Box<dyn Error>> {
         let (path, me) = (
             self.directory.path(),

@@ -5,7 +5,8 @@
 //! reply for its proposer, and *effects*, which tell the leader what has changed.
 //!
 //! The stored form of an entry cannot change, so an entry that needs more fields gets a new variant. That is why there are
-//! several forms of Begin, Register, Commit and Rollback, which lead to the same functions. `entry.rs` documents each variant.
+//! several forms of Begin, Register, Commit and Rollback, which lead to the same functions. An older form passes an empty value
+//! for each field that it lacks, such as `""` for the name of who decides. `entry.rs` documents each variant.
 
 use super::{
     AHEAD_MS, Command, Effects, Entry, EventKind, HORIZON_MS, KEEP_MS, MAX_TIMEOUT_MS, Millis, Reply, State,
@@ -30,6 +31,8 @@ impl State {
     }
 
     /// Applies one entry at time `at`. The state's clock never goes back, whatever the proposers' clocks do.
+    ///
+    /// Many arms first call `expire`, which rolls the transaction back if it is past its deadline.
     pub fn apply(&mut self, at: Millis, entry: Entry) -> (Reply, Effects) {
         self.clock = self.clock.max(at);
         let mut effects = Effects::default();
@@ -100,6 +103,9 @@ impl State {
             }
             Entry::Failed { xid, branch } => {
                 self.expire(xid, &mut effects);
+
+                // `false`: unlike with `WritesFailed`, the branch's writes are not recorded, so no repetition can make up for
+                // them.
                 self.failed(xid, branch, false, &mut effects)
             }
             Entry::WritesFailed(failed) => {
@@ -148,6 +154,7 @@ impl State {
             }
             Entry::Enlistment { resource, change } => self.change_enlistment(resource, change),
             Entry::Declined { xid, branch, reason } => self.declined(xid, branch, reason, &mut effects),
+            // These two compare a database's contents with the decided transactions, after a failover or a restore.
             Entry::Succession(lineage, contents) => self.succeed(lineage, &contents, &mut effects),
             Entry::Restore(lineage, contents) => self.record_loss(lineage, &contents, &mut effects),
             Entry::Progress { resource, lineage, time } => self.advance_progress(resource, lineage, time),

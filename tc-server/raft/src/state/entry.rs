@@ -3,15 +3,7 @@
 //! `Command` and `Entry` are stored with postcard, so the order of their fields and variants must not change. An entry that needs
 //! more fields gets a new variant at the end. So Begin, Register, Commit and Rollback each have several forms.
 //!
-//! Terms in these entries:
-//!
-//! * A *resource* is a database's configured name. Its *lineage* is a random id that tells databases with one name apart.
-//! * An *undo key* is the secret with which a branch's undo record is signed.
-//! * A table is *enlisted* if it can have global locks. It is *pending* until all proxies that skip checks on it know that.
-//! * An *open branch* has written and has not ended. A *reporter* is a proxy that may have some.
-//! * A saga's *pivot* is the step from which it can only go forward.
-//! * A transaction is *in doubt* if its decision may have been lost with most of the cluster.
-//! * A *loss* lists the commits that a database lacks after a failover or restore.
+//! A *resource* is a database's configured name. Its *lineage* is a random id that tells databases with one name apart.
 
 use super::{
     Callback, EnlistmentChange, Key, Keys, Kind, Millis, NewSaga, SeataRegister, SeataReport, TopologyChange,
@@ -168,7 +160,7 @@ pub enum Entry {
         /// The new format version.
         format: u8,
     },
-    /// `RegisterOn` with the key of the branch's undo record.
+    /// `RegisterOn` with the *undo key*, the secret with which the branch's undo record is signed.
     RegisterSigned {
         /// The transaction.
         xid: Xid,
@@ -234,14 +226,15 @@ pub enum Entry {
         /// The step.
         branch: BranchId,
     },
-    /// Changes the enlisted tables of a resource, or their leases.
+    /// Changes the *enlisted* tables of a resource, which are those that can have global locks, or their leases.
     Enlistment {
         /// The resource name.
         resource: String,
         /// The change.
         change: EnlistmentChange,
     },
-    /// A service has refused, with HTTP status 409, the action of a saga's pivot or of a later step.
+    /// A service has refused, with HTTP status 409, the action of a saga's pivot or of a later step. The *pivot* is the step from
+    /// which the saga can only go forward.
     Declined {
         /// The transaction.
         xid: Xid,
@@ -250,7 +243,8 @@ pub enum Entry {
         /// The reason, for display.
         reason: String,
     },
-    /// Changes the reporters of open branches, or a primary.
+    /// Changes a primary, or the list of *reporters*. Those are the proxies that may have *open branches*, which are local
+    /// transactions that have written and have not ended.
     Topology(TopologyChange),
     /// The writes of an open branch are lost, so the transaction cannot commit.
     RollbackOnly {
@@ -263,7 +257,8 @@ pub enum Entry {
     SagaWithHeaders(NewSaga, Headers),
     /// Registers a TCC branch with headers for its calls.
     TccWithHeaders(Xid, BranchId, Callback, Headers),
-    /// The cluster was rebuilt from one node, so its undecided transactions are in doubt.
+    /// The cluster was rebuilt from one node. Its undecided transactions are then *in doubt*: their decisions may have been lost
+    /// with the other nodes.
     Rebuilt,
     /// An operator decides a transaction that is in doubt.
     Decide {
@@ -286,7 +281,8 @@ pub enum Entry {
     WritesRepeated(WritesCommitted),
     /// Compares the next primary of the database with this lineage to what has been decided. It precedes the change of the topology.
     Succession(Option<Lineage>, atone_protocol::primaries::Contents),
-    /// The operator with this name acknowledges the loss with this number.
+    /// The operator with this name acknowledges the *loss* with this number. A loss lists the commits that a database lacks after
+    /// a failover or restore.
     AcknowledgeLoss(u64, String),
     /// A stream gets a lease on its view of the global locks, or that lease has ended.
     ViewLease {
@@ -326,7 +322,8 @@ pub enum Entry {
     },
     /// `Succession` for a database that has gone back in time while its server kept running.
     Restore(Option<Lineage>, atone_protocol::primaries::Contents),
-    /// `Depend` for firm dependencies, with the milliseconds that the commit waits for them.
+    /// `Depend` for *firm* dependencies, which forbid the commit while the writer is undecided. The number is the milliseconds
+    /// that the commit waits for them.
     DependFirmly(atone_protocol::dependencies::Dependencies, u64),
     /// `BeginBy` for a transaction that ends with its owner.
     BeginOwned {
@@ -404,7 +401,8 @@ pub enum Reply {
     Refused(Refusal),
     /// Nothing was changed, because the proposer is no longer the leader.
     Deposed,
-    /// Nothing was registered, because these tables of this resource are pending.
+    /// Nothing was registered, because these tables of this resource are *pending*: not all proxies that skip checks on them know
+    /// yet that they are enlisted.
     Unenlisted(String, Vec<String>),
 }
 

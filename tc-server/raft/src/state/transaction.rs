@@ -2,6 +2,9 @@
 //!
 //! A transaction is *undecided* until it has a `Decision`, and *finished* once phase two of all its branches is done. A branch is
 //! *open* while that phase two is outstanding. The *timeline* is the transaction's history, for operators.
+//!
+//! A field with `#[serde(skip)]` is not serialized with its struct. Where snapshots need it, they keep it in a separate list, in
+//! `Sections` or `StoredKinds`.
 
 use super::undo_order::{CachedUndoOrder, UndoOrder};
 use super::{Key, Keys, Kind, MAX_EVENTS, Millis, SagaId};
@@ -37,7 +40,8 @@ pub struct Transaction {
     /// The id of its saga. Snapshots store it in `StoredKinds`.
     #[serde(skip)]
     pub saga: Option<Arc<SagaId>>,
-    /// The index of a large rollback. It is derived from the branches, and not stored.
+    /// For a large rollback, an index that finds the next branch to undo without a look at all of them. It is derived from the
+    /// branches, and not stored.
     #[serde(skip)]
     pub(super) undo_order: CachedUndoOrder,
 }
@@ -56,7 +60,7 @@ pub enum Decision {
 pub struct Branch {
     /// The resource name; empty for a branch that failed before it was registered.
     pub resource: String,
-    /// The identity of the database; `None` for a branch from an older log version.
+    /// The random id that tells its database from others with the same name; `None` for a branch from an older log version.
     pub lineage: Option<Lineage>,
     /// The secret that signs its undo record. It is dropped when the branch ends, except after an undo, which a failover may make
     /// necessary again. Snapshots store it in `Sections`.
@@ -148,7 +152,8 @@ pub struct Event {
     pub detail: String,
 }
 
-/// What can happen to a transaction.
+/// What can happen to a transaction. `Retry` means that an undo is tried again, `Resolve` that an operator has chosen how a
+/// branch ends, and `Acted` that the action of a saga step has succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)] // The names are self-explanatory.
 pub enum EventKind {
@@ -190,7 +195,8 @@ impl Transaction {
         self.branches.get(&id).map(Box::as_ref)
     }
 
-    /// The id of its [owner](atone_protocol::owners). It is stored with the begin, so the archive keeps it too.
+    /// The id of its [owner](atone_protocol::owners), the process that will decide it. It is stored with the begin, so the
+    /// archive of finished transactions keeps it too.
     pub fn owner(&self) -> Option<&str> {
         let begin = self.timeline.first().filter(|event| event.kind == EventKind::Begin)?;
         Some(begin.detail.as_str()).filter(|id| !id.is_empty())

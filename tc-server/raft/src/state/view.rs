@@ -2,6 +2,9 @@
 //!
 //! `Needs` merges the sorted keys of all branches of a transaction. It yields each key once, with the first branch that *needs*
 //! it, which means that the branch has it among its locks.
+//!
+//! A transaction is *retained* while the state has it in full, which includes some time after its end. Later only its outcome is
+//! kept.
 
 use super::needs::{Need, Needs};
 use super::{Decision, Key, Lock, Millis, State};

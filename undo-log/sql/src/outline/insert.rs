@@ -2,6 +2,9 @@
 //!
 //! The *outline* is the structure of a statement: its query blocks, with their tables, conditions and clauses (`crate::outline`).
 //! `is(at, "A B")` on a `Cursor`, which is a run of tokens, tests whether the token at that index is one of those keywords.
+//!
+//! `next(at)` is the index of the following token. If `at` opens a parenthesis, it is the index after the closing one. The error
+//! `Unknown` names a part that the outline cannot read.
 
 use super::{
     Block, Insert, InsertedRows, OnConflict, Unknown, Verb,

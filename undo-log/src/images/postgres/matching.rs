@@ -51,7 +51,10 @@ impl<'r> Matching<'r> {
         }
     }
 
-    /// The rows whose named columns equal these columns of one of `rows`, which belong to `source`.
+    /// The rows of `t` that match one of `rows` in some columns. `rows` belong to the table `source`. Each of `columns` pairs the
+    /// name of a column of `t` with the index of the column of `source` that it must equal.
+    ///
+    /// For example, `[("order_id", 0)]` and two rows give a condition like `(t.order_id = $1) OR (t.order_id = $2)`.
     pub fn columns(source: &Table, columns: &[(&str, usize)], rows: &[&'r Row]) -> Self {
         Self::any(rows, |matching, row| {
             let same = |(name, at): &(&str, usize)| {
@@ -151,6 +154,7 @@ fn text_of_row(table: &Table) -> String {
     format!("ROW({})::pg_catalog.text COLLATE pg_catalog.\"C\"", names.join(", "))
 }
 
+/// The name of a column's type, for a cast.
 fn kind(table: &Table, column: usize) -> &str {
     match &table.columns[column].kind {
         ColumnKind::Postgres(kind) => kind,

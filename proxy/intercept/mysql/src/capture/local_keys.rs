@@ -4,6 +4,9 @@
 //!
 //! A *local write* is one outside any global transaction. It needs no images, only the keys for the check against the global
 //! locks. A write that cannot be joined with its queries into a `Batch`, such as a prepared one, goes to `super::pipelined`.
+//!
+//! A `Job` is a planned write that is about to run. Its *leading* queries go before it, and lock and read its rows. Its
+//! *trailing* queries go after it, and read its diagnostics and the keys that it has given to rows.
 
 use super::{
     batch::{Batch, KeyedOutcome},
@@ -28,8 +31,9 @@ pub(crate) async fn capture_keys(link: &mut Link, job: Job<'_>) -> Result<KeyedO
     // After a packet that is too large, the server closes the connection.
     let behind = trailing_results(&mut link.server, after.filter(|_| code != Some(TOO_LARGE))).await?;
 
-    // Find the write's own result. A failed BEGIN takes its place, and so does a lock error that the write would have met too.
-    // After any other error of a leading query, the write has not run, and its keys are unreadable.
+    // Find the write's own result. `split` leaves those of the leading queries in `results`, where an autocommit write has that
+    // of its BEGIN first. A failed BEGIN takes the place of the write's result, and so does a lock error that the write would
+    // have met too. After any other error of a leading query, the write has not run, and its keys are unreadable.
     let mut own = batch.split(link, &mut results).pop();
     if job.autocommit {
         match results.remove(0) {

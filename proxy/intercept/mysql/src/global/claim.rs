@@ -25,9 +25,9 @@ use atone_proxy_isolation::lock_check::LockRequest;
 use atone_sql::mysql::analyze::Verb;
 use std::collections::BTreeSet;
 
-/// Whether a write's rows are checked for global locks before its reply. That holds for a claim. The exception is an autocommit
-/// claim without SKIP LOCKED, for which the registration of its branch suffices. It also holds for any other write that can run
-/// again.
+/// Whether a write's rows are checked for global locks before its reply, and not only in phase one. That holds for a claim, and
+/// for any other write that can run again. An autocommit claim without SKIP LOCKED gets no special treatment, because the
+/// registration of its branch precedes its reply.
 ///
 /// For a claim, this also sets up `rerun`. `has_written` says that the local transaction has written before.
 pub(crate) async fn is_checked_at_once(
@@ -36,6 +36,7 @@ pub(crate) async fn is_checked_at_once(
     has_written: bool,
     rerun: &mut Rerun,
 ) -> Result<bool, End> {
+    // The empty set says that only the statement's own keywords are judged, and none of stored code.
     if job.plan.write.verb != Verb::Insert
         && job.shared.may_claim()
         && let Some(behavior) = Behavior::of_plan(job.shared, &BTreeSet::new())
@@ -82,8 +83,9 @@ pub(crate) async fn run_and_check(
 
     // A run has *missed* if it has got no rows through no fault of its own. It then runs again.
     let has_missed = match &ran {
-        // If the hold has ended early, the write selects other rows than its image query did, and is kept from changing them. A
-        // text that excludes the rows selects the same ones either way.
+        // The write has changed nothing, and the hold has ended early. The write may then have selected other rows than the query
+        // for its before images did, and the capture keeps it from changing those. A text that excludes the undecided rows
+        // (`planned`) does not depend on the hold.
         Ok(_) => !was_held && planned.is_none() && branch.changes.len() == first,
         // The server has ended a deadlock, and the proxy has not chosen this statement as a victim itself.
         Err(WriteError::Server(error) | WriteError::Failed(error)) => {

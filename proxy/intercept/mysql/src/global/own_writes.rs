@@ -22,8 +22,8 @@ use atone_sql::mysql::analyze::{TableName, Value, ValueKind};
 use atone_undo_log::images::mysql::KeyValue;
 use std::sync::Arc;
 
-/// Adds the rows that an uncaptured statement may change to `written`. `reach` are the tables that it may change, including those
-/// behind its triggers and routines.
+/// Adds to `written` the rows that a statement of an XA branch may change, if it runs without images. `reach` are the tables that
+/// it may change, including those behind its triggers and routines.
 pub(crate) async fn describe_write(
     link: &mut Link,
     statement: &Statement,
@@ -98,6 +98,8 @@ async fn concerns_other_rows(
     let sql = link.frontend.plans.in_utf8(&statement.sql, settings);
     let plan = &*sql.plan;
     let params = link.params_of(&statement.command).filter(|_| settings.unreadable.is_none());
+
+    // `0..0`: none of the values is treated as a count of LIMIT.
     let values = params.map(|params| Values::of(&sql, params, 0..0, settings));
 
     // Nothing can be proved unless the read's values, all its tables and its conditions are known.
@@ -132,6 +134,8 @@ fn constant(values: &Values, settings: &Settings, operand: &str) -> Constant {
     let Some(index) = operand.strip_prefix('?').and_then(|index| index.parse().ok()) else {
         return Constant::of_integer(operand.parse().ok());
     };
+
+    // A parameter needs neither the statement's text nor a span in it, so both are empty.
     match values.key_value("", &Value { kind: ValueKind::Param(index), span: 0..0 }, &settings.charset) {
         Some(KeyValue::Number(digits)) => Constant::of_integer(digits.parse().ok()),
         Some(KeyValue::String { text: Some(text), .. }) => Constant::of_text(text.as_bytes()),

@@ -32,6 +32,9 @@ pub(crate) async fn refuse_indirect_reads(
     if !has_prepared_writes(tx).await? || !link.may_be_read_committed(settings).await? {
         return Ok(());
     }
+
+    // A statement that cannot be read as a write counts as one with a query. Without a query of its own, a write may still reach
+    // one in a view, routine or trigger.
     let has_query = plan
         .write()
         .map_or(true, |write| write.has_query || write.join.is_some() || write.rows.query.is_some());
@@ -45,8 +48,8 @@ pub(crate) async fn refuse_indirect_reads(
     Ok(())
 }
 
-/// Locks the rows that an uncaptured statement will change, if it could otherwise miss a row of a prepared branch of its own
-/// global transaction.
+/// Locks the rows that a statement will change, if it could otherwise miss a row of a prepared branch of its own global
+/// transaction. It serves the statements of an XA branch that run without images (`super::uncaptured`).
 pub(crate) async fn lock_ahead(
     link: &mut Link,
     tx: &mut Transaction,

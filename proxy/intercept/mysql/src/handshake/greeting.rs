@@ -39,6 +39,7 @@ pub struct Connected {
     pub(crate) answer: Answer,
     /// The client sends query attributes, whether or not the server has them.
     pub(crate) attributes: bool,
+    /// The state of the authentication exchange.
     pub(crate) method: Method,
     /// The status flags of the server's OK.
     pub status: u16,
@@ -47,6 +48,8 @@ pub struct Connected {
 }
 
 /// Relays the handshake. `None`: the client was rejected, and has received the error.
+///
+/// `origin` is where the client connects from, and `ticket` is its place among the connections that the proxy admits.
 pub(crate) async fn authenticate(
     frontend: &Frontend,
     mut client: Packets,
@@ -86,7 +89,7 @@ pub(crate) async fn authenticate(
         answer = read(&reply.payload)?;
     }
 
-    // Apply the proxy's own rules.
+    // Apply the proxy's own rules. `to_client` is the sequence id of the next packet for the client.
     let to_client = reply.sequence.wrapping_add(1);
     let refuse = async |mut client: Packets, error: ClientError| {
         client.send(&error::payload(&error), to_client).await.map(|()| None)

@@ -3,7 +3,8 @@
 //!
 //! The proxy takes the row locks with a *key query* of its own, which has the read's condition and returns the rows' keys. The
 //! client's read runs only once no other global transaction holds one of them. If the read could find other rows than the key
-//! query did, it is *restricted*: rewritten to name those keys. `super::locking_reads` has `Read` and `LockedRows`.
+//! query did, it is *restricted*: rewritten to name those keys. A `Read` is the statement with its plan and values, and
+//! `LockedRows` are the rows that the key query has locked (`super::locking_reads`).
 //!
 //! `Rerun` is the state of the statement's runs. The plan's `locking` describes the read:
 //!
@@ -12,9 +13,7 @@
 //! * `outer`: it has an outer join.
 //! * `nested`: the locking read is a derived table of a larger read.
 //!
-//! To *reserve* a row is to wait for its global lock before taking its row lock. `Reserved` says whether that has succeeded
-//! `AtOnce` or `AfterWait`, or has been `Refused` with an error to the client. A row is *hidden* from the read if it met the
-//! condition until an undecided change.
+//! To *reserve* a row is to wait for its global lock before taking its row lock.
 
 use super::guards::await_children;
 use super::{
@@ -60,7 +59,7 @@ pub(crate) enum ReadRun {
     Unverified,
 }
 
-/// Waits for the rows of a locking read.
+/// Reserves the rows of a locking read. That succeeds `AtOnce` or `AfterWait`, or is `Refused` with an error to the client.
 pub(crate) async fn reserve_read(
     link: &mut Link,
     tx: &mut Transaction,
@@ -107,6 +106,7 @@ fn may_meet_new_rows(link: &Link, tx: &Transaction, read: &Read<'_>) -> bool {
 }
 
 /// Locks the rows, and waits until no other global transaction holds them. `reserved` is how this run's reservation has ended.
+/// The read fails if it has more than `max_rows` rows, which is set if each row needs its own global lock.
 ///
 /// If the read is the first statement of its transaction, it frees its row locks for a holder's undo, and runs again. A later
 /// one cannot, so it reserves again before it waits for a row lock.
@@ -138,7 +138,7 @@ pub(crate) async fn lock_and_wait(
     }
 
     // Take the row locks. A read that cannot give them back first tries without waiting. If it meets a row lock, its next run
-    // reserves that row before it waits.
+    // reserves that row before it waits. `&[]` is the list of rows to leave out, which only SKIP LOCKED needs.
     let taken = if !rerun.is_possible() && may_meet_new_rows(link, tx, read) && rerun.may_probe(reserved) {
         let Some(taken) = try_lock_rows(link, read, max_rows).await? else {
             rerun.met_row_lock();
@@ -161,7 +161,8 @@ pub(crate) async fn lock_and_wait(
         Err(error) => return Err(LockFailure::Refused(ClientError::lock_check(read.xid, &error))),
     }
 
-    // Check that no row was hidden from it.
+    // Check that no row was hidden from it: one that met the condition until an undecided change. If the read stands, the
+    // transaction keeps the reservations of its rows.
     match check_missed_rows(link, tx, taken.count, wait, rerun).await? {
         AfterRun::Stands => {
             tx.reservations.keep(read.xid, locks);
@@ -214,7 +215,7 @@ pub(crate) async fn found_others(
     }
 
     // Run the key query again, and look for new rows. It overwrites FOUND_ROWS(), so the read's own count is saved for the
-    // client.
+    // client. `whole` has the tables whose rows are too many, or cannot be identified.
     let known: BTreeSet<_> = taken.rows.iter().map(|(entry, row)| (&entry.name, &row.key)).collect();
     let now = lock_rows(link, read, LockOptions { autocommit: false, max_rows: None }, &[]).await;
     link.server.found.client_found(relayed.rows);
@@ -241,7 +242,10 @@ pub(crate) struct SentRows {
     pub run: ReadRun,
 }
 
-/// Sends the reply of a read that has run already. Any other read runs now, restricted to the locked rows if it might find others.
+/// Sends the client the read's reply, except for its last packet. If the read itself has locked the rows, that reply is in
+/// `taken`. Otherwise the read runs now, restricted to the locked rows if it might find others.
+///
+/// `autocommit` says that the proxy has begun the transaction for this read, so the reply must not show it as open.
 pub(crate) async fn send_locked_rows(
     link: &mut Link,
     read: &Read<'_>,

@@ -34,6 +34,7 @@ struct Shape {
 /// The server's reply, as payloads: column count, column definition, optional EOF, row, end.
 struct Rendered {
     shape: Shape,
+    /// The session variables under which the server has rendered it. It is reused only under the same ones.
     settings: Arc<Settings>,
     packets: Vec<Vec<u8>>,
 }
@@ -42,10 +43,12 @@ struct Rendered {
 #[derive(Default)]
 pub(crate) struct ControlResults(Vec<Rendered>);
 
-/// Sends one value as a result set, in text or binary format.
+/// Sends one value as a result set whose only column has the name `column`. `binary` asks for the row format of prepared
+/// statements.
 ///
-/// `has_joined`: the reply says that a local transaction is open, even if the server has none yet. A driver that trusts the flag
-/// would otherwise skip its ROLLBACK after an error, and leave an aborted transaction in its pool.
+/// `has_joined` is set for the call that joins a local transaction (`Function::JoinLocal`). The reply then says that a local
+/// transaction is open, even if the server has none yet. A driver that trusts the flag would otherwise skip its ROLLBACK after an
+/// error, and leave an aborted transaction in its pool.
 pub(crate) async fn send_control_result(
     link: &mut Link,
     control_results: &mut ControlResults,
@@ -63,8 +66,8 @@ pub(crate) async fn send_control_result(
         let value = shown.map_or("NULL".to_owned(), |shown| format!("'{shown}{mask}'"));
         one_row(&format!("SELECT {value} AS {}", identifier(column)))
     };
-    // `settings` is `Some` only if a remembered reply may be reused. With state tracking, or after a failed statement, the
-    // server's reply may tell the client something new.
+    // `settings` has the session's variables if a remembered reply may be reused, and is `None` otherwise. With state tracking,
+    // or after a failed statement, the server's reply may tell the client something new.
     let is_plain = link.server.tracked.leaves_replies_unchanged()
         && !link.state.is_tracked()
         && link.state.unverified_error().is_none();

@@ -31,8 +31,8 @@ const MAX_LENGTH: usize = 1 << 30;
 
 /// The size limit for a reply's final frame.
 const END_LIMIT: usize = 1 << 20;
-/// The payload that stands in for an uninspected command. It is a COM_QUERY that looks like a multi-statement, which that command
-/// may be.
+/// The payload that stands in for a large command which is streamed without being read. That command may be a multi-statement, so
+/// this is a COM_QUERY that looks like one.
 pub(crate) const LARGE: &[u8] = b"\x03;;";
 
 /// Commands whose replies carry transaction state tracking.
@@ -61,7 +61,8 @@ pub(crate) async fn relay_reply(
     let code = command.code();
     let Some(expect) = expect(code) else { return reply_to_unknown(client, server).await };
 
-    // The proxy's own queries have changed the tracked state, so the final packet must be rewritten.
+    // The proxy's own queries have changed the tracked state, so the final packet must be rewritten. `read` notes that the client
+    // has read a result set itself.
     if TRACKED_COMMANDS.contains(&code) && !server.tracked.leaves_replies_unchanged() {
         let (relayed, end) = reply_but_end(client, server, expect, false).await?;
         if end.payload.first() == Some(&0xfe) {
@@ -113,6 +114,7 @@ pub(crate) async fn reply_but_end(
                 let end = end(server, &mut tracker).await?;
                 if let Some(ok) = OkPacket::read(&end.payload).filter(|_| end.payload.first() != Some(&0xff))
                 {
+                    // `false`: the packet answers the client's command, and not a query of the proxy.
                     server.tracked.observe_reply(&end.payload, &ok, false);
                 }
                 return Ok((Relayed { rows: tracker.rows, outcome: tracker.outcome }, end));
@@ -135,7 +137,7 @@ async fn end(server: &mut ServerConnection, tracker: &mut Tracker) -> io::Result
     Ok(end)
 }
 
-/// Streams a command whose first frame has not been read yet, and relays its reply.
+/// Streams a command whose first frame has not been read yet, and relays its reply. `first` is the length of that frame.
 pub(crate) async fn stream_command(
     client: &mut Packets,
     server: &mut ServerConnection,
@@ -156,6 +158,7 @@ pub(crate) async fn pass_frames(
     server: &mut ServerConnection,
     first: usize,
 ) -> io::Result<()> {
+    // The proxy may have enabled multi-statements for its own queries. The client's command must run under the client's option.
     server.restore_multi_statements(LARGE).await?;
     let mut length = first;
     loop {

@@ -1,7 +1,8 @@
 //! Reads the timeouts and row limits in a statement's text: MariaDB's `SET STATEMENT … FOR` and `WAIT n`, and MySQL's hint
 //! `MAX_EXECUTION_TIME`.
 //!
-//! The *options* of `SET STATEMENT` are taken off the statement within the one pass of the lexer.
+//! In `SET STATEMENT max_statement_time = 5 FOR SELECT …`, the *options* are the words from SET to FOR. They are taken off the
+//! statement within the one pass of the lexer, so that its plan and all checks see only the SELECT.
 
 use atone_proxy_io::wire::mysql::scan::starts_with;
 use atone_sql::{
@@ -26,7 +27,8 @@ pub(super) struct StatementOptions {
     pub(super) select_limit: Option<String>,
 }
 
-/// Lexes a text. If it is one statement with options, the result has those in place of a comment before the statement.
+/// Lexes a text. If it is one statement with options, those are returned separately, and `Lexed` omits them as it omits a leading
+/// comment.
 pub(super) fn lex(text: &[u8], mode: SqlMode) -> (Lexed, Option<Box<StatementOptions>>) {
     let mut tokens = stream(text, mode);
     if !starts_with(text, &["SET"]) {
@@ -46,7 +48,9 @@ pub(super) fn lex(text: &[u8], mode: SqlMode) -> (Lexed, Option<Box<StatementOpt
         return (lexed, None);
     }
 
-    // The options concern only the first of several statements. Those are split, and each is read again.
+    // In a text with several statements, the options concern only the first. So such a text is lexed again as a whole, and each
+    // statement is read by itself once the text has been split. A text with a version comment (`/*! … */`) and no template is
+    // lexed as a whole too.
     let is_one = || split(text, mode).is_ok_and(|parts| parts.len() == 1) && is_unconditional(text, mode);
     if lexed.template.is_none() && !is_one() {
         return (Lexed::of(text, stream(text, mode), Dialect::MySql), None);
@@ -74,7 +78,8 @@ pub(super) fn lock_wait_in(text: &[u8], mode: SqlMode) -> Option<Duration> {
     all.windows(3).filter(is_option).filter_map(seconds).min().map(Duration::from_secs)
 }
 
-/// The argument of `MAX_EXECUTION_TIME` in the first comment with hints. Only the one behind the first SELECT may have it.
+/// The argument of `MAX_EXECUTION_TIME`, in milliseconds. Only the first comment with hints is searched, and only if it follows
+/// SELECT, because the hint is allowed only behind the first SELECT.
 pub(super) fn max_execution_time_in(text: &[u8]) -> Option<u32> {
     let text = String::from_utf8_lossy(text).to_ascii_uppercase();
     let (before, rest) = text.split_once("/*+")?;

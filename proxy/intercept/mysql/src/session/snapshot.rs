@@ -37,7 +37,8 @@ pub(super) fn before_statement(link: &Link, tx: &mut Transaction, plan: &Plan, r
     // Without autocommit, a first statement that has failed may have opened a transaction that no reply has shown.
     let has_ended = !link.state.in_transaction() && (link.state.autocommit() || tx.snapshot.is_taken());
 
-    // A new transaction has no snapshot yet. An error that nobody has examined may have ended the old one.
+    // A new transaction has no snapshot yet. `is_first(true)` says that this statement directly follows a BEGIN. Otherwise the
+    // last statement may have failed with an error that ends the transaction, and no reply has shown yet whether it has.
     if has_ended || link.transaction_start.is_first(true) {
         tx.snapshot = KeptSnapshot::default();
     } else if link.state.unverified_error().is_some_and(|code| ENDS_TRANSACTION.contains(&code)) {
@@ -61,6 +62,7 @@ pub(super) fn after_statement(link: &Link, tx: &mut Transaction, plan: &Plan) {
     if matches!(plan.role(), Role::Begin | Role::Commit | Role::Rollback)
         && link.state.unverified_error().is_none()
     {
+        // START TRANSACTION WITH CONSISTENT SNAPSHOT has taken a new one, at some time after `snapshot_mark`.
         tx.snapshot = if may_take_snapshot(plan) {
             KeptSnapshot::unknown_since(tx.snapshot_mark)
         } else {
@@ -73,9 +75,9 @@ pub(super) fn after_statement(link: &Link, tx: &mut Transaction, plan: &Plan) {
 /// and a conflict with MariaDB's snapshot.
 const ENDS_TRANSACTION: [u16; 4] = [1213, 1206, 1205, 1020];
 
-/// Follows a write in a transaction. `recorded` is `Transaction::recorded` before it, and `changed` the server's count of changed
-/// rows. If the server has changed as many rows as the write may have, the snapshot now shows the transaction's own version of
-/// each.
+/// Follows a write in a transaction. `recorded` is how many changes the transaction had recorded before it, so the later ones
+/// give the keys of the write's rows. `changed` is the server's count of changed rows. If that equals the number of keys, the
+/// write has changed each of those rows, and the snapshot shows the transaction's own version of them.
 pub(super) fn after_write(tx: &mut Transaction, recorded: usize, changed: Option<u64>) {
     if let Some(keys) = OwnRows::of(tx, recorded).into_keys()
         && changed == Some(keys.len() as u64)

@@ -1,4 +1,6 @@
 //! The queries of a commit. They run in the client's transaction, so they see its uncommitted rows.
+//!
+//! Most belong to the *search*, which finds the rows that triggers and functions have changed without returning them.
 
 use crate::{
     link::{FirstError, Link, Pipeline, ReplyAction},
@@ -11,8 +13,11 @@ use atone_sql::decode_hex;
 use atone_sql::table::{Captured, Table};
 use std::sync::Arc;
 
-/// The first query before a search. Its columns are the isolation level, a switch of the transaction to UTF-8, which the undo
-/// record uses, the tables among `$1` that the client may not read, and whether row security applies to it on any of them.
+/// The first query before a search.
+///
+/// Column 0 is the isolation level. Column 1 switches the transaction to UTF-8, which the undo record uses. Column 2 lists the
+/// tables among `$1` that the client may not read. Column 3 says whether row security applies to the client on any of those in
+/// `$1`.
 const FIRST: &str = "SELECT pg_catalog.current_setting('transaction_isolation'), \
     CASE pg_catalog.current_setting('client_encoding') WHEN 'UTF8' THEN '' \
     ELSE pg_catalog.set_config('client_encoding', 'UTF8', true) END, \
@@ -109,6 +114,9 @@ pub(crate) async fn decode_rows(
     let records: Option<Vec<Vec<u8>>> = rows.iter().map(|row| decode_hex(text_at(row, 0)?)).collect();
     let records = records.ok_or_else(changed)?;
     let slices: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
+
+    // The lock keys of the rows need values that the server computes: case-folded values, and those of unique indexes on
+    // expressions.
     let folds = backend.folds_and_index_values(entry, &slices).await.map_err(CommitError::Backend)?;
     records.iter().map(|record| layout.decode(table, record, &folds).ok_or_else(changed)).collect()
 }

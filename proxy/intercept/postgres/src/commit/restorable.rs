@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// How the service account gets to restore rows without the server's foreign key checks.
 const GRANT: &str = "run GRANT SET ON PARAMETER session_replication_role TO the service account";
 
-/// Marks the branch's orphans. Fails if its undo would be refused.
+/// Marks the branch's orphans. Fails if its undo would be refused. `after` has the branch's rows as they are at the commit.
 pub(crate) async fn check_restorable(
     backend: &Postgres,
     branch: &mut Branch,
@@ -103,14 +103,16 @@ pub(crate) async fn check_restorable(
     Ok(())
 }
 
-/// Tries the undo of a table that is not plain. `rows` are those that it restores. Returns the reason if that fails.
+/// Tries the undo of a table that is not plain. `table` is its index in `branch.tables`, and `rows` are the rows that the undo
+/// restores. Returns the reason if that fails.
 async fn rehearse(
     backend: &Postgres,
     branch: &Branch,
     table: usize,
     rows: &[Images<'_>],
 ) -> Result<Option<String>, CommitError> {
-    // Collect all before images, and the kinds of statement that the undo will run.
+    // Collect all before images, and the kinds of statement that the undo will run. `Moved` is an update of the key, and
+    // `Resolved` has inserted rows that have been read.
     let mut statements = std::collections::BTreeSet::new();
     let mut images = Vec::new();
     for change in branch.changes.iter().filter(|change| change.table() == table) {
@@ -134,6 +136,8 @@ async fn rehearse(
             }
         }
     }
+
+    // `images` has every version of a row that the undo sends to the server. `first` has only those from before the branch.
     let first = Vec::from_iter(rows.iter().map(|(before, _)| &before.row));
     let rehearsed =
         backend.rehearse(&branch.tables[table], &images, &first, &statements, &branch.environment).await;
@@ -193,7 +197,7 @@ async fn find_orphans<'b>(
     rows: &[Images<'b>],
 ) -> Result<Vec<(&'b Captured, String)>, CommitError> {
     let (Ok(table), mut orphans) = (&entry.table, Vec::new()) else { return Ok(Vec::new()) };
-    // A parent that the branch deleted did exist, which saves the query after a cascade.
+    // A row needs no query if the branch has deleted all its parents, as in a cascade, because those parents did exist.
     let deleted = branch.changes.iter().filter_map(|change| match change {
         Change::Deleted(at, row) => Some((branch.tables[*at].name.as_str(), row)),
         _ => None,
@@ -223,7 +227,8 @@ async fn find_orphans<'b>(
         }
         let images: Vec<&Row> = candidates.iter().map(|row| &row.row).collect();
         let found = match backend.orphans(entry, key, &images).await {
-            // The service account need not be able to read the parent. The server checks the key for it.
+            // The service account may be unable to read the parent table. That is no reason to refuse the commit, because the
+            // undo does not need that right for the server's own check of the key.
             Err(BackendError::OwnerCode(..)) => continue,
             Err(error) if error.is_permanent() => continue,
             found => found.map_err(CommitError::Backend)?,

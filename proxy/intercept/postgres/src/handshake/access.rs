@@ -37,6 +37,9 @@ pub(crate) enum Access {
 }
 
 /// Finds out what the server would do if the client connected directly.
+///
+/// `applicant` is the client with its startup packet, and `origin` is its address. `database` is the connection that the proxy
+/// has opened to the server for this client.
 pub(crate) async fn check_access(
     endpoint: Endpoint<'_>,
     applicant: &Applicant,
@@ -46,6 +49,8 @@ pub(crate) async fn check_access(
     let Applicant { client, startup, .. } = applicant;
     let masking = endpoint.route.masking(origin, client, database);
     let backend = &endpoint.resource.backend;
+
+    // The server sees nothing that would make it trust the session more than its client, so its own check suffices.
     if !masking.any() {
         return Ok(Access::Free);
     }
@@ -95,7 +100,8 @@ pub(crate) async fn check_access(
     })
 }
 
-/// Sends the startup packet without TLS to see how the server answers. No credentials follow.
+/// Finds out whether the server would admit a client without TLS, when the rules do not tell. It sends the client's startup
+/// packet on a new connection without TLS, and looks at the answer. No credentials follow.
 async fn try_plaintext(
     endpoint: Endpoint<'_>,
     applicant: &Applicant,
@@ -107,7 +113,8 @@ async fn try_plaintext(
         let message = probe.message(MESSAGE_LIMIT).await?;
         match message.tag {
             b'E' => return Ok(Access::Refused(message.frame.into())),
-            // AuthenticationOk: the server wants no password.
+            // AuthenticationOk: the server wants no password. It has decided that for the proxy's address, so a client on another
+            // host must still give credentials.
             b'R' if BodyReader(message.body()).int() == Some(0) => {
                 probe.write(&terminate()).await?;
                 probe.close_and_wait().await;

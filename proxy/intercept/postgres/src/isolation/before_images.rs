@@ -40,8 +40,11 @@ struct Rewritten {
     tables: Vec<(String, String)>,
 }
 
-/// Gives the client the read's result without the undecided changes. After [`NoImages`] it has got nothing.
-/// `place` is that before the read. `written` has the tables that the local transaction has written.
+/// Gives the client the read's result without the undecided changes. If it returns [`NoImages`], the client has got nothing.
+///
+/// `execution` is the read with its parameters. `first_run` says which rows it may read, and when it first ran. `place` is the
+/// server's transaction state before the read: idle, in a block, or in an implicit transaction. `written` has the tables that the
+/// local transaction has written.
 pub(super) async fn answer_from_images(
     link: &mut Link,
     txn: &mut Transaction,
@@ -61,7 +64,7 @@ pub(super) async fn answer_from_images(
     };
     let deadline = pin_deadline(link.lock_wait());
     loop {
-        // Guess the rows, and rewrite the read.
+        // Guess the rows, and rewrite the read. `guess` fails after the `deadline`, which ends this loop.
         let attempt = read
             .guess(deadline)
             .await
@@ -114,6 +117,8 @@ fn may_have_written(txn: &Transaction, table: &str, guess: &Guess) -> bool {
         && branch.specific.counted == 0
         && branch.changes.len() <= MAX_KEYS
         && branch.tables.iter().any(|entry| entry.name == table && entry.as_postgres().self_contained);
+
+    // Compare the guessed rows with the locks of all the branch's changes, from the first one (0) on.
     let locks = locks_since(branch, 0);
     !has_all_keys || guess.keys.iter().any(|key| locks.exclusive.contains(key) || locks.counter.contains(key))
 }
@@ -126,6 +131,9 @@ fn rewrite(guess: &Guess, uses: &TableUses, execution: &Execution) -> Result<Rew
     let mut added = AddedParameters { first: own_count, values: Vec::new() };
     let mut edits = Vec::new();
     let mut tables = Vec::new();
+
+    // Each `place` is one use of a table in the text. PostgreSQL lets a query that groups by a primary key select the table's
+    // other columns. The subquery has no key, so `group_by_also` adds those columns to such a GROUP BY.
     for Replacement { place, entry, table, columns, rows } in guess.replacements(conditions, uses)? {
         edits
             .extend(place.replace(&committed_rows(table, &columns, rows, &mut added).ok_or(NoImages::FORM)?));

@@ -37,6 +37,9 @@ pub(crate) async fn refuse_stale_save(
     }
     let saved = Box::pin(saved_rows(link, txn, &write.statement)).await?;
     link.proceed()?;
+
+    // Wait for the writers whose changes the session has not seen. `checked` is an error if the wait itself fails. Otherwise it
+    // has the client's error, unless all those writers have rolled back.
     let limit = link.lock_wait();
     let checked = Box::pin(check_save(&mut txn.lock_check(link), saved.as_ref(), write, limit)).await;
     let failure = checked.map_err(|error| txn.retryable_lock_error(&error))?;
@@ -56,7 +59,8 @@ async fn saved_rows(
         let is_view = || backend_of(&link.resource).side_effects().stored_code.has_view(&place.path());
         match entry {
             Some(entry) => uses.push((place, entry)),
-            // The name belongs to a temporary table, or to none.
+            // `Some(None)` says that the name has recently meant no known table. Unless it is a view, it belongs to a temporary
+            // table, or to none.
             None if txn.targets.guess(place.text()) == Some(None) && !is_view() => {}
             None => return Ok(None),
         }

@@ -105,9 +105,10 @@ pub(crate) struct Link {
     pub turn: Turn,
     /// Shared with the other sessions of the database.
     pub plans: Arc<Plans>,
-    /// The subject of the message at which the relay has stopped. It is kept so that its text is lexed only once.
+    /// The statements of the message at which the relay has stopped. They are kept so that its text is lexed only once.
     pub left_by_relay: Option<Subject>,
-    /// When the session last prepared an XA branch, the service account could finish those of its role.
+    /// The last check has found that the service account may commit and roll back the XA branches that the session's role
+    /// prepares. That saves the next branch a query.
     pub has_finishable_role: bool,
     /// The session's record of its writes, which is told of each error that the client gets.
     write_log: Arc<WriteLog>,
@@ -124,6 +125,7 @@ impl Link {
         write_log: Arc<WriteLog>,
         plans: Arc<Plans>,
     ) -> Self {
+        // Failed writes are reported to the coordinator before the client gets any further bytes.
         client.set_hook(write_log.clone());
         let mut statements = Statements::default();
         statements.reported(STRINGS, settings.get(STRINGS).unwrap_or("on"));
@@ -169,7 +171,7 @@ impl Link {
         self.batch.sync_follows() && !self.block.is_internal() && !self.batch.is_implicit()
     }
 
-    /// Whether a table's keys would arrive in UTF-8.
+    /// Whether the session's client encoding is certainly UTF-8, in which lock keys have their names and values.
     pub(crate) fn uses_utf8(&self) -> bool {
         self.settings.reports_utf8() && !self.settings.may_be_recoded()
     }
@@ -319,7 +321,7 @@ impl Link {
         Ok(())
     }
 
-    /// Queues what the server has not got yet of an execution, up to its Execute.
+    /// Queues the messages that must precede the Execute of this statement, as far as the server has not got them yet.
     pub(crate) fn open(&mut self, execution: &Execution) {
         let Execution { statement, bind, .. } = execution;
 
@@ -342,7 +344,7 @@ impl Link {
         }
     }
 
-    /// Opens an internal block, unless one of either kind is open.
+    /// Opens an *internal* block, unless a block is open. That is a transaction which the proxy begins, and not the client.
     pub(crate) fn ensure_block(&mut self) {
         if !self.block.is_open() {
             self.pipeline.command("BEGIN", ReplyAction::Drop);
@@ -391,8 +393,8 @@ impl Link {
         self.pipeline.close(b'P', PORTAL);
     }
 
-    /// Stops using the statements that are kept by their text, if a new table, function or type may hide one that they name. The server
-    /// does not notice that by itself.
+    /// Stops using the prepared statements that the proxy keeps by their text, if a name in them may have come to mean a new
+    /// table, function or type. The server does not notice that by itself.
     pub(crate) fn drop_outdated_statements(&mut self) {
         let backend = crate::catalog::backend_of(&self.resource);
         self.statements.names_seen(backend.names_version().wrapping_add(self.resource.ddl.announcements()));

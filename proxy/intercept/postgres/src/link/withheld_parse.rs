@@ -1,5 +1,8 @@
 //! Keeps the server from parsing a captured statement again for each tag.
 //!
+//! A *captured* statement is a write or locking read whose rows the proxy records. It runs in a *rewritten* form, without its tag
+//! and with extra columns (`Rewrite`).
+//!
 //! A tag makes each text new, so a driver sends it as the unnamed statement: Parse, Bind, Execute and Sync. The server would analyse
 //! that text and never run it, since the rewritten statement of an earlier tag is still prepared. So the Parse is *withheld*, and the
 //! server describes the rewritten statement instead. After DDL, it analyses that one again, and so raises the errors of the Parse.
@@ -12,9 +15,6 @@
 //! | The unnamed statement is bound or described later | The client's Parse, whose reply is dropped. |
 //!
 //! The server's previous unnamed statement is closed at once, so that it can never be taken for the client's.
-//!
-//! A *captured* statement is a write or locking read whose rows the proxy records. It runs in a *rewritten* form, without its tag
-//! and with extra columns (`Rewrite`).
 
 use super::{Link, ReplyAction};
 use crate::statement::{Parsed, Statement};
@@ -44,8 +44,8 @@ impl Link {
             && statement.text.is_ascii()
             && statement.plan.has_only_plain_names();
 
-        // The Parse is also sent after an error (`can_run`), while a failed batch is being repeated (`is_pending`), and in XA
-        // mode, whose branches need no row images.
+        // Even a candidate's Parse is not withheld after an error (`can_run`), while a failed batch is being repeated
+        // (`is_pending`), or in XA mode, whose branches need no row images.
         if !is_candidate
             || !self.can_run()
             || self.replay.is_pending()
@@ -54,6 +54,8 @@ impl Link {
             return false;
         }
         self.statements.parse_withheld(statement, self.batch.has_executed());
+
+        // Close the server's previous unnamed statement.
         self.pipeline.close(b'S', "");
         true
     }
@@ -91,7 +93,8 @@ impl Link {
         self.pipeline.bind(bind, action);
     }
 
-    /// Binds one of the client's portals anew, for another run.
+    /// Binds one of the client's portals anew, so that the proxy can repeat its statement. The reply to that Bind is dropped
+    /// unless it is an error.
     pub(crate) fn rebind(&mut self, bind: &Bind) {
         if !bind.portal.is_empty() {
             self.pipeline.close(b'P', &String::from_utf8_lossy(&bind.portal));

@@ -1,12 +1,14 @@
-//! Adds what a round trip has returned to the write set, before the client gets any of it.
+//! Adds what a round trip has returned to the record of the local transaction's writes (`txn.writes`), before the client gets any
+//! of it.
 //!
-//! The replies come in a fixed order: the baseline of the row counters, the rows of each captured statement, and the final counts.
-//! A write's rows become images (`rows`) or keys (`keys`), and a locking read's are checked for global locks (`locked_rows`). The
-//! counts then show whether anything else has changed (`counts`), and `missed_rows` looks for rows that should have. A failure at any
-//! step replaces the statement's buffered result with an error.
+//! The replies come in a fixed order: the baseline of the row counters, the rows of each captured statement, and the final
+//! counts. A write's rows become images (`rows`) or keys (`keys`), and a locking read's are checked for global locks
+//! (`locked_rows`). The counts then show whether anything else has changed (`counts`), and `missed_rows` looks for rows that an
+//! undecided change has hidden from a statement. A failure at any step replaces the statement's buffered result with an error.
 //!
-//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). A *probe* is a small
-//! query that confirms which table a name has meant, and a *stamp* does so from within a statement's own rows (`prediction`).
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`), and a *baseline* is a
+//! reading of them with which later ones are compared. A *probe* is a small query that confirms which table a name has meant, and
+//! a *stamp* does so from within a statement's own rows (`prediction`).
 
 mod counts;
 mod errors;
@@ -46,18 +48,21 @@ use std::collections::VecDeque;
 /// What a round trip leaves for the stage that has started it.
 #[derive(Default)]
 pub(crate) struct Outcome {
-    /// The reply of a checked read.
+    /// The buffered reply of a read that is checked for undecided changes before the client gets it.
     pub held: Held,
     /// The globally locked rows that a read has met, if it can run again. Its result is not in the reply.
     pub locked: Option<LockedRows>,
 }
 
-/// Records the result of a pipeline run. After an error the link skips the rest of the batch.
+/// Records `ran`, which is what the server has returned for the queued messages. After an error the link skips the rest of the
+/// batch.
 pub(crate) async fn record_results(
     link: &mut Link,
     txn: &mut Transaction,
     mut ran: RunResult,
 ) -> Result<Outcome, End> {
+    // `running` has the queued writes and locking reads, in order. `before_queue` is the moment before the first queued
+    // statement that may store rows. After a key error, it shows whether a branch has been undone meanwhile.
     let running = std::mem::take(&mut txn.writes.running);
     let before_queue = txn.writes.before_queue.take();
     note_replies(link, &running, &mut ran);
@@ -78,7 +83,8 @@ pub(crate) async fn record_results(
 
     // Record the rows of each statement that has completed, even if a later one has failed.
     let captured = capture_rows(link, txn, &running, &baselines, &mut ran, probes).await;
-    // The list keeps its memory for the next statement.
+    // `to_check` has the statements that must be checked for missed rows. `drain` lets the list keep its memory for the next
+    // statement.
     let to_check = txn.writes.to_check.drain(..);
     let to_check =
         Vec::from_iter(to_check.filter(|pending| missed_rows::is_needed(pending, &ran.completions)));
@@ -118,6 +124,9 @@ pub(crate) async fn record_results(
             Ok(changes) => changes,
             Err(rejection) => return reject(link, txn, rejection).await,
         };
+
+        // `compare_counts` has handled all tables but the system catalogs. Their changes pass only if they concern temporary
+        // tables.
         if let Err(stop) = Box::pin(temporary_tables::prove(link, &in_catalogs)).await {
             link.recovery.commit_refused();
             missed_rows::fail_check(link, txn, last_complete, stop).await?;
@@ -144,6 +153,8 @@ fn note_replies(link: &mut Link, running: &[Running], ran: &mut RunResult) {
     link.observe(ran);
     link.reply.appended(ran, link.batch.is_query(), link.block.is_explicit());
     link.statements.own.answered(ran.error.is_some());
+
+    // The client has got a part of the reply, so an autocommit write cannot run again.
     if ran.flushed {
         link.replay.forbid();
     }
@@ -221,6 +232,9 @@ async fn capture_rows(
             }
             Class::Write(write) => {
                 record_write(link, txn, running, write, &returned, sighting).await.map_err(reject)?;
+
+                // The write log decides whether a write repeats one that has failed, so it is told which statements have changed
+                // rows.
                 if count > 0 && txn.binding.is_bound() {
                     txn.binding.write_log.changed_rows(&*running.execution.statement.plan);
                 }
@@ -236,7 +250,8 @@ async fn capture_rows(
     Ok(locked)
 }
 
-/// Checks the rows of a locking read, and records them. See [`check_locked_rows`] for `rerun` and the result.
+/// Checks the rows of a locking read, and records them. `rerun` says whether the read can run again, or why not. If it can, the
+/// rows that other transactions hold are returned instead of waited for (see [`check_locked_rows`]).
 async fn record_locking_read(
     link: &mut Link,
     txn: &mut Transaction,

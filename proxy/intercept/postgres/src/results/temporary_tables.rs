@@ -59,6 +59,9 @@ pub(crate) async fn prove(link: &mut Link, changes: &[UncapturedChange]) -> Resu
     // is its own, and that it has added no such row.
     let backend = backend_of(&link.resource);
     let removers = backend.removers(&sources).await?;
+
+    // `newest` is an upper bound for the ids of the client's transaction and its subtransactions. The query returns a row if the
+    // proof holds.
     let newest = backend.newest_transaction().await?;
     let added =
         sources.iter().map(|source| format!(" OR EXISTS (SELECT FROM {source} AND {})", is_own_row(newest)));

@@ -1,7 +1,8 @@
 //! Runs a statement, has it checked, and repeats it until it passes.
 //!
-//! Most statements are only queued. Their results are recorded when the queue runs, and are checked at the commit. Some must be checked
-//! before the client sees their result, and can run again unnoticed if the check fails:
+//! Most statements are only queued in the session's pipeline of messages for the server. Their results are recorded when the
+//! queue runs, and are checked at the commit. Some must be checked before the client sees their result, and can run again
+//! unnoticed if the check fails:
 //!
 //! | Statement | It runs again if | Its check |
 //! |---|---|---|
@@ -9,8 +10,9 @@
 //! | A read at `read_committed` | A row that it has read was undone | [`CheckedRead`] |
 //! | A claim, which writes rows that it has chosen with SKIP LOCKED | It has taken an undecided job | [`Claim`] |
 //!
-//! [`Session::run_until_passed`] is the one loop for all of them, and one [`Budget`] bounds it. A claim may also have one of the other
-//! two checks, which then comes first.
+//! [`Session::run_until_passed`] is the one loop for all of them, and one [`Budget`] bounds it. A claim may also have one of the
+//! other two checks, which then comes first. In the table, the queue is an application's table of jobs. A read *polls* it if the
+//! read has a LIMIT, and no row matched when the proxy reserved its rows.
 //!
 //! Two repetitions begin only after the client's next message, and so come back to this module from outside. A local write whose table
 //! was mispredicted has not run, and is queued once more. An autocommit write whose commit has met a lock is replayed by `sync`.
@@ -67,7 +69,8 @@ impl Session {
         let statement = &execution.statement;
         self.txn.binding.activity().set_running(statement.plan.clone());
 
-        // A statement that rollbacks have often spoiled takes a turn: its tables are closed to new global transactions.
+        // A statement that rollbacks have made fail or repeat several times in a row takes a *turn*: its tables are closed to new
+        // global transactions while it runs.
         let mut turn = Ok(());
         if link.turn.begin_statement(&link.resource.undecided.streaks, statement.plan.clone())
             && link.can_run()
@@ -75,7 +78,7 @@ impl Session {
             turn = self.txn.lock_check(link).take_turn().await;
         }
 
-        // Note the statement in the session's state.
+        // Note the statement in the session's state. `None` is given in place of the xid of a tag.
         self.txn.statement_begun(statement, None);
         // A further Execute of a portal only fetches more rows.
         let is_new = link.portals.unfetched(&execution.bind.portal).is_none();
@@ -89,6 +92,8 @@ impl Session {
         if !execution.is_simple() {
             link.execute_received(!matches!(statement.class(), Class::Control(_)));
         }
+
+        // The write log recognizes by these values whether the statement repeats a read that has failed.
         let values = || (statement.text.get(statement.values().lexed.body.clone()), &execution.bind.values);
         self.txn.binding.write_log.before_run(values);
 
@@ -201,6 +206,8 @@ impl Session {
                 RunVerdict::RunAgain => {}
             }
             let Self { link, txn, .. } = self;
+
+            // Count the failed run. After several, the statement takes a turn.
             if link.turn.begin_repeat(&link.resource.undecided.streaks) {
                 txn.lock_check(link).take_turn().await?;
             }
@@ -227,7 +234,8 @@ impl Session {
         }
     }
 
-    /// One run of a claim, while the service account holds the undecided rows of its queue.
+    /// One run of a claim, during a *hold*: the service account locks the undecided rows of the job table, so that the server
+    /// skips them.
     async fn run_claim<'a>(
         &mut self,
         claim: &mut Claim,

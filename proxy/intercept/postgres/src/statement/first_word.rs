@@ -1,4 +1,6 @@
-//! Reads the first word of SQL text, without the lexer. Plans are built with it, and it can look at a message that is still ahead.
+//! Reads the first word of SQL text, without the lexer.
+//!
+//! It is used to build plans, and to look ahead at a client's message that has not been handled yet.
 
 /// The first word after whitespace and comments; empty if something else comes first.
 pub(crate) fn first_word(text: &[u8]) -> &[u8] {
@@ -39,7 +41,7 @@ pub(crate) fn skip_comments(text: &[u8]) -> &[u8] {
     }
 }
 
-/// Whether the statement begins or ends a block. In a pipeline the server reports that only at the Sync.
+/// Whether the statement begins or ends a transaction block. In a pipeline the server reports that only at the Sync.
 pub(crate) fn moves_block(text: &[u8]) -> bool {
     starts_with(text, "BEGIN START COMMIT END ROLLBACK ABORT")
 }

@@ -6,6 +6,9 @@
 //!
 //! A prepared branch's changes are invisible until the decision. The marks let a later statement of the same global transaction
 //! fail instead of silently missing them (`results::missed_rows`).
+//!
+//! The written tables are found in two ways. The server's *row counters* count the changed rows of each table, and the *baseline*
+//! is an earlier reading of them. `Marks` adds the writes that the proxy has seen itself.
 
 use crate::statement::Param;
 use atone_protocol::Xid;
@@ -66,7 +69,8 @@ pub(crate) struct Marks {
 }
 
 impl Marks {
-    /// Notes the columns that a statement assigns.
+    /// Notes the columns that a statement assigns. A `Counted` statement may write rows that its text does not show, and so may
+    /// assign any column.
     pub(crate) fn note_statement(&mut self, class: &Class) {
         self.opaque |= matches!(class, Class::Counted(_));
         if let Class::Write(write) = class {
@@ -79,7 +83,8 @@ impl Marks {
         self.opaque = true;
     }
 
-    /// Notes a write that is neither captured nor counted.
+    /// Notes a write that runs without returning its rows and without the row counters. `table` is the table's OID. A write that
+    /// assigns columns, such as an upsert, also counts as an update.
     pub(crate) fn note_write(&mut self, write: &Write, table: u32) {
         self.note_captured(write.verb, table);
         if !write.assigned.is_empty() {
@@ -87,7 +92,7 @@ impl Marks {
         }
     }
 
-    /// Notes the table of a captured write.
+    /// Notes the table of a captured write, which is one that has returned its rows to the proxy.
     pub(crate) fn note_captured(&mut self, verb: Verb, table: u32) {
         match verb {
             Verb::Insert => self.inserted.insert(table),

@@ -25,8 +25,8 @@ pub const QUERY_ATTRIBUTES: u32 = 1 << 27;
 pub const NOT_OFFERED: u32 = OPTIONAL_METADATA;
 /// Never requested from the server. Compression ends at the proxy.
 pub const NOT_RELAYED: u32 = NOT_OFFERED | COMPRESS | ZSTD;
-/// MariaDB's own flags that are relayed: bulk operations (bit 34) and extended metadata (35). Progress reports,
-/// COM_MULTI and cached metadata would change how replies end.
+/// MariaDB's own flags that are relayed: bulk operations (bit 34) and extended metadata (35). They travel in a second word, which
+/// has the bits from 32 on. Progress reports, COM_MULTI and cached metadata would change how replies end.
 pub(crate) const MARIADB_RELAYED: u32 = (1 << 2) | (1 << 3);
 
 /// Status: a local transaction is open.

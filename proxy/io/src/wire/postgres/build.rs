@@ -121,6 +121,7 @@ pub fn ready(out: &mut Vec<u8>, status: u8) {
     message(out, b'Z', |out| out.push(status));
 }
 
+/// PortalSuspended.
 pub fn suspended(out: &mut Vec<u8>) {
     message(out, b's', |_| {});
 }

@@ -6,8 +6,9 @@
 //! Its requests are the Registers of branches, which hold their row locks already. A waiter's id is its position.
 //!
 //! `Waiters` also owns the two other parts of the wait-for graph. `Reservations` is the queue in which sessions wait before they
-//! take their row locks, and `Graph` has all other waits. So cycles are broken here, while `deadlock.rs` finds them. `Held` gives
-//! read access to the global locks. A wakeup grants nothing: the waiter proposes its Register again, and then leaves.
+//! take their row locks, and `Graph` has all other waits. So cycles are broken here, while `deadlock.rs` finds them. A `Party` of
+//! a cycle is a global transaction, or a session outside any. `Held` gives read access to the global locks. A wakeup grants
+//! nothing: the waiter proposes its Register again, and then leaves.
 
 use super::{
     deadlock::Graph,
@@ -26,6 +27,7 @@ pub(in crate::leader) const MAX_WAITERS: usize = 4096;
 pub(in crate::leader) struct Waiter {
     pub xid: Xid,
     pub wants: Vec<LockRequest>,
+    /// The database connection that waits, if it is known. Other sessions may wait for its row locks.
     connection: Option<Connection>,
     wakeup: Arc<Wakeup>,
 }
@@ -33,6 +35,7 @@ pub(in crate::leader) struct Waiter {
 /// The lock queue.
 #[derive(Debug, Default)]
 pub(in crate::leader) struct Waiters {
+    /// The position that the next waiter gets.
     next: u64,
     pub by_id: BTreeMap<u64, Waiter>,
     /// Queue positions in order of arrival, each with whether the request is shared.
@@ -165,6 +168,7 @@ impl Waiters {
         }
     }
 
+    /// Wakes those waiters of `xid` that have no obstacle any more.
     fn wake_own(&self, xid: Xid, held: Held<'_>) {
         for id in self.by_xid.get(&xid).into_iter().flatten() {
             let waiter = &self.by_id[id];
@@ -227,14 +231,17 @@ impl Waiters {
     /// Fails victims until no cycle passes through `who`.
     pub(crate) fn break_cycles_of(&mut self, who: &Party, held: Held<'_>) {
         while let Some(cycle) = self.cycle(who, held) {
-            // Try the ways that fail nobody before a victim is failed: a wait that gives way, or a reservation that overtakes. A
-            // cycle through the DDL of a migration has its own rule, which comes before overtaking.
+            // No victim is needed if the cycle has a wait that gives way. Some waits, such as that of a commit for the writers
+            // whose rows it has read, do that: their edge in the cycle is removed (`yielding`).
             if self.graph.yielding.give_way(&cycle) {
                 continue;
             }
 
             // From here the cycle begins at the victim.
             let Some((victim, cycle)) = self.choose_victim(cycle, held) else { return };
+
+            // A cycle through the DDL of a migration has its own rule. In any other, a member that waits only because of a
+            // reservation may overtake it, which breaks the cycle without an error.
             if self.reservations.spare_migration(&cycle, held) || self.reservations.overtake(&cycle, held) {
                 continue;
             }
@@ -287,7 +294,8 @@ impl Waiters {
         }
     }
 
-    /// Fails the waiters of `xid` with the refusal `own`. The transaction is decided, or can no longer commit.
+    /// Fails the waiters of `xid`, and its waiting locking reads, with the refusal `own`. The transaction is decided, or can no
+    /// longer commit.
     pub(crate) fn decided(&mut self, xid: Xid, own: &Refusal) {
         for id in self.by_xid.get(&xid).into_iter().flatten() {
             self.by_id[id].wakeup.fail(own.clone());

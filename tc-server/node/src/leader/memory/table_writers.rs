@@ -1,8 +1,10 @@
-//! Finds the tables that both Seata's client and a proxy write. Each kind then waits for all of the other's transactions
-//! in that table, by the rule in `table_claims`.
+//! Finds the tables that both Seata's client and a proxy write, to report them to operators.
 //!
-//! In a correct migration one kind of writer follows the other, so it is not enough that both have written a table. There are
-//! two kinds of evidence:
+//! Seata is another system for global transactions, whose client library can use this coordinator. Its lock keys differ from the
+//! proxies'. So in a shared table, each kind of writer waits for all of the other's transactions (`table_claims`).
+//!
+//! In a correct migration from Seata, one kind of writer follows the other, so it is not enough that both have written a table.
+//! There are two kinds of evidence:
 //!
 //! * One asks to register a branch on the table while the other holds a lock in it.
 //! * A proxy writes the table after an application with Seata's client, and that application is still connected to the same
@@ -79,7 +81,8 @@ impl TableWriters {
         let Some(branch) = state.transaction(xid).and_then(|tx| tx.branch(id)) else { return };
         let now = Instant::now();
         for writer in seata_writers(branch) {
-            // Look for the first kind of evidence: a proxy's branch holds a written row in a table that may be this one.
+            // Look for the first kind of evidence: a proxy's branch holds a written row in a table that may be this one. The
+            // empty prefix lists the locked tables of all resources.
             for (resource, table) in state.locks().tables("") {
                 if !resource.starts_with(SEATA_PREFIX)
                     && writer.table.may_be(table, proxies.address_of(resource))

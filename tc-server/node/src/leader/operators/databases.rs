@@ -4,7 +4,7 @@
 //! new leader expects it too.
 //!
 //! In this file, a database's `views` are the connected proxies' reports of the server that their address for it leads to. They
-//! are unrelated to the views of the global locks.
+//! are unrelated to the views of the global locks. A `Session` is the connection of one proxy to the leader.
 
 use crate::leader::Leader;
 use crate::leader::proxies::{Proxies, Session};
@@ -47,7 +47,8 @@ fn outage(proxies: &Proxies, name: &str) -> Option<String> {
     })
 }
 
-/// One message for each safety setting in which the proxies of a database differ.
+/// One message for each safety setting in which the proxies of a database differ. Those are the settings in which all proxies
+/// should agree, which each proxy sends when it connects.
 fn differences(proxies: &Proxies, name: &str) -> Vec<String> {
     let mut by_key = BTreeMap::<&str, BTreeMap<&str, BTreeSet<&str>>>::new();
     for proxy in at_primary(proxies, name) {
@@ -70,6 +71,7 @@ impl Leader {
         self.with(|state, memory| {
             let proxies = &memory.proxies;
             let describe = |(name, primary): (&str, &Primary)| {
+                // A *loss* lists the commits that the database lacks after a failover or restore.
                 let losses = state.open_losses().filter(|(_, loss)| loss.resource == name);
 
                 // A database is *settled* if its primary is decided and logged, and no restore is being checked.

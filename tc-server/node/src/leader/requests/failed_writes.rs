@@ -10,6 +10,7 @@ use atone_protocol::{Refusal, TxStatus};
 use atone_tc_server_raft::state::Entry;
 
 impl Leader {
+    /// Handles a proxy's report that writes of a transaction have failed, and logs it unless the transaction is decided.
     pub(super) async fn writes_failed(&self, failed: WritesFailed) -> Answer {
         let xid = failed.xid;
         let (status, is_accepted) =
@@ -18,12 +19,14 @@ impl Leader {
             Some((TxStatus::Active, _)) => {}
             // The transaction is decided already.
             Some(_) => return Answer::Done,
-            // Its begin has been answered, and is ahead of this entry in the log.
+            // This leader has accepted its begin, which is not applied yet. That begin is ahead of this entry in the log.
             None if is_accepted => {}
-            // A proxy may still bring its begin, and the transaction would commit without these writes.
+            // An earlier leader may have accepted its begin, and a proxy may still send that again. The transaction would then
+            // commit without these writes, so the reporter must repeat its request.
             None if u128::from(xid.begun_ms().abs_diff(self.now())) < LATE_BEGIN.as_millis() => {
                 return Answer::Unavailable(Refusal::Unknown.to_string());
             }
+            // It is too late for such a begin. The entry's reply says that the transaction is unknown.
             None => {}
         }
         self.propose(Entry::WritesFailed(failed)).await

@@ -1,6 +1,7 @@
-//! The part of a plan for DDL, and for the other statements that a check at commit would reach too late.
+//! The part of a statement's plan that describes DDL, and the fences that a statement needs.
 //!
-//! A *fence* keeps global transactions out of whole tables.
+//! Most statements are checked for global locks at their commit. That would be too late for some, such as a procedure that
+//! commits by itself. Those run behind a *fence*, which keeps global transactions out of whole tables.
 //!
 //! `starts_with(text, "A B")` and `is(at, &[…])` accept any one of the given words.
 
@@ -18,7 +19,7 @@ pub(crate) struct Definition {
     /// The statement is a CREATE, ALTER or DROP.
     pub(crate) may_define: bool,
     /// The statement may create an object through which a read can write or lock, such as a view. The proxy must know that object
-    /// before the client gets the reply, so the statement is not relayed.
+    /// before the client gets the reply, so it intercepts the statement instead of relaying it as bytes.
     pub(crate) may_create_side_effects: bool,
     /// The statement may truncate, drop or alter tables, after which an undo might not find its rows.
     pub(crate) takes_tables: bool,
@@ -43,7 +44,7 @@ pub(crate) struct TableDdl {
     pub(crate) relations: Vec<String>,
     /// The table that it alters, or gives a trigger or an index.
     pub(crate) altered: Option<String>,
-    /// What it adds to that table. `None` if undo records from before it certainly no longer apply.
+    /// What it adds to the altered table. `None` if the table's older undo records certainly no longer apply afterwards.
     pub(crate) extension: Option<Extension>,
     /// It drops something or cascades, and so may also lock tables that it does not name.
     pub(crate) reaches_further: bool,

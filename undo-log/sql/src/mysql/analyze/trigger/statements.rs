@@ -60,8 +60,10 @@ struct Walk<'a> {
     row_changes: Vec<RowChange>,
 }
 
-/// The form of a list of statements. `None` if the tokens are not exactly one such list.
-/// `is_conditional`: the list does not run for every row, for a reason that it does not show.
+/// What a list of statements does: its assignments and writes (its *form*), and the details of each write. `None` if the tokens
+/// are not exactly one such list.
+///
+/// `is_conditional` says that the list does not run for every row, for a reason that it does not show.
 pub(super) fn form_of(statements: Cursor<'_>, is_conditional: bool) -> Option<(TriggerForm, Vec<RowChange>)> {
     let mut walk = Walk {
         rest: statements,
@@ -76,7 +78,8 @@ pub(super) fn form_of(statements: Cursor<'_>, is_conditional: bool) -> Option<(T
         return None;
     }
 
-    // Nothing says when a statement runs, so give each one the description that promises least.
+    // The tests do not say when a statement runs, so give each one the description that promises least. A write may do something
+    // else in a second run. An assignment may depend on anything, including the column's own value.
     if walk.has_jumps {
         walk.row_changes.iter_mut().for_each(|change| change.is_variable = true);
         for assignment in &mut walk.form.assignments {
@@ -223,6 +226,8 @@ impl<'a> Walk<'a> {
 
     /// Records `SET NEW.column = value`, with the conditions around it and its effect on the column.
     fn assign(&mut self, column: String, value: Cursor<'a>) {
+        // `inputs` says what the value and its tests depend on: only `NEW`, also the time and the like (`Environment`), or
+        // anything.
         let expressions = || self.tests.iter().flat_map(|test| [test.operand, test.condition]).chain([value]);
         let inputs =
             expressions().map(|code| inputs(code, &self.variables)).fold(Inputs::NewRow, Inputs::max);
