@@ -264,8 +264,14 @@ impl TryFrom<String> for Route {
         if path.contains(['?', '#']) {
             return Err(wrong("a route cannot match a query string"));
         }
+        let parts = Vec::from_iter(path.split('/').map(decode).filter_map(|part| segment(&part)));
+
+        // Elsewhere `**` means any number of segments. Here it would match one, and longer paths would get no transaction.
+        if parts.iter().rev().skip(1).any(|part| part == "**") {
+            return Err(wrong("** is allowed only at the end; use * for each segment"));
+        }
         let mut segments = Vec::new();
-        for part in path.split('/').map(decode).filter_map(|part| segment(&part)) {
+        for part in parts {
             // A path variable, `:id` or `{id}`, matches any segment, like `*`.
             let named = part.starts_with(':') || (part.starts_with('{') && part.ends_with('}'));
             segments.push(match part.as_str() {
@@ -316,6 +322,7 @@ mod tests {
             ("PUT /orders/*", "PUT /orders/1", true),
             ("PUT /orders/*", "PUT /orders/1/lines", true),
             ("PUT /orders/*", "PUT /orders", false),
+            ("PUT /orders/**/", "PUT /orders/1/lines", true),
             ("PUT /orders/*/pay", "PUT /orders/a%2Fb/pay", true),
             ("PUT /orders/*/pay", "PUT /orders/1/2/pay", false),
             ("PUT /orders/{id}", "PUT /orders/1", true),
@@ -340,6 +347,8 @@ mod tests {
             ("routes = ['/orders']", "a method and a path"),
             ("routes = ['PSOT /orders']", "the method must be"),
             ("routes = ['POST /orders*']", "whole segment"),
+            ("routes = ['POST /orders/**/pay']", "only at the end"),
+            ("routes = ['* /**/pay/**']", "only at the end"),
             ("routes = ['POST /orders?a=1']", "query string"),
             ("upstream = 'https://app'", "https is not supported"),
             ("upstream = 'http://app/api'", "without a path"),
