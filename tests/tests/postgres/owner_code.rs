@@ -187,6 +187,37 @@ async fn code_that_is_added_during_a_warm_branch_does_not_run_as_the_service_acc
     assert!(!server.secret_was_used().await);
 }
 
+/// The proxy has seen the table while a superuser owned it, as after a migration.
+#[tokio::test]
+async fn the_code_of_a_new_owner_does_not_run_as_the_service_account() {
+    let server = Server::start(Kind::Pg15).await;
+    let proxy = Proxy::start(Profile::Debug, None, &[&server.database]).unwrap();
+    for code in ["CREATE INDEX ON t ((n + f(1)))", "CREATE STATISTICS s ON (n + f(1)) FROM t"] {
+        server.define("CREATE TABLE t (id int PRIMARY KEY, n int)").await;
+        let take_table = "ALTER TABLE shop.t OWNER TO CURRENT_USER; GRANT ALL ON shop.t TO app";
+        server.admin.batch_execute(take_table).await.unwrap();
+        let app = server.app(&proxy).await;
+        for _ in 0..5 {
+            sql::begin(&app).await.unwrap();
+            app.batch_execute("UPDATE t SET n = n + 1 WHERE id = 1").await.unwrap();
+            sql::commit(&app).await.unwrap();
+        }
+
+        let before = server.rows().await;
+        server.admin.batch_execute("ALTER TABLE shop.t OWNER TO app").await.unwrap();
+        server.direct().await.batch_execute(code).await.unwrap();
+        sql::begin(&app).await.unwrap();
+
+        // The write fails if the proxy learns of the change only during it.
+        if let Err(error) = app.batch_execute("UPDATE t SET n = n + 1 WHERE id = 1").await {
+            assert_eq!(error.code().map(|state| state.code()), Some("40001"), "{code}: {error:?}");
+        }
+        assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back", "{code}");
+        assert_eq!(server.rows().await, before, "{code}");
+        assert!(!server.secret_was_used().await, "{code}");
+    }
+}
+
 #[tokio::test]
 #[ignore = "extended tier"]
 async fn a_service_account_that_cannot_act_as_the_owner_refuses_the_write() {

@@ -11,13 +11,14 @@ use super::{
     as_owner::{Definition, Query},
     batch::{BEGIN, Request},
     owner_function::{CHECK_SESSION, Texts},
-    owners::{assert_owner, qualified},
+    owners::{assert_owner, assert_trusted, qualified},
     parameter_types::FIRST_USER_OID,
     pool::Session,
     tx,
 };
 use crate::catalog::expressions::Dependence;
 use atone_protocol::dyn_future;
+use atone_proxy_config::TrustedOwners;
 use atone_sql::table::{Captured, Datum, Table};
 use atone_undo_log::images::postgres::before_images;
 use tokio_postgres::Row;
@@ -90,7 +91,7 @@ impl Postgres {
             let read = match &entry.as_postgres().runs_as_owner {
                 Some(owner) => self.read_as_owner(&mut session, entry, table, &wanted, owner).await,
                 None if entry.as_postgres().trusted => {
-                    read_as_service(&mut session, entry, table, &wanted).await.map(Some)
+                    read_as_service(&mut session, entry, table, &wanted, &self.trusted_owners).await.map(Some)
                 }
                 None => Ok(None),
             };
@@ -178,13 +179,17 @@ async fn read_as_service(
     entry: &Entry,
     table: &Table,
     keys: &[Vec<Datum>],
+    trusted: &TrustedOwners,
 ) -> Result<Vec<Row>, BackendError> {
     let name = qualified(&table.schema, &table.name);
     let params = tx::parameters(entry, keys);
+
+    // The table may have got another owner since `entry` was read. `assert_trusted` then aborts the transaction before the read.
     let requests = [
         Request::command(format!("{BEGIN}; LOCK TABLE {name} IN ACCESS SHARE MODE")),
+        assert_trusted(&name, trusted),
         Request::query(before_images(table, keys.len()), tx::bound(&params)),
         Request::command("ROLLBACK"),
     ];
-    Ok(session.batch(&requests).await?.swap_remove(1))
+    Ok(session.batch(&requests).await?.swap_remove(2))
 }
