@@ -137,6 +137,27 @@ async fn local_infile_is_the_clients_to_allow() {
     }
 }
 
+/// An empty frame follows a full one at the end of a packet. It does not end the file.
+#[tokio::test]
+async fn a_file_may_come_in_packets_that_fill_their_last_frame() {
+    const FULL_FRAME: usize = 0xFF_FFFF;
+    let schema = schema("infile_frames", "CREATE TABLE t (s TEXT);\n").await;
+    // The server skips these lines, which is quicker than storing them.
+    let load = "LOAD DATA LOCAL INFILE 'any' INTO TABLE t LINES STARTING BY '>'";
+    for kind in Kind::mysql_servers() {
+        let mut conn = schema.app(kind).await;
+        for size in [FULL_FRAME, 2 * FULL_FRAME] {
+            let packets = [vec![b'x'; size], b">last\n".to_vec()].map(|packet| Ok(packet.into()));
+            conn.set_infile_handler(async move {
+                Ok(Box::pin(futures_util::stream::iter(packets)) as InfileData)
+            });
+            let loaded = tokio::time::timeout(atone_tests::wait::TIMEOUT, conn.query_drop(load)).await;
+            loaded.expect("the load ends").unwrap();
+            assert_eq!(conn.affected_rows(), 1, "{kind:?}: {size}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn local_transactions_are_the_databases() {
     let schema = schema("local", TABLES).await;

@@ -232,15 +232,19 @@ async fn progressed(
     Ok(())
 }
 
-/// LOCAL INFILE: streams the client's frames up to an empty one.
+/// LOCAL INFILE: streams the client's frames up to an empty packet, which ends the file.
+///
+/// An empty frame after a full one is no packet of its own. It only ends a packet whose size is a multiple of `MAX_PAYLOAD`.
 async fn send_file(client: &mut Packets, server: &mut ServerConnection) -> io::Result<()> {
+    let mut continues_packet = false;
     loop {
         client.fill_to(HEADER).await?;
         let length = header(client.arrived()).map_or(0, |h| h.0);
         pass_frame(client, &mut server.packets, length).await?;
-        if length == 0 {
+        if length == 0 && !continues_packet {
             return Ok(());
         }
+        continues_packet = length == MAX_PAYLOAD;
     }
 }
 
