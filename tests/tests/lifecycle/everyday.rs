@@ -38,7 +38,8 @@ pub(crate) async fn transactions(mut one: Session, mut other: Session) {
         if explicit {
             run(&mut one, "COMMIT").await;
         }
-        assert_ne!(rows(&mut other).await, before);
+        assert_ne!(rows(&mut one).await, before);
+        assert_eq!(rows(&mut other).await, before, "another session reads no undecided change");
         roll_back(&mut one).await;
         assert_eq!(rows(&mut other).await, before, "prepared: {prepared}, explicit: {explicit}");
     }
