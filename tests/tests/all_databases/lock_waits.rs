@@ -279,6 +279,45 @@ async fn a_waiter_that_holds_a_gap_which_the_undo_needs_is_the_victim() {
     }
 }
 
+/// The session with the gap wants row 1. Others are ahead of it in that queue, and the first of them waits for the undo of row 2.
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn a_waiter_that_holds_a_gap_passes_those_who_wait_for_the_undo() {
+    const BUMP_BOTH: &str = "UPDATE t SET v = v + 1 WHERE id IN (1, 2)";
+    for kind in tier::sample(&[Kind::Maria], &Kind::MYSQL_FAMILY) {
+        for (writes_ahead, totals) in [(&[BUMP_BOTH][..], "2 33"), (&[BUMP_BOTH, BUMP][..], "2 34")] {
+            let shop = Shop::start(kind).await;
+            let api = shop.proxy.coordinator_api();
+            let mut holder = Tagged::holding(&shop, "DELETE FROM t WHERE id = 2").await;
+            let mut with_gap = Tagged::open(&shop, false).await;
+            let lock_gap = format!("{} | BEGIN | DELETE FROM t WHERE id > 1 AND v < 0", longest_wait(kind));
+            with_gap.run(&lock_gap).await.unwrap();
+
+            // Each writer starts once the one before it waits.
+            let mut writers = Vec::new();
+            let mut blocker = holder.xid.clone();
+            for &write in writes_ahead {
+                let mut writer = Tagged::open(&shop, true).await;
+                let xid = writer.xid.clone();
+                writers.push(tokio::spawn(async move {
+                    writer.run(&format!("{} | {write}", longest_wait(kind))).await.unwrap();
+                    writer.decide("commit").await;
+                }));
+                api.await_waiters(&blocker, 1).await;
+                blocker = xid;
+            }
+            writers.push(tokio::spawn(async move {
+                with_gap.run(&format!("{BUMP} | COMMIT")).await.unwrap();
+            }));
+            api.await_waiters(&blocker, 1).await;
+
+            tokio::time::timeout(wait::TIMEOUT, holder.decide("rollback")).await.expect("the undo ends");
+            join_all(writers).await.into_iter().for_each(|ended| ended.expect("no writer fails"));
+            assert_eq!(shop.totals().await, totals, "{kind:?}");
+        }
+    }
+}
+
 #[tokio::test]
 #[ignore = "extended tier"]
 async fn an_account_without_rights_neither_waits_nor_keeps_others_waiting() {

@@ -578,14 +578,42 @@ impl Reservations {
         true
     }
 
+    /// Whether the reservation queues behind a party that waits for an undo, directly or behind further reservations.
+    pub(crate) fn queues_behind_undo(&self, position: Position, held: Held<'_>) -> bool {
+        let is_reservation =
+            |blocker: &Blocker<'_>| matches!(blocker, Blocker::Granted(_) | Blocker::Waiting(_));
+        let ahead = self.blockers(position, held).map(|(_, blocker)| blocker).filter(is_reservation);
+        let mut unvisited = Vec::from_iter(ahead.map(|blocker| blocker.party()));
+        let mut visited = BTreeSet::new();
+        while let Some(party) = unvisited.pop() {
+            if !visited.insert(party.clone()) {
+                continue;
+            }
+            for (_, blocker) in self.waits_of(&party, held) {
+                if let Blocker::Lock(_, TxStatus::RollingBack) = blocker {
+                    return true;
+                } else if is_reservation(&blocker) {
+                    unvisited.push(blocker.party());
+                }
+            }
+        }
+        false
+    }
+
+    /// Lets a waiting reservation pass all other reservations. It still waits for global locks.
+    pub(crate) fn pass_all(&mut self, position: Position) {
+        if let Some(reservation) = self.all.get_mut(&position) {
+            reservation.stage = Stage::Overtaking;
+        }
+    }
+
     /// Stops waiting for parent rows if one is being undone. That undo may need the session's other row locks.
     pub(crate) fn overtake_undo_of_parent(&mut self, position: Position, held: Held<'_>) {
         if self
             .blockers(position, held)
             .any(|(_, blocker)| matches!(blocker, Blocker::Passable(_, TxStatus::RollingBack)))
-            && let Some(reservation) = self.all.get_mut(&position)
         {
-            reservation.stage = Stage::Overtaking;
+            self.pass_all(position);
         }
     }
 

@@ -67,6 +67,8 @@ struct Attempt {
     waited: bool,
     /// The conflict with a holder that is rolling back, and since when.
     undo: Option<(Refusal, Instant)>,
+    /// Since when it has queued behind other reservations that wait for an undo.
+    behind_undo: Option<Instant>,
     /// A blocker whose waits in the database are not reported, and since when.
     unwatched: Option<(Party, Instant)>,
 }
@@ -74,6 +76,7 @@ struct Attempt {
 impl Attempt {
     /// Grants or refuses the reservation. `None`: it must go on waiting.
     fn decide(&mut self, state: &State, memory: &mut Memory) -> Option<Answer> {
+        self.overtake_stalled_queue(state, memory);
         let is_free = memory.waiters.reservations.blockers(self.position, state).next().is_none();
         if let Some(refusal) = self.refusal(state, memory, is_free) {
             memory.waiters.reservations.remove(self.position, state);
@@ -86,6 +89,24 @@ impl Attempt {
         self.waited = true;
         self.watch_blocker(state, memory);
         None
+    }
+
+    /// Passes the reservations ahead if they wait for a slow undo, while some statement waits for this session's row locks.
+    ///
+    /// That statement may be the undo. The three would then wait for each other, and the wait-for graph would not show the cycle,
+    /// because it does not know which connection runs an undo.
+    fn overtake_stalled_queue(&mut self, state: &State, memory: &mut Memory) {
+        let reservations = &mut memory.waiters.reservations;
+        let Some(own) = reservations.get(self.position) else { return };
+        let is_awaited = memory.waiters.graph.is_awaited(&own.connection);
+
+        // The report of the undo's wait comes and goes with its attempts. So a wait that is being timed needs no current report.
+        let is_suspect = !own.is_ddl() && (is_awaited || self.behind_undo.is_some());
+        if !is_suspect || !reservations.queues_behind_undo(self.position, state) {
+            self.behind_undo = None;
+        } else if self.behind_undo.get_or_insert_with(Instant::now).elapsed() >= UNDO_GRACE && is_awaited {
+            reservations.pass_all(self.position);
+        }
     }
 
     /// Has the proxy look for row-lock waits, if a cycle through its database is possible and would otherwise go unnoticed.
@@ -258,6 +279,7 @@ impl Leader {
             deadline: since + wait.min(MAX_WAIT),
             waited: false,
             undo: None,
+            behind_undo: None,
             unwatched: None,
         };
         let ddl = self.ddl_tables_in_use(position);
