@@ -1,4 +1,8 @@
 //! What control operations and tags need from a protocol's session, and how they fail.
+//!
+//! A *control operation* is a call such as `atone_begin()` or `atone_commit('XID')`, which the proxy answers itself
+//! (`crate::control`). A *tag* is an xid in a statement's comment. The code for both is shared, and the sessions of MySQL and
+//! PostgreSQL each implement `ControlSession` for it.
 
 use crate::{Binding, ClientError};
 
@@ -21,6 +25,7 @@ pub trait ControlSession {
     /// Why a session ends.
     type End;
 
+    /// The session's tie to its global transaction, if it has one.
     fn binding(&mut self) -> &mut Binding;
 
     /// The account that the client authenticated as.
@@ -38,7 +43,8 @@ pub trait ControlSession {
     /// Checks that the session may enter a global transaction now.
     fn prepare_to_enter(&mut self) -> impl Future<Output = Result<(), ControlError<Self::End>>> + Send;
 
-    /// Runs an INSERT into one of the proxy's tables, in the session's local transaction. Returns whether it added a row.
+    /// Runs `sql`, which is an INSERT into the proxy's own `table`, such as the outbox or the barrier. It runs in the session's
+    /// local transaction. Returns whether it added a row.
     fn insert(
         &mut self,
         table: &'static str,

@@ -7,7 +7,8 @@
 //!
 //! `TableUses` has a statement's tables, each with its condition, its columns and a `Role`. A table has the role `Read` if the
 //! statement reads it without a lock, and `Saved` if the statement may store values there that its client has read earlier. An
-//! `Effect` is one row's before and after image, and a `Shape` is its table's definition in the undo record.
+//! `Effect` is one row's before and after image, and a `Shape` is its table's definition in the undo record. `Constants` converts
+//! the values in a statement's condition to the form that images have, so that the two can be compared.
 
 use crate::{
     proof::{Condition, Match},
@@ -156,8 +157,8 @@ impl StaleRows {
         }
     }
 
-    /// Forgets the changes of transactions that have rolled back, or that have already made a write fail once. The client may
-    /// have the value of its next write from elsewhere.
+    /// Forgets the changes of transactions that have rolled back, or that have already made a write fail once. A write fails only
+    /// once for each, because the client may have taken the value of its next write from another source than the stale read.
     pub fn forget_writers(&self, reader: Reader, writers: &[Xid]) {
         self.forget(reader, |row| writers.contains(&row.writer));
     }

@@ -7,6 +7,9 @@
 //! A *target* is an HTTP service or a broker. A session *signals* a lane when it has committed a message there. A message of a
 //! global transaction waits until it is *settled*: released after the commit, or discarded after the rollback. The *barrier* is a
 //! table that makes a service's handler safe against repeated calls.
+//!
+//! The *outbox* is the table `atone.outbox`, into which sessions write messages in their own transactions. Each loop calls
+//! `await_wake` between its rounds, which pauses it while the database is dormant.
 
 mod delivery;
 mod run;
@@ -121,6 +124,8 @@ async fn measure(backend: &Backend, coordinator: &Client, found: mpsc::Sender<St
         let mut total = 0;
         if let Some(backlogs) = log(backend, backend.measure_outbox().await) {
             total = backlogs.iter().map(|backlog| backlog.messages).sum();
+
+            // Messages whose delivery was given up need no loop.
             for backlog in backlogs.iter().filter(|backlog| backlog.state != "gave_up") {
                 // The receiver lives as long as this future.
                 let _ = found.send(backlog.target.clone()).await;
@@ -145,7 +150,8 @@ async fn watch_waiting(backend: &Backend, coordinator: &Client) {
                 Err(_) => Ok(None),
             };
 
-            // `Ok(None)` means that the coordinator does not know the xid. After an error, the next round asks again.
+            // `Ok(None)` means that the coordinator does not know the xid. An operator must then decide (`Unknown`). After an
+            // error, the next round asks again.
             let settlement = match status {
                 Ok(Some((TxStatus::Active, _))) => continue,
                 Ok(Some((TxStatus::Committed, _))) => Settlement::Deliver,

@@ -11,6 +11,9 @@
 //!
 //! An `Order` says what to do: a plain undo, or a *remedy* that an operator has chosen for a blocked one. It may have a *digest*
 //! of the rows that the operator has previewed. A `Signer` names the branch, and has the key of its record's signature.
+//!
+//! Only a limited number of tasks run at a time, and each of them has a *place*. The others wait in a queue. A slow undo *gives
+//! way* to them: it ends without a change, and is tried again later.
 
 use super::{
     batched,
@@ -48,7 +51,8 @@ const MAX_BRANCHES: usize = 10_000;
 pub(crate) enum Restored {
     /// The branch has no remaining effect, and never will.
     Done,
-    /// The same after a normal undo that has kept these direct changes of other columns.
+    /// Like `Done`, but others had changed further columns of the rows, and the undo has kept those changes. The text describes
+    /// them.
     DoneBesideWrites(String),
     /// An operator must resolve it. Nothing was changed.
     Blocked(String),
@@ -75,7 +79,7 @@ enum Method {
 
 /// What a transaction has done, short of its commit.
 enum Attempted {
-    /// The summary is that of its entry in the lasting record, if it has one.
+    /// Nothing remains to be done but the commit. The summary is that of the branch's entry in the lasting record, if it has one.
     Undone(Option<Summary>),
     /// Batches were tried, and it must start again without them.
     NeedsSteps,
@@ -83,7 +87,8 @@ enum Attempted {
     NeedsMemory,
 }
 
-/// Undoes the branch, and returns the primary's identity. After an error, retry later.
+/// Undoes the branch. It also returns the identity of the server on which it has run, because the coordinator accepts a result
+/// only from the current primary. After an error, the caller must retry later.
 pub(crate) async fn restore(
     backend: &Backend,
     signer: Signer<'_>,
@@ -160,9 +165,12 @@ async fn undo_without_commit(
             let own = records.into_iter().find(|record| record.branch == branch);
             return Ok(Attempted::Undone(own.map(|record| record.summary)));
         }
+        // `Guarded`: the guard row is in place, so the branch has never committed, and there is nothing to undo.
         Probe::Undone | Probe::Guarded => return Ok(Attempted::Undone(None)),
     }
 
+    // With `KeepCurrent` the operator has chosen to undo nothing, so steps 2 and 3 are left out. `resolution` is the entry for
+    // the lasting record, if one is needed.
     let resolution = if order.remedy == Remedy::KeepCurrent {
         Some((order.summary(String::new()), Box::pin(kept_rows(backend, signer, order)).await?))
     } else {
@@ -174,7 +182,8 @@ async fn undo_without_commit(
         };
         let parts = tx.parts(xid, branch).await?;
 
-        // Charge the images by the size that the record's first part claims, before they are decoded.
+        // Count the images against the memory budget before they are decoded, by the size that the record's first part claims.
+        // `_turn`, `_images` and `_keys` each hold a share of that budget until they are dropped.
         let _images =
             undo_charge(parts.first().and_then(|(_, first)| claimed_size(first)).unwrap_or(0)).await;
         let (record, environment) = signer.decode_with_environment(parts).map_err(Stop::Blocked)?;
@@ -201,8 +210,9 @@ async fn undo_without_commit(
     Ok(Attempted::Undone(resolution.map(|(summary, _)| summary)))
 }
 
-/// The rows of a branch that is not undone. They are read without locks, and need not be readable at all, because an operator
-/// chooses this when nothing else works.
+/// For the remedy `KeepCurrent`: the branch's rows as the lasting record shows them. It fails if they no longer have the order's
+/// digest. They are read without locks, and need not be readable at all, because an operator chooses this when nothing else
+/// works.
 async fn kept_rows(backend: &Backend, signer: Signer<'_>, order: &Order) -> Result<Inspection, Stop> {
     let mut tx = backend.begin_reading().await?;
     let read = async {
@@ -211,6 +221,8 @@ async fn kept_rows(backend: &Backend, signer: Signer<'_>, order: &Order) -> Resu
             Err(without_rows) => return Ok((String::new(), without_rows)),
         };
         let digest = found.digest(backend);
+
+        // What other transactions have added to a declared counter is no dirty write, so it is added to the images too.
         found.rebase(backend);
         Ok((digest, found.shown(&mut tx, Some(&found.current), Selection::ALL).await?))
     };
@@ -223,8 +235,8 @@ async fn kept_rows(backend: &Backend, signer: Signer<'_>, order: &Order) -> Resu
     order.check_digest(|| digest).map(|()| rows)
 }
 
-/// Commits the undo. On PostgreSQL, deferred code of a table's owner can still block it here. A plain undo with a `summary` has
-/// kept direct writes, which is reported.
+/// Commits the undo. On PostgreSQL, deferred code of a table's owner can still block it here. A plain undo has a `summary` only
+/// if it has kept others' changes of further columns, and the result then reports those.
 async fn commit(tx: Tx, summary: Option<Summary>) -> Result<Restored, BackendError> {
     failpoint::reach("proxy.phase_two_before_commit").await;
     match tx.commit().await {

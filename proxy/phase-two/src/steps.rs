@@ -13,6 +13,10 @@
 //! `Reference` is a foreign key as its parent sees it, and `entry.cascades` has those with an action such as ON DELETE CASCADE. A
 //! table has `suppressible_foreign_keys` if a step on it can be quiet. A row's *first image* is its state before the branch. A
 //! *copy* is a row of a table without a key.
+//!
+//! `step.rows` are indexes into `record.rows`. Such a row has its key as `canonical` bytes for comparisons, and as `shown` for
+//! messages. To *take* a step is to run its statement. `self.unchecked` collects the tables whose foreign keys the server has not
+//! checked, so that `check_references` can check them at the end.
 
 use super::triggers;
 use super::{stepwise::Undo, stop::Stop};
@@ -476,8 +480,8 @@ fn fires(table: &Table, reference: &Reference, step: &Step<'_>) -> bool {
     }
 }
 
-/// The first steps, as far as they do the same to different rows of one table and fit into one statement. None of
-/// them is postponed.
+/// The steps at the front of `steps` that can be merged into one statement. They do the same to different rows of one table, and
+/// fit the size limits. None of them concerns a row in `waiting`, which has the rows of postponed steps.
 fn alike<'s, 'r>(
     record: &UndoRecord,
     entries: &[Arc<Entry>],

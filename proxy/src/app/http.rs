@@ -66,7 +66,7 @@ pub(crate) struct HttpState {
     pub shutdown: CancellationToken,
 }
 
-/// A gateway's listening address and metrics.
+/// The listening address and the metrics of a *gateway*, which is the proxy's listener for an application's HTTP requests.
 type RunningGateway = (SocketAddr, Arc<GatewayMetrics>);
 
 impl HttpState {
@@ -154,6 +154,7 @@ async fn serving(State(page): State<HttpState>) -> impl IntoResponse {
 /// For a rollout. A new proxy must have reached a coordinator and each configured database before it replaces one that works,
 /// because a wrong address looks like an outage.
 async fn started(State(page): State<HttpState>) -> Response {
+    // A database with a `matched_database` was found through a pattern. Only those that the configuration names are required.
     let is_configured = |database: &Arc<WaitingDatabase>| database.config.matched_database.is_none();
     if page.status_view.borrow().waiting.iter().any(is_configured) {
         let status = BTreeMap::from([("status", "a database is not served yet")]);

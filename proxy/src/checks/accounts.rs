@@ -1,4 +1,8 @@
 //! Checks of the server's accounts: those whose host or TLS rules the proxy has to apply itself, and those that `require_xid` names.
+//!
+//! The server sees only the proxy's address and TLS state, so the proxy must apply an account's limits to each client. These
+//! checks tell the operator which accounts that concerns. `require_xid` is the setting that lists the accounts which may write
+//! only in a global transaction. A parameter named `account` is always the service account.
 
 use super::host_rules;
 use atone_proxy_config::{Access, Account, Database, Dialect, WriteRules};

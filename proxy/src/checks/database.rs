@@ -1,4 +1,6 @@
 //! Read-only checks of a database that is not served yet, for `atone doctor` and `atone init`.
+//!
+//! `name` is the database's name in the configuration, and `account` has the address and the login of its service account.
 
 use atone_proxy_config::{Account, Dialect};
 use atone_proxy_database::{BackendError, Finding, Grant, MySql, Postgres};
@@ -45,6 +47,8 @@ pub(crate) async fn diagnose_database(name: &str, account: &Account) -> Vec<Find
             Dialect::Postgres => Postgres::diagnose_server(name, account).await,
         }
     };
+
+    // `contain` gives `None` if the checks panic, which becomes a failed finding too.
     let examined = tasks::contain("database checks", Box::pin(examining)).await;
     let examined = examined.unwrap_or_else(|| Err(BackendError::panicked(name)));
     examined.unwrap_or_else(|error| vec![Finding::Fail(error.to_string())])

@@ -68,6 +68,7 @@ fn report(answer: &api::Coverage) -> String {
     text + &summary + &unrouted(&answer.unrouted_requests) + &missing_proxies(&answer.missing_proxies)
 }
 
+/// The section on writing HTTP requests that have matched no route of a gateway. It is empty if there are none.
 fn unrouted(requests: &[api::UnroutedRequest]) -> String {
     if requests.is_empty() {
         return String::new();

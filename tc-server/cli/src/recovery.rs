@@ -1,5 +1,5 @@
-//! The recovery commands: their arguments, their confirmation and audit, and `atone-tc --force-new-cluster`. Those that
-//! need the databases run in the proxy's program.
+//! The recovery commands: their arguments, their confirmation and audit, and `atone-tc --force-new-cluster`. `atone orphans` and
+//! `atone adopt` need database connections. So this file only parses them, and the proxy's program runs them.
 //!
 //! An *orphan* is a branch in a database that the coordinator does not know. A *lineage* is the random identity of a database,
 //! which its backups inherit. A transaction is *in doubt* if the lost nodes may have decided it.
@@ -163,7 +163,7 @@ pub struct Invocation {
 /// The coordinator of `--server`.
 pub struct Coordinator(Server);
 
-/// A transaction's status, and its unfinished branches with their resources.
+/// What the coordinator knows of a transaction: its status, and the resource and id of each unfinished branch.
 pub type Known = (String, Vec<(String, BranchId)>);
 
 impl Invocation {
@@ -217,7 +217,8 @@ pub fn rows_as_json(xid: Xid, id: BranchId, resource: &str, inspection: Inspecti
     serde_json::to_value(api::BranchRows::new(xid, id, resource, inspection)).unwrap_or_default()
 }
 
-/// Shows what a rebuild from this data directory would do, and does it once that is confirmed.
+/// Makes this data directory's node the only member of a new cluster, after the other nodes were lost. It shows the consequences
+/// first, and changes nothing until the operator has confirmed them.
 pub fn force_new_cluster(data_dir: &Path, confirmation: &Confirmation) -> Result<(), Box<dyn Error>> {
     let rebuild = Rebuild::plan(data_dir)?;
     let me = rebuild.identity;

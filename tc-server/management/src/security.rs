@@ -1,5 +1,8 @@
 //! The authentication of both ports, decided at startup. A port beyond loopback without authentication fails
 //! the start, unless `insecure` is set. One on loopback admits only the process's own user and root.
+//!
+//! The two ports are the gRPC port, for proxies and other nodes, and the HTTP port, for operators. An *embedded* coordinator runs
+//! inside a proxy, and its configuration keys have the prefix `coordinator_`.
 
 use crate::config::Config;
 use crate::tokens::{Tokens, TokensError};
@@ -26,7 +29,7 @@ pub enum Users {
     /// The process's own user and root.
     #[default]
     OwnAndRoot,
-    /// Everybody, because the port authenticates its clients, or `insecure` is set.
+    /// Every user, because the port authenticates its clients, or `insecure` is set.
     All,
 }
 

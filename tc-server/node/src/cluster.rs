@@ -1,7 +1,10 @@
 //! This node's place in the cluster: its identity, its Raft node, and its periods of leadership.
 //!
-//! A `Leader` is created when this node is elected and dropped when it loses leadership. Its callers then
-//! look for the next leader. Membership changes are in `raft`, and the leader's work is in `leader`.
+//! A `Leader` is created when this node is elected and dropped when it loses leadership. Its callers then look for the next
+//! leader. Membership changes are in `raft`, and the leader's work is in `leader`.
+//!
+//! The *identity* is the cluster id and the node id that the data directory stores. It never changes. A node that joins a cluster
+//! has none at first.
 //!
 //! A Raft node must never forget an entry that it has acknowledged, as it would after a restore of its disk. So the leader sends
 //! every node the log index that each has reached, and a starting node compares its log with what its peers know.
@@ -125,7 +128,7 @@ impl Cluster {
         self.inbox.set_targets(targets);
     }
 
-    /// Sets the way to Seata's clients, once.
+    /// Sets the transport by which the leader sends requests to clients that speak Seata's protocol. It is set only once.
     pub(crate) fn set_seata_transport(&self, transport: SeataTransport) {
         self.inbox.set_seata_transport(transport);
     }
@@ -163,6 +166,7 @@ impl Cluster {
         }
     }
 
+    /// Records a fatal error, which `failed` then returns.
     fn end(&self, why: String) {
         self.ended.send_replace(Some(why));
     }
@@ -220,7 +224,8 @@ impl Cluster {
         spawner.spawn("heartbeats", async move { node.send_heartbeats().await });
     }
 
-    /// The cluster's time, as far as this node knows it.
+    /// The cluster's time in Unix milliseconds, as far as this node knows it. On a follower it is the local clock, or the time of
+    /// the latest applied entry if that is later.
     pub fn time(&self) -> u64 {
         let logged = || self.node().map_or(0, |node| node.read(|state| state.clock()));
         self.leader().map_or_else(|| self.environment.clock.local().max(logged()), |leader| leader.now())
@@ -230,9 +235,13 @@ impl Cluster {
     async fn lead(self: Arc<Self>, node: Arc<Node>, spawner: Spawner) {
         loop {
             let term = node.elected().await;
+
+            // The cluster's time must not go back, even if this node's clock is behind that of the last leader.
             self.environment.clock.at_least(node.read(|state| state.clock()));
 
-            // Create the leader. A single node records this period of leadership on disk before any proxy can see it (`runs`).
+            // Create the leader. A single node has no peers that could notice a restore of its disk. So it lists each period of
+            // leadership, with the log index at its start, in the file `runs`, before any proxy can see that period. `former` has
+            // the earlier periods.
             let (leading, leadership) = watch::channel(());
             let part = (Arc::clone(&node), node.proposer(term, leadership.clone()));
             let (path, single_node) = (self.directory.path(), node.members().len() == 1);

@@ -1,4 +1,5 @@
-//! The leader's memory: the lock queue, deadlock detection, branch reports and phase-two scheduling.
+//! `Leader`, which is the work of the node that leads the cluster. Its memory has the lock queue, deadlock detection, branch
+//! reports and phase-two scheduling.
 //!
 //! Nothing here is replicated or authoritative. Each new leader rebuilds it from the *state*, which is the replicated state
 //! machine. Lock order, without exception: the state's lock, then `memory`'s, then `activity`'s. None is held over an await.
@@ -13,7 +14,7 @@
 //!
 //! 1. `driver`, `requests`: the background tasks, and the handlers of requests that change or wait for transactions.
 //! 2. `feed_requests`, `liveness`, `operators`, `primaries`, `streams`, `upgrade`: the other handlers.
-//! 3. `mod`: [`Leader`], which owns the parts below.
+//! 3. This file: [`Leader`], which owns the parts below.
 //! 4. `memory`, `observations`: the parts behind the two large locks.
 //! 5. `locks`: the wait queues and the wait-for graph.
 //! 6. `accepted`, `failing_calls`, `leases`, `origins`, `proxies`, `seata_tables`, `seata_tasks`, `shared_event`: parts that know
@@ -67,8 +68,9 @@ use tokio::sync::{Notify, mpsc, watch};
 
 /// What the node hands to its current `Leader`. It outlives each period of leadership.
 ///
-/// Its main part are the `Effects` of applied entries, such as decided transactions and freed locks, which wait for the driver.
-/// They are merged, and bounded by the applied proposals. The other fields are set by the process around the node.
+/// Its main part are the `Effects` of applied entries, such as decided transactions and freed locks, which wait for the
+/// background task in `driver`. They are merged, and bounded by the applied proposals. The other fields are set by the process
+/// around the node.
 #[derive(Default)]
 pub struct Inbox {
     effects: Mutex<Effects>,
@@ -96,7 +98,7 @@ impl Inbox {
         targets.replace(&mut self.targets());
     }
 
-    /// Sets the way to Seata's clients, once.
+    /// Sets the transport by which the leader sends requests to clients that speak Seata's protocol. It is set only once.
     pub fn set_seata_transport(&self, transport: SeataTransport) {
         let _ = self.seata.set(transport);
     }
@@ -114,7 +116,7 @@ impl Inbox {
 pub struct Leader {
     node: Arc<Node>,
     proposer: Proposer,
-    /// Closed when leadership is lost.
+    /// A channel that is closed when leadership is lost. Raft's number of the term is in `proposer`.
     term: watch::Receiver<()>,
     inbox: Arc<Inbox>,
     memory: Mutex<Memory>,
@@ -211,7 +213,8 @@ impl Leader {
         applied.max(self.proposer.answered())
     }
 
-    /// The log position to report to proxies.
+    /// The log position to report to proxies. They keep it, so that a coordinator whose data was restored from an older backup
+    /// can be recognized.
     pub fn reached(&self) -> LogPosition {
         let (cluster, run) = (self.node.cluster().to_string(), format!("{:016x}", self.run));
         LogPosition {
@@ -264,8 +267,8 @@ impl Leader {
         })
     }
 
-    /// Sends the events of all entries that have been applied so far. An answer that overtook the event of an undo would make the
-    /// session's next read seem to have run before that undo.
+    /// Sends the events of all entries that have been applied so far. Call it before an answer that follows an undo. If that
+    /// answer reached the proxy before the undo's event, the session's next read would seem to have run before the undo.
     fn update_feed(&self) {
         self.with(|_, _| ());
     }

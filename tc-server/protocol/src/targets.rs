@@ -3,6 +3,10 @@
 //!
 //! A *barrier token* names one operation of one branch, as `xid.branch.operation`. A service records the tokens that it has
 //! handled, and so can ignore a call that is repeated or comes too late.
+//!
+//! A *TCC* branch (try, confirm, cancel) is work in a service, which the coordinator calls to confirm it on commit, or to cancel
+//! it on rollback. A *saga* is a series of actions, each with a compensation. An *outbox* is a database table of messages that
+//! wait for their delivery.
 
 mod headers;
 mod payload;

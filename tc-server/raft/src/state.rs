@@ -76,7 +76,7 @@ pub const MAX_TIMEOUT_MS: u64 = 600_000;
 pub const MAX_SAGA_TIMEOUT_MS: u64 = 30 * 86_400_000;
 /// The default timeout of a transaction.
 pub const DEFAULT_TIMEOUT_MS: u64 = 60_000;
-/// The horizon: an xid older than this can have no live branch, so it may be forgotten.
+/// The *horizon*. An xid contains its begin time. One that is older than this can have no live branch, so it may be forgotten.
 pub const HORIZON_MS: u64 = 15 * 60_000;
 /// How long a finished transaction is retained.
 pub const KEEP_MS: u64 = 60 * 60_000;
@@ -140,7 +140,7 @@ pub struct State {
     /// The undecided transactions whose rows each transaction has read.
     #[serde(skip)]
     dependencies: AllDependencies,
-    /// The dependencies that must be decided before their reader may commit.
+    /// For each reading transaction, those of its `dependencies` that must be decided before it may commit.
     #[serde(skip)]
     firm_dependencies: BTreeMap<Xid, FirmDependencies>,
     /// The archive of older finished transactions, and its memory budget.
@@ -187,7 +187,7 @@ impl State {
         self.creators.get(&xid).map(String::as_str)
     }
 
-    /// The key of an unfinished branch's undo record.
+    /// The secret with which an unfinished branch's undo record is signed.
     pub fn undo_key(&self, (xid, branch): (Xid, BranchId)) -> Option<UndoKey> {
         self.transaction(xid)?.branches.get(&branch)?.undo_key
     }

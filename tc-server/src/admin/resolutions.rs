@@ -3,6 +3,14 @@
 //! A rollback is *blocked* when a row has changed outside its global transaction, so that the undo would overwrite that change. A
 //! *resolution* is an operator's way out, and its *remedy* says what happens to the rows. It takes two requests. The first
 //! returns a preview and a *code*, which is a hash of that preview. The second repeats the request with the code.
+//!
+//! There are three remedies:
+//!
+//! * `restore` overwrites the other changes of the branch's columns.
+//! * `difference` subtracts from each numeric column what the branch has added to it.
+//! * `keep-current` undoes nothing.
+//!
+//! The *lasting record* is the table `atone.resolutions` in each database.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -113,7 +121,8 @@ pub(super) async fn resolve(
         return Err(ApiError::new(StatusCode::CONFLICT, why));
     }
 
-    // Each transaction is resolved by itself, so one that fails does not keep the others blocked.
+    // Each transaction is resolved by itself, so one that fails does not keep the others blocked. `audited` writes the event to
+    // the audit log first, and afterwards its outcome, which is the obstacle if there is one.
     let operator = Operator { by: named.who, reason: named.why };
     for planned in &mut plan {
         let mut event = audit_event(planned.undo.xid.to_string())?;

@@ -8,7 +8,8 @@
 //!   event, so the view has every lock.
 //! * `read_confirmed` first sends the leader a *question* for the position of its newest event.
 //!
-//! A *hold* is a reservation that nobody else wants, and that the leader need not know at once. See `super::holds`.
+//! A *hold* is a reservation that no other session is known to want, and that the leader need not know at once. See
+//! `super::holds`.
 //!
 //! A `Moment` is a time on the view's logical clock. A read is checked against the branches that were undecided between a moment
 //! before it and a moment after it, which form its *window*. *Peers* are other proxies that serve the same database.
@@ -100,7 +101,8 @@ struct State {
 }
 
 impl State {
-    /// Counts a check, which may make a lease worth its cost. Returns whether the view has one.
+    /// Counts one use of the view by a session. A lease saves each such check a question, but delays the registrations of other
+    /// proxies, so `LeasePolicy` wants one only if there are enough checks. Returns whether the view has a lease.
     fn count_check(&mut self, lease_wanted: &Notify) -> bool {
         if self.policy.count_check() {
             lease_wanted.notify_one();
@@ -171,8 +173,8 @@ impl SharedView {
         }
     }
 
-    /// Lets an embedded leader apply its events directly, until the next call of [`Self::end_stream`]. The sink returns whether
-    /// its stream is still open.
+    /// Lets an *embedded* leader, which runs in this process, apply its events directly, until the next call of
+    /// [`Self::end_stream`]. The sink returns whether its stream is still open.
     pub(super) fn sink(self: &Arc<Self>) -> Sink {
         let shared = Arc::clone(self);
         let next_stream = self.streams.load(Ordering::Relaxed);
@@ -229,7 +231,8 @@ impl SharedView {
             }
             for (resource, answer) in questions {
                 let Some(client) = client() else { return };
-                // Without an answer, those reads count as having ended when they are checked.
+                // Without an answer, their end stays unknown, and any branch that the view has when they are checked counts as
+                // earlier.
                 if let Ok(newest) =
                     client.ask_feed(FeedRequest::Position(resource.to_string()), TIMEOUT).await
                 {
@@ -457,6 +460,8 @@ impl DatabaseView {
     /// Reserves keys whose row locks the session has already, so it never waits. [`Client::release`] must follow.
     pub fn hold(&self, request: Reserve) {
         if let Reserving::Contended(request) = self.reserve(request) {
+            // The keys are contended, but the session has their row locks. So the reservation counts as granted, and the leader
+            // is only told of it.
             self.client.note_granted(&[request.ticket]);
             self.client.hold(request);
         }

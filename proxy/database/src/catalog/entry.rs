@@ -12,6 +12,9 @@
 //!
 //! To *capture* a table is to read the before and after images of its written rows. *Stored* columns are those that are not
 //! generated. On PostgreSQL an undo normally *suppresses* triggers, so that they do not fire. On MySQL it cannot.
+//!
+//! Three levels say how far a table can be undone. `Entry::table` is `Ok` if its rows can be captured. `protectable` also demands
+//! that no unlisted property forbids writes. `restorable` also demands that the undo would fire no trigger.
 
 use super::column_limits::ColumnLimits;
 use super::expressions::{Dependence, ZonedExpression};
@@ -181,16 +184,16 @@ pub struct PostgresEntry {
     pub(crate) runs_as_owner: Option<String>,
     /// It has no partitions, user types or stored expressions other than defaults.
     pub(crate) is_simple: bool,
-    /// What the results of its CHECKs, domains, indexes and generated columns depend on.
+    /// What the results of its CHECKs, domains, indexes and generated columns depend on: only the row, also the session's time or
+    /// settings, or also functions that may run any SQL.
     pub(crate) dependence: Dependence,
-    /// What it has beyond the list of a plain table.
+    /// Its types, indexes and properties that are not on the list of those known to be safe.
     pub unlisted: Unlisted,
     /// The columns that are GENERATED ALWAYS AS IDENTITY, which an UPDATE cannot assign.
     pub identities: Vec<String>,
 }
 
-/// What a PostgreSQL table has beyond the list of a plain one. Apart from `refusal`, each field names something that a commit
-/// must prove.
+/// What keeps a PostgreSQL table from being plain. Apart from `refusal`, each field names something that a commit must prove.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Unlisted {
     /// Why no write is accepted, if there is no proof for what it has.
@@ -213,7 +216,7 @@ impl Unlisted {
 
 impl PostgresEntry {
     /// Whether the service account's statements on the table run as its owner, and its expressions call no function that may run
-    /// SQL. `Dependence::Code` is the level of such functions.
+    /// SQL (`Dependence::Code`).
     pub(crate) fn is_read_as_owner(&self) -> bool {
         self.runs_as_owner.is_some() && self.dependence < Dependence::Code
     }
@@ -338,7 +341,8 @@ impl Entry {
             && table.insert_order.iter().all(is_named)
     }
 
-    /// Whether it has the columns by which Leaf and Tinyid hand out blocks of ids. Applications often rename that table.
+    /// Whether it has the columns by which the id generators Leaf and Tinyid hand out blocks of ids. Applications often rename
+    /// that table.
     pub fn looks_like_id_segments(&self) -> bool {
         let Ok(table) = &self.table else { return false };
         let has = |name: &str| table.insert_order.iter().any(|column| column.eq_ignore_ascii_case(name));

@@ -32,9 +32,11 @@ const SETUP: [&str; 3] = [
 /// The idle time before TCP keepalive probes start.
 const DEAD_AFTER: Duration = Duration::from_secs(10);
 
-/// The host name that is expected under `verify-ca`, where any name must pass. mysql_async then ignores the TLS errors whose text
-/// contains this word. rustls does not print the word by itself, but it prints the expected name. It checks the name after the
-/// chain, so an error about the name means that the chain is valid.
+/// A workaround for `sslmode=verify-ca`, which checks the certificate's chain but must accept any host name.
+///
+/// When it is told to skip the check of the name, mysql_async ignores each TLS error whose text contains this word. The errors of
+/// rustls do not contain it, but an error about the name quotes the name that was expected. So the proxy makes this word the
+/// expected name. rustls checks the name after the chain, so such an error means that the chain is valid.
 const ANY_NAME: &str = "NotValidForName";
 
 /// Opens service connections to one address.
@@ -76,8 +78,8 @@ impl Connector {
             return connected(|| Conn::new(self.options()), &self.name).await;
         }
         let prefer = || async {
-            // The server logs each abandoned handshake. So one that had no TLS is asked for it again only if a plain connection
-            // fails.
+            // The server logs each abandoned handshake. So if the server had no TLS last time, a plain connection is tried first,
+            // and TLS only if that fails.
             if !self.uses_tls.load(Relaxed)
                 && let Ok(conn) = Conn::new(self.with_password(&self.plain)).await
             {

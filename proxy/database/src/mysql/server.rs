@@ -43,7 +43,8 @@ pub(crate) struct Pools {
     pub transactions: Pool,
     /// For single statements, mostly catalog queries.
     pub queries: Pool,
-    /// For holds, so that they never make a transaction wait for a connection.
+    /// For *holds*, the short row locks by which the service account makes a SKIP LOCKED read skip globally locked rows. They
+    /// have their own pool, so that they never make a transaction wait for a connection.
     pub holds: Pool,
     /// The driver's pools keep the password that they were made with.
     password: Arc<str>,
@@ -61,6 +62,8 @@ impl MySql {
             }
             Err(error) => return Err(self.wrap(error)),
         };
+
+        // This proxy writes nothing to the database, so it accepts any server.
         if self.read_only {
             return Ok(PrimaryInfo { primary, alias: None, refused: None });
         }
@@ -106,6 +109,7 @@ impl Server for MySql {
         &self.primary
     }
 
+    /// Identifies the server at the address. It uses a new connection, because a pooled one stays with its old server.
     async fn probe_server(&self, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
         let mut conn = self.connector.get().connect().await?;
         self.follow_password();
@@ -116,6 +120,7 @@ impl Server for MySql {
         primary_info
     }
 
+    /// Whether a pooled connection finds the server writable. It stands in for a probe when the server is at `max_connections`.
     async fn is_still_primary(&self, known: &PrimaryInfo) -> bool {
         let check = async {
             writable(&mut self.primary.connections().queries.get_conn().await.ok()?, &self.name).await.ok()
@@ -123,6 +128,7 @@ impl Server for MySql {
         known.refused.is_none() && matches!(tokio::time::timeout(CONNECT_TIMEOUT, check).await, Ok(Some(())))
     }
 
+    /// Replaces the pools if the service account's password has changed.
     fn follow_password(&self) {
         if *self.primary.connections().password != self.connector.get().password() {
             self.renew_pools();
@@ -139,13 +145,15 @@ impl Server for MySql {
         }
     }
 
+    /// Clears what was cached from the old primary.
     fn forget(&self) {
         self.catalog.forget();
         self.grants.forget();
     }
 }
 
-/// A server that appeared after startup must be a copy of the original.
+/// Fails unless a server that has appeared after startup can replace the original. It must have the necessary privileges and
+/// settings, have the same lineage, and be writable.
 async fn check(
     conn: &mut Conn,
     name: &str,

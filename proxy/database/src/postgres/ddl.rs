@@ -147,6 +147,9 @@ impl Postgres {
             for row in session.query(COLUMN, &[(&table, Type::TEXT), (&column, Type::TEXT)]).await? {
                 let has_key: bool = session.finish(row.try_get(0))?;
                 let old = session.finish(row.try_get::<_, Option<&str>>(1))?.unwrap_or_default().as_bytes();
+
+                // Both `true` arguments stand for PostgreSQL's syntax: standard strings for the lexer, and its type names for
+                // `widens`.
                 if !has_key
                     || new.is_some_and(|new| !tokens(old, true).is_ok_and(|all| new.widens(old, &all, true)))
                 {

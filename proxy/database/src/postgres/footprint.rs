@@ -1,5 +1,5 @@
 //! The tables that a statement may write, for statements that cannot be checked afterwards. An example is a CALL of a procedure
-//! that commits. The proxy fences these tables before it runs the statement.
+//! that commits. The proxy *fences* these tables before it runs the statement, which keeps global transactions out of them.
 //!
 //! The search follows the statement's words through every object that they may name. For `CALL pay()`, the word `pay` reaches
 //! that procedure and adds the words of its body. If `orders` is among them, it reaches that table, and then the table's trigger
@@ -103,6 +103,7 @@ impl Postgres {
     #[dyn_future]
     pub async fn commits(&self, text: &str) -> Result<bool, BackendError> {
         // The called name is the last word before the first parenthesis. If no cached procedure has it, the cache is reloaded.
+        // Otherwise the `false` below lets the cache answer until it expires.
         let called = text.split_once('(').and_then(|(head, _)| each_word(head).last());
         let missing = |all: &Vec<CatalogObject>| {
             called

@@ -19,6 +19,9 @@ use tokio_postgres::{Error, Row, types::Type};
 /// side. `here` is the column of `pg_constraint` for that side, and `there` the one for the other side. `and` is a further
 /// condition.
 ///
+/// `TREE` defines `tree`, which has the OIDs of the table and all its partitions. The actions `c`, `n` and `d` are CASCADE, SET
+/// NULL and SET DEFAULT.
+///
 /// `OFFSET 0` keeps the server from converting every foreign key of the database to JSON.
 fn query(here: &str, there: &str, and: &str) -> String {
     format!(
@@ -155,7 +158,8 @@ impl Link {
         if self.parent.is_some() { &pair.child } else { &pair.parent }
     }
 
-    /// The key for its lock, if the row's image has the right bytes for all its columns.
+    /// The key for its lock, if it is plain: the row's image has the right bytes for all its columns. `referenced_key` sorts the
+    /// columns by their names in the parent, and its `false` keeps the case of those names.
     fn plain(&self, columns: &[Column], forms: &[Option<Form>]) -> Option<table::Key> {
         let pair = |pair: &Pair| {
             let at =
@@ -185,6 +189,7 @@ impl Link {
             parts: key.parts.iter().map(|at| part(&self.pairs[at.column])).collect(),
             condition: None,
             from: self.pairs.iter().map(|pair| self.own(pair).name.to_lowercase()).collect(),
+            // `timed` says that the server may change one of the columns by itself, although the statement does not assign it.
             timed: self.pairs.iter().any(|pair| self.own(pair).generated),
         }
     }

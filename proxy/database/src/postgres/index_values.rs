@@ -7,6 +7,10 @@
 //! An *index value* is the result of one expression or predicate of an index for one row. With a unique index on `lower(email)`,
 //! a row with `Ann@x.org` takes the global lock on `ann@x.org`. `IndexValues` has the SQL of a table's expressions, and `Folds`
 //! collects the results for the decoder of the rows. A *derived* key is the lock key of such an index (`super::keys`).
+//!
+//! An expression may call code of the table's owner. A `Runner` has the role and the settings under which it then runs, and the
+//! default one is the service account as it is. `TrustedOwners` are the roles whose code may run as the service account. A
+//! `Layout` describes the fields of a table's binary rows.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -58,6 +62,8 @@ impl Postgres {
         match session.expressions(table, layout).await {
             Err(error) if error.is_server_error() => {
                 tracing::debug!(table = %entry.name, %error, "cannot read the expressions of the table's unique indexes");
+
+                // `moved` finds the columns that the old expressions read among the table's current ones.
                 Ok(self.catalog.expressions(layout.oid).moved(&names(table, layout)))
             }
             fetched => {
@@ -211,6 +217,8 @@ impl Session {
         };
         let uncomputed = |why: String| BackendError::Uncomputed(entry.name.clone(), why);
         let name = qualified(&table.schema, &table.name);
+
+        // The empty text means that no statement locks the table first.
         let (run_as, dependence) = self.run_as_after("", &name, Access::Read, trusted).await?;
         match run_as {
             RunAs::Trusted | RunAs::Owner(_) => {
@@ -231,6 +239,8 @@ impl Session {
         let values: Vec<_> =
             rows.iter().flat_map(|inputs| inputs.iter()).map(|(kind, value)| (Raw(*value), *kind)).collect();
         let params: Vec<_> = values.iter().map(|(raw, kind)| (raw as _, type_numbered(*kind))).collect();
+
+        // The owner's code runs in a transaction, whose rollback in `end_reading` discards anything that the code has written.
         if runner.owner.is_some() {
             self.begin("").await?;
         }

@@ -52,7 +52,8 @@ struct Loaded {
     asked: Instant,
     /// When the load began that last examined the tables' entries.
     described: Instant,
-    /// The relations of that name, if all have a version and were described at it.
+    /// The OID and version of each relation of that name. It is `None` unless each examined entry is known to match its version.
+    /// The next load can then not keep this result, and examines the entries again.
     versions: Option<Vec<(u32, Option<Version>)>>,
     /// The combined neighborhoods of those tables, with names in lower case and without schemas. `None` if a write may have side
     /// effects.
@@ -111,7 +112,7 @@ impl Postgres {
         }
     }
 
-    /// Whether every relation of this name is a table with a unique key among `columns`, which are in lower case.
+    /// Whether every relation of this name, in any schema, is a table with a unique key among `columns`, which are in lower case.
     #[dyn_future]
     pub async fn has_key_among(&self, name: &str, columns: &[String]) -> Result<bool, BackendError> {
         const QUERY: &str = "SELECT FROM pg_class c WHERE c.relname = $1::name AND c.relkind NOT IN ('i', 'I', 'c') \

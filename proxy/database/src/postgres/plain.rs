@@ -2,7 +2,9 @@
 //! generated test of the undo covers all of it.
 //!
 //! A table that has more is either refused, or each local commit first tries a part of its undo (`super::rehearsal`). `Unlisted`
-//! records what such a table has, and `PROPERTIES` names the consequences `statements`, `storage`, `encoding` and `refusal`.
+//! records what such a table has. The query `TYPES` finds the first case below, and judges a type by its *send function*, which
+//! writes its binary form. The query `PROPERTIES` finds the others. It labels the second case `statements`, the third `storage`,
+//! and the last `encoding` or `refusal`.
 //!
 //! | beyond the list | consequence |
 //! |---|---|

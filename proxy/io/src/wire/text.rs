@@ -24,7 +24,8 @@ pub fn mentions_atone(text: &[u8]) -> bool {
     mentions(text, b"atone")
 }
 
-/// A quick test for an xid tag in any of its forms, with false positives.
+/// A quick test for an xid tag in any of its forms, with false positives. It looks for `atone_xid`, `atone.xid`, `atone=`, and
+/// `atone` before a percent-encoded character.
 pub fn may_carry_xid(text: &[u8]) -> bool {
     places(text, b"atone").any(|at| {
         let follows = |word: &&[u8]| {

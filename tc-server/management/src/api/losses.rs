@@ -2,6 +2,9 @@
 //!
 //! A *loss* is a failover or a restore after which a database lacks commits. A committed global transaction may then have lost
 //! its branch there. A rolled-back one may have lost its undo, so that its changes *come back*.
+//!
+//! The field `returned` has the transactions whose changes came back. `Loss::since` is a time: the new primary has every global
+//! transaction that had committed by then.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

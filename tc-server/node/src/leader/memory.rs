@@ -3,6 +3,8 @@
 //! This file has the steps that involve several parts, and lets the lock queues read the global locks of the replicated `State`.
 //! A *task* tells a proxy to run phase two of one branch, and a *job* is the leader's record of it. A `SessionId` names a proxy's
 //! stream, and not a client's session. A *fence key* stands for a whole table, or for the whole resource if its table is `FENCE`.
+//! A *resource* is a database. A `TaskTarget` is a branch's database and tenant, which decide the proxies that may run its task.
+//! The *targets* in `calling` are something else: the HTTP services and brokers that the leader calls.
 
 pub(super) mod changes;
 pub(super) mod feed;
@@ -73,7 +75,8 @@ pub(super) struct Memory {
     pub table_writers: table_writers::TableWriters,
     /// The streams of lock events to the proxies.
     pub feed: Feed,
-    /// The proxies' leases on their copies of the global locks. A Register waits for the holders' acknowledgements.
+    /// The proxies' leases on their copies of the global locks. The registration of a branch waits until the proxies with a lease
+    /// have acknowledged it.
     pub view_leases: ViewLeases,
     /// The tasks of phase two.
     pub jobs: Jobs,
@@ -96,6 +99,7 @@ pub(super) struct Memory {
 }
 
 impl LockTable for State {
+    /// The holders of keys in the table or resource that this fence key stands for, each with its status and its first key.
     fn holders_in(&self, Lock { resource, key }: &Lock) -> Vec<(Xid, TxStatus, Lock)> {
         // For the whole resource, look through the transactions. For one table, look through its locks.
         if key.table() == FENCE {
@@ -105,7 +109,8 @@ impl LockTable for State {
                 let key = keys.find(|key| !key.is_fence())?.to_lock_key();
                 Some((xid, tx.status(), Lock { resource: resource.clone(), key }))
             };
-            // Nobody waits for a blocked rollback that may be in another table.
+            // A transaction whose rollback is blocked is left out. It may never finish, and its rows may be in a table that the
+            // waiter does not use.
             return self
                 .active()
                 .chain(self.unfinished())
@@ -128,6 +133,7 @@ impl LockTable for State {
             .collect()
     }
 
+    /// The transactions with an unfinished XA branch in this resource.
     fn prepared_in(&self, resource: &str) -> Vec<(Xid, TxStatus)> {
         let is_prepared = |branch: &Branch| {
             branch.kind == Kind::Xa
@@ -139,6 +145,7 @@ impl LockTable for State {
         prepared.map(|(xid, tx)| (xid, tx.status())).collect()
     }
 
+    /// The other transactions whose locks conflict with this request of `xid`, which is `None` for a local transaction.
     fn others(&self, want: &LockRequest, xid: Option<Xid>) -> Vec<(Xid, TxStatus)> {
         let status = |who| (who, self.transaction(who).map_or(TxStatus::Active, |tx| tx.status()));
         let hold = self.locks().hold(&want.lock.resource, &want.lock.key);
@@ -179,7 +186,8 @@ impl Memory {
         }
     }
 
-    /// Reconciles a transaction's tasks with its state.
+    /// Brings a transaction's jobs in line with its state. `wanted` gives the tasks that it needs now. The jobs of any other
+    /// tasks are dropped, and their proxies no longer count them as outstanding.
     pub(crate) fn refresh(&mut self, state: &State, xid: Xid) {
         let tx = state.transaction(xid);
         let tasks = match tx {

@@ -24,7 +24,7 @@ use atone_tc_server_raft::state::{Entry, State, TopologyChange};
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// The resolution of a round's timeout.
+/// How often a running round is checked for its timeout.
 const DECIDE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a request waits for a round.
 const ROUND_WAIT: Duration = ROUND.saturating_add(Duration::from_secs(1));
@@ -74,7 +74,7 @@ impl Leader {
         self.primary_reported.notify_one();
     }
 
-    /// Handles what a proxy has written to its database's `atone.progress`, or misses there.
+    /// Handles a proxy's report of the time in its database's `atone.progress`. `is_lost` says that the time has gone back.
     pub fn report_progress(&self, id: SessionId, report: &Progress) {
         if let Some(database) = self.memory().proxies.databases.get_mut(&report.resource)
             && database.views.contains_key(&id)
@@ -178,8 +178,9 @@ impl Leader {
         }
     }
 
-    /// Whether this proxy's server is the primary, and the check of a restore waits for its contents. Those can be read only after the
-    /// restore's last DDL, so the fences of DDL must not wait for the check.
+    /// Whether this proxy's server is the primary, and the check of a restore waits for its contents. A restore from a dump runs
+    /// DDL, and the contents can be read only after its last statement. So that DDL must be able to raise its fences without
+    /// waiting for the check.
     pub(super) fn awaits_end_of_restore(&self, id: SessionId, resource: &str) -> bool {
         let is_restored = |database: &Succession| {
             database.progress.check == RestoreCheck::AwaitsContents && database.admits(id)

@@ -1,4 +1,5 @@
-//! Seata's wire format: frame version 1 with the default codec. Big-endian, and without I/O.
+//! Seata's wire format: frame version 1 with the default codec. Big-endian, and without I/O. Seata is another coordinator of
+//! distributed transactions, whose clients can connect to this one.
 //!
 //! A frame's head has 16 bytes: the magic number with the version (3), the frame's length (4), the head's length (2), the kind of
 //! frame, the codec and the compressor (1 each), and the id (4). The body begins with the type of its message.
@@ -84,6 +85,7 @@ pub(crate) struct Hello {
     pub resources: String,
 }
 
+/// A client's request. The string of `Commit`, `Rollback` and `Status` is the xid.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Request {
     Begin { timeout_ms: i32, name: String },
@@ -96,6 +98,8 @@ pub(crate) enum Request {
     Report { xid: String, branch: u64, status: u8, data: String },
 }
 
+/// A branch that is registered, or whose keys are queried. `mode` is Seata's number of the branch type, such as AT or TCC. `keys`
+/// are the lock keys in Seata's text form, and `data` is the client's own data for phase two.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Branch {
     pub xid: String,
@@ -118,7 +122,7 @@ pub(crate) enum Response {
     Free(Result<bool, Failure>),
 }
 
-/// A request to a client.
+/// A request to a client. `Finish` runs phase two of a branch, which is a commit or a rollback.
 pub(crate) enum Command {
     Finish {
         commit: bool,
@@ -353,7 +357,7 @@ impl Writer {
         });
     }
 
-    /// Answers one request of a merged one.
+    /// Answers one request of a merged one. `id` is that of the frame, and `part` that of the single request.
     pub(crate) fn part(&mut self, id: u32, part: u32, response: &Response) {
         self.frame(RESPONSE, id, |out| {
             out.u16(kind::BATCH).sized(0, |out| out.u16(1).body(response).put(&part.to_be_bytes()))

@@ -4,8 +4,8 @@
 //! which holds *records* such as entries and votes. A crash can leave the last frame incomplete, or *torn*. That write was never
 //! acknowledged, so it is discarded.
 //!
-//! The caller rewrites the last intact frame, and gets its byte range from here. The reason is that after a failed fsync, Linux
-//! still returns pages that never reached the disk.
+//! After a failed fsync, Linux still returns pages that never reached the disk. So the last frame may read as intact without
+//! being durable. The caller therefore writes it again, and gets its byte range from here.
 
 use super::frame::{self, Damage};
 use super::{LogEntry, LogId, Record, Vote};

@@ -2,6 +2,9 @@
 //!
 //! The proxy copies such values from a client's statement into its own queries. A `Fragment` is the copied SQL, with markers for
 //! the values of each run.
+//!
+//! `is_constant` only tests an expression, and allows no function. `built_in_value` also makes the copy, and allows a few
+//! built-in functions.
 
 use super::{fragment::Fragment, lexer::tokens};
 use crate::outline::Outline;
@@ -31,6 +34,9 @@ pub fn built_in_value(value: Cursor<'_>) -> Option<Fragment> {
         }
     }
     let text = value.edited(schemas);
+
+    // `true` lexes the text with `standard_conforming_strings` on. The setting makes no difference, since no string has a
+    // backslash.
     Fragment::of(&text, &tokens(text.as_bytes(), true).ok()?)
 }
 

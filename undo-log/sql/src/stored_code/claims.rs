@@ -28,8 +28,9 @@ pub(super) fn is_within_claim(block: &Block, blocks: &[Block]) -> bool {
     blocks.iter().any(|claim| claim.skips_locked() && claim.span.contains(&block.span.start))
 }
 
-/// Whether a `source` of this `block` is covered by a claim, so that its rows do not count as read. That is so if the claim locks
-/// or skips the source's undecided rows, or only chooses its jobs by them.
+/// Whether a `source` of this `block` is covered by a claim, so that its rows do not count as read. That is so in two cases. The
+/// claim locks the source's rows, and so takes or skips each undecided one. Or the source is in a subquery that only helps to
+/// choose the jobs, as in `WHERE id = (SELECT min(id) FROM job)`.
 ///
 /// The claim's other tables are read as by any query, and so is a subquery in its select list.
 pub(super) fn is_claimed(outline: &Outline<'_>, blocks: &[Block], block: &Block, source: &Source) -> bool {

@@ -14,7 +14,8 @@ use std::collections::HashSet;
 pub const MAX_TOKENS: usize = 1_000_000;
 /// The most levels of parentheses and brackets.
 pub const MAX_DEPTH: usize = 10_000;
-/// The number of elements of a list that are always kept. No server allows this many columns.
+/// The number of elements of a list that are always kept. No server allows this many columns, so a list of columns is never
+/// abridged.
 pub const LISTED: usize = 5_000;
 
 /// Keywords that count as literals.
@@ -73,8 +74,9 @@ pub(crate) fn collect(
     Ok(all)
 }
 
-/// Writes an element's shape into `shape`. Each literal becomes a 0 byte, and any other token gets a byte of 1 or 2 before its
-/// text. Returns false if the element must be kept in any case, because it has a parameter or a version comment.
+/// Writes an element's shape into `shape`. Each literal becomes a 0 byte, and any other token gets a byte before its text: 2 if
+/// an opening parenthesis follows without a space, and otherwise 1. Returns false if the element must be kept in any case,
+/// because it has a parameter or a version comment.
 ///
 /// A minus before a number is left out, so that `-1` has the shape of `1`.
 fn shape_of(sql: &[u8], element: &[Token], shape: &mut Vec<u8>) -> bool {

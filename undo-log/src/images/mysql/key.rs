@@ -9,6 +9,9 @@
 //!
 //! Among the `ColumnKind`s, `Ordinal` is BIT, `Labels` is ENUM or SET, and `Name` is UUID, INET4 or INET6. `Storage::Plain` means
 //! that a column neither pads nor rounds, which for a number means a plain integer.
+//!
+//! Two functions turn a client's value into a literal. `key_literal` is for a value that an INSERT stores, and its result must
+//! find that row again. `naming_literal` is for a value in a condition, and its result must match at most one row.
 
 use super::column::MySqlColumn;
 use super::derived;
@@ -68,6 +71,8 @@ pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Datum>])
         }
         false => canonical(table, &table.key, &row, weights, false),
     };
+
+    // The last argument of `canonical` is true for the two ends of a foreign key, whose types may differ.
     let uniques =
         table.uniques.iter().filter_map(|key| canonical(table, key, &row, weights, false)).collect();
     let referenced =
@@ -76,6 +81,8 @@ pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Datum>])
         |parent: &Parent| Some((parent.table.clone(), canonical(table, &parent.key, &row, weights, true)?));
     let parents = table.parents.iter().filter_map(parent).collect();
     let mut row = Captured { key: key?, uniques, references: References { referenced, parents }, row };
+
+    // Each derived key takes its results from the remaining weights, and `give` adds its value to the row's lock keys.
     table.derived.iter().for_each(|index| index.give(&mut row, derived::canonical(index, weights)));
     Some(row)
 }
@@ -121,8 +128,8 @@ pub(super) fn canonical<'w>(
     complete.then(|| Canonical::new(&key.name, &bytes, cut(shown.to_text())))
 }
 
-/// The canonical row key for these digits, one string for each key column. An integer column stores plain digits as they are
-/// written, unless the server warns. `None` for any other column or spelling.
+/// The canonical row key of an inserted row whose key columns were given as plain digits, one string for each. It needs no query.
+/// An integer column stores plain digits as they are written, unless the server warns. `None` for any other column or spelling.
 pub fn key_of_numbers(table: &Table, digits: &[String]) -> Option<Canonical> {
     key_without_weights(table, &row_of_numbers(table, digits)?)
 }

@@ -4,8 +4,9 @@
 //! selects `id + 100` for each row. The proxy then reads the rows at those keys, and `KeyChange::pair` matches them with the old
 //! rows.
 //!
-//! The result is right however the server evaluates the assignment. Before the statement no other row has one of the new keys.
-//! Afterwards each has a row, and their number equals the rows written. So these are the written rows, however they are paired.
+//! The result is right even if the server evaluates the assignment differently than predicted. Before the statement, no row
+//! outside the UPDATE has one of the predicted keys. Afterwards each of those keys must have a row, and there must be as many as
+//! the statement has written. So these are the written rows, however they are paired with the old ones.
 //!
 //! A `Captured` is a row image with its lock keys. A *move* is one row's change from its old key to its new one.
 
@@ -47,7 +48,8 @@ impl KeyChange {
         self.plain && self.values(table, row, computed).is_some_and(|new| new == old(table, row))
     }
 
-    /// The literals of the row's new key. None when a value is NULL or not of its column's type.
+    /// The SQL literals of the row's predicted new key, by which the row is looked up. None when a value is NULL or not of its
+    /// column's type.
     pub fn wanted(&self, table: &Table, row: &Row, computed: &Computed) -> Option<Vec<String>> {
         let part = |(part, key): (&NewPart, &atone_sql::table::KeyPart)| {
             let kind = &table.columns[key.column].kind;
@@ -138,7 +140,7 @@ impl KeyChange {
     }
 }
 
-/// The values of a row's key.
+/// The values of the key that this row has. That is the old key for a before image, and the new key for a row found afterwards.
 fn old<'r>(table: &Table, row: &'r Row) -> Vec<&'r [u8]> {
     table.key_values(row)
 }

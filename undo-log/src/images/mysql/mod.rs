@@ -5,6 +5,18 @@
 //!
 //! The binary protocol would need a prepare, and converts TIMESTAMP to the session's time zone, which is ambiguous for
 //! an hour a year.
+//!
+//! An *image query* reads rows in that form, together with the values from which their lock keys are made. The modules are these:
+//!
+//! * Values: `column` reads and writes one column, and `json` and `json_proof` handle JSON. `constant`, `conversions` and `proof`
+//!   tell what a column stores for a client's value.
+//! * Lock keys: `key`, `key_parts` and `derived`. `key_change` handles an UPDATE of the key, and `whole_row` a table without one.
+//! * Image queries: `query` and `query_parts`, with `joined` for a write to several tables and `locking_read` for FOR UPDATE.
+//! * Predictions, which find a statement's rows before it runs: `expected`, `proposed` and `probe`.
+//! * Copies of the client's SQL: `fragments`, `conditions` and `restricted`.
+//! * Checks: `touched` asks whether a local transaction has touched undecided rows, and `trigger_check` whether a trigger would
+//!   change a restored row.
+//! * `committed` gives a table's rows with before images in place of the undecided ones.
 
 mod column;
 pub mod committed;

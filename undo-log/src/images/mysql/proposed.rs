@@ -5,10 +5,12 @@
 //!
 //! The proxy wants those keys in advance, to wait for their global locks before the write takes its row locks. The query has two
 //! layers. The inner one (`values_query`) evaluates the client's expressions. The outer one (`wrapping`) gives the values their
-//! columns' types, computes the generated columns, and selects the result as a row image with its collation weights.
+//! columns' types, computes the generated columns, and selects the result as a row image with its collation weights. A string's
+//! *weight* is the bytes by which its collation compares it, so equal strings get the same lock key.
 //!
 //! A `RestrictedQuery` is client SQL that was checked and rewritten so that the service account may run it. A `Derived` that is
-//! `Locked::WithRow` is a unique index on generated columns or expressions.
+//! `Locked::WithRow` is a unique index on generated columns or expressions. A *marker* holds the place of one of the statement's
+//! values, so that one query serves all runs of the statement.
 
 use super::derived;
 use super::{
@@ -43,8 +45,9 @@ pub struct ProposedKeys {
 }
 
 impl ProposedKeys {
-    /// Builds the query for a write to the table `whole`. `generated` are its generated columns in their order, each with its
-    /// expression. `None` if the statement's text gives all keys that it may change, or if its values cannot be evaluated twice.
+    /// Builds the query for a write. `whole` is its table, with all stored columns. `generated` are its generated columns in
+    /// their order, each with its expression. `None` if the statement's text gives all keys that it may change, or if its values
+    /// cannot be evaluated twice.
     pub fn of(
         sql: &str,
         mode: SqlMode,
@@ -82,7 +85,7 @@ impl ProposedKeys {
         Some(Self { table, rows, around })
     }
 
-    /// The whole query, given the filled text of [`Self::rows`].
+    /// The whole query, given the text of [`Self::rows`] with the statement's values in place of its markers.
     pub fn query(&self, rows: &str) -> String {
         format!("{}{rows}{}", self.around[0], self.around[1])
     }
@@ -99,6 +102,7 @@ impl ProposedKeys {
         let (row, mut weights) = (Row(values), weights.iter());
         let mut keys = Vec::new();
         for key in table.keys() {
+            // `false`: the value is not compared across a foreign key.
             keys.extend(canonical(table, key, &row, &mut weights, false).filter(|_| !key.parts.is_empty()));
         }
         keys.extend(table.derived.iter().filter_map(|index| derived::canonical(index, &mut weights)));
@@ -107,7 +111,8 @@ impl ProposedKeys {
 }
 
 /// Whether an INSERT gives a unique key an expression that only the server can evaluate. A key with an AUTO_INCREMENT column is
-/// ignored, since its generated number is new.
+/// ignored, since its generated number is new. So is a mere conversion of a constant (`is_conversion`), which `super::constant`
+/// evaluates.
 fn computes_key(sql: &str, mode: SqlMode, write: &Write, table: &Table) -> bool {
     let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
     let keys = table.unique_keys();

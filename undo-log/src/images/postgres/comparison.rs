@@ -17,7 +17,7 @@ const DEPTH_LIMIT: usize = 16;
 pub enum Form {
     /// Equal values have equal bytes.
     Plain,
-    /// Equal values have equal bytes, under an extension's operator (hstore, ltree).
+    /// Like `Plain`, but the type belongs to an extension (hstore, ltree), and is compared by that extension's own `=`.
     Sent,
     /// `citext`: values are equal when the server's `lower()` of them is, by the database's collation.
     Folded,

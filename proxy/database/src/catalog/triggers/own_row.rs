@@ -2,10 +2,12 @@
 //!
 //! MySQL cannot switch triggers off, so an undo fires them too. A trigger such as `SET NEW.total = NEW.price * NEW.qty` could
 //! then overwrite the value that the undo restores. `InUndo` lists the cases in which that is harmless. An *obstacle* is the
-//! reason for refusing a write, as a text that can follow "it".
+//! reason for refusing a write. Its text lacks the subject, which is the trigger, as in "sets id, by which …".
 //!
-//! `Fired` is one trigger as one write fires it, and a `Firing` lists the events of that write and of its undo. A trigger that
-//! *skips the undo* tests for it and then does nothing. A `NewAssignment` is one `SET NEW.column = value`, with two properties:
+//! An `Entry` is the catalog's description of a table, with its triggers. A trigger has a `form()` only if the proxy understands
+//! its body. `Fired` is one trigger as one write fires it, and a `Firing` lists the events of that write and of its undo. A
+//! trigger *skips the undo* if its body tests whether an undo is running, and then does nothing. A `NewAssignment` is one
+//! `SET NEW.column = value`, with two properties:
 //!
 //! * Its `inputs` are only the new row (`NewRow`), also the time, a UUID or the user (`Environment`), or anything.
 //! * Its `effect` may be to set the current time (`Stamps`), to add to the old value (`Increments`), to set a missing value
@@ -188,7 +190,8 @@ impl Entry {
         names.filter(|name| self.advances(table, name)).filter_map(|name| table.column(name)).collect()
     }
 
-    /// The stored columns that triggers may set when an undo runs this statement. A restored row has its key, so none fills that in.
+    /// The stored columns that triggers may set when an undo runs this statement. A key column does not count if a trigger sets
+    /// it only when it is missing, because a restored row has its key.
     pub fn columns_set_in_undo(&self, event: Verb) -> BTreeSet<usize> {
         let Ok(table) = &self.table else { return BTreeSet::new() };
         let names = self.fired_by_undo(event).flat_map(|trigger| {
@@ -217,7 +220,8 @@ impl Entry {
         self.confirmations(trigger).next().is_some()
     }
 
-    /// Whether the trigger refuses an INSERT that leaves the key to it.
+    /// Whether the trigger fills in a part of the row's key when an INSERT has left it out. The proxy refuses such an INSERT,
+    /// because its text does not give the key.
     pub fn has_key_filled_by(&self, trigger: &Trigger) -> bool {
         let Ok(table) = &self.table else { return false };
         trigger.set_columns().into_iter().any(|column| trigger.only_fills_key(table, column))
@@ -243,8 +247,8 @@ impl Entry {
         let fired = Firing::of(verb, self).by_undo.into_iter().flat_map(|event| self.fired_by_undo(event));
         let mut checks = Vec::from_iter(fired.flat_map(|trigger| self.confirmations(trigger)));
 
-        // A trigger may take an empty key for a missing one. A stored row with that key could not be inserted again, and would be
-        // mistaken for the row of an INSERT that has given that key.
+        // A trigger may treat an empty key as a missing one, and replace it. A stored row with that key could not be inserted
+        // again, and would be mistaken for the row of an INSERT that has given that key.
         for trigger in self.analyzed_triggers() {
             let inserts = verb == Verb::Insert || verb == Verb::Delete && !trigger.skips_undo();
             for NewAssignment { column, condition, effect, .. } in trigger.assignments() {

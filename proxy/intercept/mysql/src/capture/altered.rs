@@ -1,4 +1,5 @@
-//! Completes the row images of a branch whose table got new columns just after its writes were planned.
+//! Completes the row images of a branch that has captured its rows by an outdated definition of a table, which lacked new
+//! columns. It runs before the local commit, if the proxy then finds that one of the branch's tables has changed.
 //!
 //! After a concurrent `ALTER TABLE … ADD COLUMN`, the before images lack the new columns. The branch holds the row locks and has
 //! not committed, so the service account still sees the new columns' old values.
@@ -52,7 +53,8 @@ pub(crate) async fn recapture(
         current.push(new);
     }
 
-    // Read the after images under the new definitions, and fill in the new columns of the before images.
+    // Read the after images under the new definitions, and fill in the new columns of the before images. `false`: the server's
+    // count of opened tables is not read with them.
     current.into_iter().enumerate().for_each(|(at, entry)| branch.redefine(at, entry));
     let after = read_after_images(server, branch, false).await?;
     Ok(incomplete.into_iter().try_for_each(|image| complete(branch, image, &after)).map(|()| after))

@@ -45,6 +45,8 @@ async fn check_call(link: &Link, statement: &Statement, settings: &Settings) -> 
     if !call.locked.is_empty() {
         return Err(refused("has a locking read in an argument").into());
     }
+
+    // Look the routines up in the catalog. After `accept_routines`, the planner accepts those that write only excluded tables.
     let mut planner = link.frontend.planner(settings, Scope::Global);
     planner.accept_routines(&link.resource.rules);
     planner.check_calls(Some(&call.names), &call.procedures).await.map(drop)
@@ -57,7 +59,8 @@ pub(crate) async fn relay_call(
     statement: &Statement,
 ) -> Result<(), End> {
     // The local transaction may have to become an XA transaction later, which begins with a rollback and would lose those writes.
-    // So it becomes one now. `pinned` records that it has written, and cannot be begun again.
+    // So it becomes one now. `pinned` records that it has written, and cannot be begun again. `false` says that it has not
+    // written outside the global transaction.
     if link.resource.backend.mode().may_prepare() && !link.state.autocommits() {
         if let Err(stop) = start_xa(link, tx, false).await {
             return link.stop(stop).await;

@@ -60,6 +60,7 @@ pub(crate) async fn run_commit(
     }
     let Some(branch) = tx.branch.take() else {
         if tx.relay(link, command).await? {
+            // The relayed statement has succeeded. `None` says that the local transaction has committed without a branch.
             tx.binding.write_log.note_commit(None);
             tx.binding.open_branch.complete();
         }
@@ -95,7 +96,9 @@ pub(crate) async fn check_empty(
         return Ok(());
     }
 
-    // If a table has changed, `recapture` decides whether the change is harmless, as a new column may be.
+    // If a table has changed, `recapture` decides whether the change is harmless, as a new column may be. `locked` is the time
+    // since which the branch has held its tables' locks. `opened` is the server's count of opened tables, which is a cheap first
+    // test for DDL.
     let last = &branch.specific.last_statement;
     let locked = last.locked.unwrap_or_else(Instant::now);
     let checked = match link.mysql.changed(&branch.tables, locked, last.opened).await {
@@ -112,7 +115,8 @@ pub(crate) async fn check_empty(
 /// failed, it rolls back.
 ///
 /// `end` is the reply's last packet, which the client has not got yet. `held` has the packets before it if they were buffered,
-/// and is `None` if they were sent.
+/// and is `None` if they were sent. `diagnostics` are the statement's warnings and row count, which the proxy's COMMIT would
+/// otherwise replace.
 pub(crate) async fn commit_relayed(
     link: &mut Link,
     tx: &mut Transaction,
@@ -135,6 +139,8 @@ pub(crate) async fn commit_relayed(
         (Ok(_), held) => {
             link.autocommit_left(diagnostics);
             link.client.write(&held.unwrap_or_default()).await?;
+
+            // The statement has run in a transaction of the proxy. Its last packet must look as it would after an autocommit.
             let reply = ended_outside(&end.payload, relayed.failed(), link.server.deprecates_eof());
             link.send_last_packet(&reply, end.sequence).await?;
         }
@@ -157,11 +163,12 @@ pub(crate) async fn commit_branch(
     branch.id = link.server.xa().map_or(branch.id, |xa| xa.branch);
 
     // The statement is past its waits for row locks. So the deadlock monitor need not watch it, and must no longer interrupt it.
+    // `close_gate` ends the period in which it may.
     binding.set_paused(true);
     link.server.close_gate().await?;
 
     // Gather what phase one needs from the session. `only_commits` is false if the statement may do more than commit, as with AND
-    // CHAIN or a `completion_type`. `inherited` says that the xid came only with a trace.
+    // CHAIN or a `completion_type`. `inherited` says that the xid came only with a trace context, and not with a tag of its own.
     let settings = link.settings().await?;
     let max_allowed_packet = settings.max_allowed_packet;
     let primary = link.server.identity().cloned().unwrap_or_default();

@@ -17,7 +17,8 @@ use std::{io, sync::Arc, time::Instant};
 
 /// A diagnostics statement, which leaves the warnings as they are.
 const SAVE_ROW_COUNT: &str = "GET DIAGNOSTICS @`proxy rows` = ROW_COUNT";
-/// MySQL's `max_execution_time` applies only to a SELECT, so it must not end the wait of another statement. MariaDB has none.
+/// A hint that lifts MySQL's `max_execution_time` from the waiting query. That limit applies only to a SELECT. The waiting query
+/// is one, but must not time out if it waits on behalf of a write. MariaDB has no such setting.
 const NO_TIMEOUT: &str = "/*+ MAX_EXECUTION_TIME(2000000000) */";
 /// The timeout of `GET_LOCK`, in seconds. That is more than any wait for a global lock.
 const LONGEST: u32 = 3600;
@@ -56,6 +57,8 @@ impl ServerConnection {
         let has_saved = self.single_result().await?.error().is_none();
         let replies = Diagnostics::results(self).await?;
         let rows = self.single_result().await?.number().filter(|_| has_saved);
+
+        // `true` keeps the replies to the queries for warnings, as for a statement that has warned.
         Ok(rows.map(|rows| replies.left(rows, true)))
     }
 
@@ -80,6 +83,8 @@ impl ServerConnection {
 }
 
 impl ServerWait for ServerConnection {
+    /// Saves the diagnostics, and sends the waiting query. False would mean that the connection can run no statement, which is
+    /// never reported here.
     fn begin_wait(&mut self, lock: WaitLockId, kind: WaitKind) -> BoxFuture<'_, Result<bool, Stopped>> {
         Box::pin(async move {
             // A *reservation* is the wait for a statement's keys. It comes before the client's statement, so there are no
@@ -96,6 +101,7 @@ impl ServerWait for ServerConnection {
         })
     }
 
+    /// Reads the reply to the waiting query. It fails if the client's statement was cancelled or has timed out.
     fn end_wait(&mut self) -> BoxFuture<'_, Result<(), Stopped>> {
         Box::pin(async move {
             let result = self.single_result().await?;
@@ -124,6 +130,7 @@ impl ServerWait for ServerConnection {
         })
     }
 
+    /// Completes once the client has sent a request through a proxy to cancel the statement that has `begun` at this time.
     fn cancel_request(&self, begun: Instant) -> BoxFuture<'static, ()> {
         let monitor = self.waits.resource.monitor.clone();
         let connection = self.id();

@@ -146,9 +146,14 @@ pub(crate) async fn run_ddl(
         if has_children {
             queued.await_open_transactions(OPTIONAL_WAIT.min(wait / 2)).await;
         }
+
+        // If the DDL later waits for the row locks of a transaction that waits at this fence, that transaction is the one that
+        // fails.
         let fenced = queued.fence(wait.saturating_sub(begun.elapsed()), interrupt, Victim::Transaction).await;
         fenced.map(|()| (queued, parents))
     };
+
+    // `Optional` says that the server's lock timeout does not end this wait. `_parents` keeps the parent tables closed.
     let (queued, _parents) = match link.waiter().wait(WaitKind::Optional, Instant::now(), turn).await {
         Ok(Ok(turn)) => turn,
         Ok(Err(error)) => return link.fail(&ClientError::ddl(&error)).await,
@@ -192,7 +197,8 @@ async fn access_denial(link: &mut Link, affected: &Affected) -> Result<Option<Cl
 }
 
 /// Before a LOCK TABLES … WRITE, gives the global transactions with locks in those tables time to finish. No undo can run under
-/// that lock, and gh-ost's RENAME in another session would wait for one.
+/// that lock. The migration tool gh-ost takes it, and its RENAME in another session would then wait for such an undo. The wait is
+/// optional: the statement runs after `OPTIONAL_WAIT` at the latest.
 pub(crate) async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, plan: &Plan) -> Result<(), End> {
     let affected = Affected::of(link, write_locked(plan.text(), plan.mode())).await?;
     tx.table_lock =
@@ -211,8 +217,8 @@ async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -
     // A change that leaves the columns alone is always additive.
     let Extension { changes_columns: true, redefined, added_types, .. } = extension else { return Ok(true) };
 
-    // The undo must be able to describe the table afterwards, so each new column needs a known type. The list has the synonyms
-    // that the catalog never shows.
+    // The undo must be able to describe the table afterwards, so each new column needs a known type. Only the type's name matters
+    // here, so its character set and full type are left empty. The list has the synonyms that the catalog never shows.
     let is_known = |word: &String| {
         ColumnKind::of_mysql_type(word, Some(""), "").is_some()
             || ["integer", "bool", "boolean", "numeric", "dec", "real", "character"].contains(&word.as_str())

@@ -1,7 +1,7 @@
 //! Recognizes a local write that reaches no enlisted table, and so needs no lock check.
 //!
 //! A table is *enlisted* if a global transaction has written or locked it in the last hour. Only such tables can have global
-//! locks.
+//! locks. To *admit* a write is to let it skip the check. The `Unchecked` is a guard that stands for that admission.
 
 use crate::{link::Link, plan::Scope, statement::Statement};
 use atone_proxy_isolation::enlistment::Unchecked;

@@ -13,7 +13,8 @@
 //! | `AssignedKey` | `UPDATE t SET id = ? …` | a `KeyChange`, which gives each row's new key |
 //!
 //! A `Value` is an expression in the plan's text. A literal of the client is usually a `ValueKind::Param` there, since the
-//! template has a marker in its place. A `KeyValue` is the number or string that a run has for it.
+//! template has a marker in its place. A `KeyValue` is the number or string that a run has for it. `NoPlan` is the reason why a
+//! write cannot be captured.
 
 use super::{
     planner::NoPlan,
@@ -164,6 +165,8 @@ pub(super) fn are_stored_as_given(table: &Table, rows: &[Inserted], run: &Run<'_
         }
         KeyGiven::Generated | KeyGiven::Computed(_) => true,
     };
+
+    // A parameter of the type DATE may carry a time. Its literal keeps that time, although the server may ignore it.
     !run.values.has_date_with_time() && rows.iter().all(|row| row.iter().zip(&table.key.parts).all(is_proven))
 }
 

@@ -1,4 +1,8 @@
 //! Gathers the state that a route depends on, which may take a query, and calls the pure [`route`].
+//!
+//! A *route* says how the session handles a statement: for example, it relays it, checks it as a read, or refuses it. The
+//! *settings* are those of the session that decide what a text means, such as `sql_mode` and the character set. The *scope* is
+//! `Global` if the statement's writes are captured for a branch, and otherwise `Local`.
 
 use crate::{
     link::{End, Link},
@@ -13,7 +17,7 @@ use atone_proxy_io::wire::mysql::command;
 use std::sync::Arc;
 
 /// Chooses a statement's route, which names the stage that runs it. If the settings become known here, the statement gets its
-/// plan under them.
+/// plan under them. The `role` is `Excluded` for a statement that writes only a table in `exclude_tables`.
 pub(crate) async fn decide(
     link: &mut Link,
     tx: &mut Transaction,
@@ -31,7 +35,8 @@ pub(crate) async fn decide(
     let mut lacks_params = false;
     match (scope, &statement.body) {
         _ if is_excluded || !command.runs_sql() => {}
-        // A global transaction always needs the real settings.
+        // A global transaction always needs the real settings, and not a prediction. `Body::Text` means that the proxy has the
+        // statement's SQL.
         (Scope::Global, Body::Text) if command.code() != command::STMT_BULK_EXECUTE => {
             let now = link.settings().await?;
             stale = !link.reads_as(command, &now);
@@ -42,6 +47,7 @@ pub(crate) async fn decide(
             }
             settings = Some(now);
         }
+        // The command is a bulk execution, or has no SQL that the proxy could read with its parameters.
         (Scope::Global, _) => lacks_params = true,
         // Outside one they are queried only if necessary, and not at all for a statement that the proxy answers itself.
         (Scope::Local, _) if statement.is_for_proxy() => {}
@@ -53,7 +59,8 @@ pub(crate) async fn decide(
         }
     }
 
-    // Choose the route from the statement and the session's state.
+    // Choose the route from the statement and the session's state. A text may be *unreadable* in a double-byte character set,
+    // whose second bytes can hide a quote from the lexer.
     let plan = statement.plan();
     let is_unreadable = |now: &&Arc<Settings>| {
         now.mode.double_byte.is_some() && !link.sql_under(&statement.sql, now).is_readable()
@@ -76,7 +83,8 @@ pub(crate) async fn decide(
     };
     let route = route(statement, state);
 
-    // Record what an accepted statement of a global transaction does to the session.
+    // Record what an accepted statement of a global transaction does to the session. It may be a PREPARE, or have an `effect` on
+    // the settings.
     if scope == Scope::Global && settings.is_some() && !matches!(route, Route::Refuse(_)) {
         note_prepared(link, &statement.sql).await?;
         if let Route::Relay(effect) | Route::Read(effect) | Route::Commit(effect) = route {

@@ -9,6 +9,9 @@
 //! The plan classifies a statement in three ways. `Class` is its kind for a global transaction, and `Kind` the one for a local
 //! transaction. `Inspection` is a quick first pass for local statements: `None` if it only reads, `Calls` if it is a read that
 //! may call functions, and otherwise `Full`.
+//!
+//! A transaction is *aborted* if it was rolled back without the client's request. `Mentions` says what a text that contains
+//! `atone` wants of the proxy, such as a `Control`, which is a call of one of Atone's functions.
 
 use super::command::{Body, Statement};
 use crate::{
@@ -99,6 +102,7 @@ pub(crate) enum Route {
     Oversized,
     /// The statement may write and commit, so it runs behind a fence.
     Fenced,
+    /// The statement is DDL. `Taken` names the tables whose undo records it may invalidate.
     Ddl(Taken),
     /// No query can run after XA END, so keys are read before it.
     XaEnd,
@@ -110,8 +114,8 @@ impl Route {
     /// Whether the driver must check a write on this route for a *stale save* before its stage begins. A stale save overwrites a
     /// commit that the session has not seen, because one of its reads was given a before image.
     ///
-    /// The driver need not if the stage makes that check after its wait for rows, if another route follows, or if the statement
-    /// does not run.
+    /// It is false in three cases. The stage makes that check itself, after its wait for rows (`Write`). Or another route follows
+    /// (`Split`, `EndsAborted`, `BySideEffect`). Or the statement does not run (`Refuse`, `Unknown`).
     pub(crate) fn runs_unplanned_write(&self) -> bool {
         !matches!(
             self,
@@ -238,6 +242,7 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
         Class::Set if locks_rows => refuse("a SET with a locking read (FOR UPDATE, FOR SHARE)"),
         Class::Set => Route::Read(plan.effect()),
         Class::Empty => RELAY,
+        // `Effect::Reading` says that the default schema may change, and with it the meaning of prepared statements.
         Class::Use => Route::Relay(Effect::Reading),
         Class::Autocommit(on) => {
             // After a comma, the SET assigns other variables too. Turning autocommit on commits the open transaction.

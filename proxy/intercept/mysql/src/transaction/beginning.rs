@@ -56,7 +56,8 @@ impl Beginning {
                 self.has_read |= plan.may_read_table();
                 self.pinned |= plan.may_lock();
             }
-            // A function that carries data writes to one of the proxy's tables in this transaction.
+            // `carries_data` means `atone_tcc`, `atone_barrier` or `atone_publish`, which may write to one of the proxy's tables
+            // in this transaction.
             Class::Control(control) => self.pinned |= control.function.carries_data(),
             Class::Write | Class::Unsupported(_) => self.pinned = true,
             Class::Empty | Class::Autocommit(_) | Class::Use => {}

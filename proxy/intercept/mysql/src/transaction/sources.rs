@@ -2,6 +2,13 @@
 //!
 //! Those rows are the write's *sources*. A *mark* is a moment in the lock view's history. The one from before the write shows
 //! whether a writer of its sources was undone while it ran.
+//!
+//! `tx.sources` has the state of the check. It is `None` if the write has no sources to check, and otherwise one of these:
+//!
+//! * `Unchecked`: the write has yet to be checked. `renew_sources` sets this, with a new mark.
+//! * `Passed`: `check_sources` has found no undo. The rows and the mark are kept, because the write may run again.
+//! * `Undone`: the check has failed because of an undo. The result of `check_sources` has the error for the client, and this
+//!   state tells the caller that it may run the write again instead.
 
 use super::{
     rows_read::{ReadVerdict, Sources, is_being_undone, read_failure},
@@ -15,7 +22,8 @@ use atone_proxy_branch::ClientError;
 use atone_proxy_coordinator_client::view::Window;
 use atone_proxy_isolation::writer_wait::RowLocks;
 
-/// Waits for the writers of the rows that the next write will read, and notes the mark for the check after it.
+/// Waits for the writers of the rows that the next write will read, and notes the mark for the check after it. It is called
+/// before the write, and again after the write has waited for a reservation. The verdict `Stands` means that no wait has failed.
 pub(crate) async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Result<ReadVerdict, End> {
     let xid = tx.xid();
     let Some(Sources::Unchecked(rows, _) | Sources::Passed(rows, _)) = tx.sources.take() else {
@@ -24,7 +32,7 @@ pub(crate) async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Resu
     let mut since = link.resource.undecided.mark();
     let mut waited = ReadVerdict::Stands;
 
-    // A check that reports an earlier undo has not waited for anybody. So it is made once more, from a new mark.
+    // A check that reports an earlier undo has not waited for any of the writers. So it is made once more, from a new mark.
     for _ in 0..2 {
         match rows.await_writers(link, xid, Window::since(since), RowLocks::None, link.lock_wait()).await? {
             ReadVerdict::Undone(mark) => since = mark,
@@ -34,6 +42,8 @@ pub(crate) async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Resu
             }
         }
     }
+
+    // The write has not run yet, so the undos that it has waited for must not count as its failures.
     link.turn.forget_undos();
     tx.sources = Some(Sources::Unchecked(rows, link.resource.undecided.mark()));
     Ok(waited)

@@ -29,7 +29,8 @@ pub(crate) enum WriteEntry {
     Unknown(Reach, Trace),
     /// Exactly these keys.
     Keys(Locks),
-    /// The statement's routines or triggers have searched for rows, and may have missed hidden ones.
+    /// The statement's routines or triggers have searched for rows, and may have missed some that an undecided change hides from
+    /// their condition. It has the check for those rows, and the statement's values.
     Searched(Box<MissCheck>, Literals),
 }
 
@@ -110,7 +111,8 @@ impl WriteSet {
     }
 }
 
-/// What a statement leaves on the rows that it depends on. Later variants include the earlier ones.
+/// How the check recognizes the rows that a statement with unknown keys depends on: by their changes, or also by their row locks.
+/// Later variants include the earlier ones.
 ///
 /// Locks count only where they must, because at REPEATABLE READ a scan also locks the rows that it passes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]

@@ -6,7 +6,8 @@
 //!
 //! The *row counters* are the server's counts of changed rows for each table. A *plain* table is one whose rows RETURNING can
 //! give to this client (`lookup`). The *policies* are those of row security. `link.proceed()` stops a stage if an earlier message
-//! of the batch has failed.
+//! of the batch has failed. `txn.targets` has what the session knows of the tables that its names mean. `Reserved` is what the
+//! wait for the statement's rows has learned before the statement runs.
 
 mod lookup;
 mod planning;
@@ -81,8 +82,9 @@ pub(crate) async fn choose_method(
     Ok(if may_query && txn.targets.has_rules(name) { Method::CountersWithRules } else { Method::Counters })
 }
 
-/// Whether a local write to a table with policies returns its keys. RETURNING applies the policies for SELECT, so the write must have
-/// a condition on a column, which does that too. The lookup costs a round trip, so it is made only beside undecided rows.
+/// Whether a local write to a table with policies returns its keys. RETURNING applies the policies for SELECT, so the write must
+/// have a condition on a column, which does that too. The lookup costs a round trip, so it is made only if the table has
+/// undecided rows.
 async fn returns_under_policies(
     link: &mut Link,
     txn: &mut Transaction,
@@ -114,7 +116,11 @@ pub(crate) async fn capture<'a>(
 ) -> Result<Option<Box<RepeatableRead<'a>>>, Stop> {
     let statement = &execution.statement;
     link.proceed()?;
+
+    // Note that the portal has run with capture, and that no rows are left over for a further Execute yet.
     link.portals.captured(&execution.bind.portal, Some(VecDeque::new()));
+
+    // Record the statement for operators to see.
     txn.show_statement(statement);
     let rewritten = Rewritten::prepare(link, txn, execution).await?;
     match statement.class() {
@@ -131,7 +137,8 @@ pub(crate) async fn capture<'a>(
             Ok(Box::pin(RepeatableRead::polling(link, txn, rewritten)).await?.map(Box::new))
         }
         _ => {
-            // Any other statement runs once. It gets no savepoint, and the `Err` says that it will not run again.
+            // Any other statement runs once. `None` gives it no savepoint to go back to. The `Err` says that it will not run
+            // again if it meets a global lock, and gives a reason that only SKIP LOCKED would show.
             rewritten.queue(link, txn, None, Err(AFTER_ERROR));
             missed_rows::note(link, txn, execution, reserved.selected.clone(), reserved.into_checks()).await;
             txn.targets.statement_sent(&link.resource, statement, &execution.bind.values);
@@ -152,6 +159,8 @@ async fn refuse_unreadable_rows(link: &mut Link, txn: &mut Transaction, name: &s
     if known.is_some_and(|entry| entry.as_postgres().row_security.is_none()) {
         return Ok(());
     }
+
+    // Otherwise ask the server which table the name means, and whether its policies apply to this role. One row is enough.
     let place = Place::after_statement(link);
     let rows = side_query(link, txn, place, APPLIES, &[Param::of_type_text(name)], 1).await?;
     link.proceed()?;

@@ -27,12 +27,15 @@ pub(crate) async fn created_large_objects(
                 .to_owned(),
         )
     };
+
+    // The transaction has deleted an object or a page, or has overwritten a page before it created any object.
     if writes.has_other_change {
         return changes_existing();
     }
     let resource = link.resource.clone();
 
-    // `newest` is the id of a transaction that began after this one's last write. `is_own_row` needs it as an upper bound.
+    // `newest` is the id of a transaction that began after this one's last write. `is_own_row` gives the SQL condition for a row
+    // that this transaction has created, and needs that id as an upper bound.
     let newest = backend_of(&resource).newest_transaction().await.map_err(CommitError::Backend)?;
     let service = &resource.backend.account().user;
 
@@ -47,8 +50,9 @@ pub(crate) async fn created_large_objects(
     };
     let mut rows = Vec::new();
 
-    // Look among the newest objects first, and among all if some are missing. The columns are the OID, the owner, whether the
-    // service account has the owner's rights, and the number of pages.
+    // `writes.created` is the most objects that the transaction can have created. Look among the newest objects first, and among
+    // all if fewer than that are found. The columns are the OID, the owner, whether the service account has the owner's rights,
+    // and the number of pages.
     for limit in [(writes.created + NEWEST).to_string(), "ALL".to_owned()] {
         let sql = format!(
             "SELECT t.oid, pg_catalog.pg_get_userbyid(t.lomowner), pg_catalog.pg_has_role($1::pg_catalog.name, t.lomowner, 'USAGE'), \
@@ -81,7 +85,8 @@ pub(crate) async fn created_large_objects(
     }
 
     // A write that starts within a page overwrites that page, also in a new object. The service account sees only the pages of
-    // the objects that existed before. So this transaction must not be among those that have replaced one of its pages.
+    // the objects that existed before. `removers` gives the ids of the open or aborted transactions that have replaced one of
+    // those pages. This transaction must not be among them.
     if writes.has_overwritten_page {
         let pages = ["pg_catalog.pg_largeobject t WHERE true".to_owned()];
         let removers = backend_of(&resource).removers(&pages).await.map_err(CommitError::Backend)?;

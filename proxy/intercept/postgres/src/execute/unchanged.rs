@@ -3,7 +3,7 @@
 //! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). Their first reading in a
 //! transaction is the *baseline*, and a later reading shows what has been written since. They reveal what the statement writes,
 //! or prove that it writes nothing. `begin_counting` takes the baseline. `rely_on_counts` also notes that only the counters will
-//! show this statement's writes.
+//! show this statement's writes. Its last argument says that the statement is a `CALL` or `DO`, which may commit.
 //!
 //! `Watch` says how the writes are found:
 //!
@@ -36,6 +36,7 @@ use atone_sql::{
 pub(crate) fn admit_statement(link: &mut Link, statement: &Statement) -> Result<(), Stop> {
     link.proceed()?;
     if statement.ends_transaction() {
+        // The client is about to end the transaction, so a block that the proxy has opened counts as the client's own.
         link.block.adopted();
     } else if let Some(why) = link.block.abort_reason() {
         return Err(why.clone().into());
@@ -56,7 +57,7 @@ pub(crate) fn refuse_statement(
     admit_statement(link, &execution.statement).and(Err(ClientError::unsupported(what).into()))
 }
 
-/// Queues the Execute of a statement that the link has opened. `watch` says how its writes are found.
+/// Queues the Execute of a statement. `watch` says how its writes are found.
 pub(crate) async fn run_watched(
     link: &mut Link,
     txn: &mut Transaction,
@@ -103,7 +104,8 @@ pub(crate) async fn run_watched(
     if *statement.class() == Class::Counted(Counted::Copy) { Ok(send(link, txn).await?) } else { Ok(()) }
 }
 
-/// Follows the cursor that a query declares, and its changes to name resolution.
+/// Records the cursor that a statement declares. `locks` says that the cursor's query locks rows. If the statement may change
+/// what names mean, the session also forgets the tables that it has resolved (`txn.targets`).
 fn note_session_effects(link: &mut Link, txn: &mut Transaction, statement: &Statement, locks: bool) {
     if statement.starts_with(&["DECLARE"]) {
         link.portals.declared(statement, locks);

@@ -2,7 +2,11 @@
 //!
 //! The server's messages here are `R` (an authentication request), `E` (ErrorResponse), `S` (ParameterStatus), `K`
 //! (BackendKeyData) and `Z` (ReadyForQuery). An `Applicant` is a client that has sent its startup packet, and a `Ticket` is its
-//! place in the listener's connection limits.
+//! place in the listener's connection limits. An `Endpoint` is the database behind the listener, with the `Route` to its server.
+//! An `Origin` is the client's address.
+//!
+//! The server sees the proxy's address, and not the client's, so its host rules may be laxer for the proxy. `check_access`
+//! therefore finds out what the server would demand of the client itself.
 
 use super::{
     access::{Access, Endpoint, check_access, refusal},
@@ -158,6 +162,9 @@ impl Handshake<'_> {
 
         // Send the startup packet, and relay the exchange until the server accepts or refuses the client.
         database.write(&self.applicant.packet).await?;
+
+        // With `sslmode=prefer`, the proxy may use TLS although the client does not. Only the server's first message can then
+        // lead to a retry without TLS.
         let mut may_retry =
             route.server.mode == SslMode::Prefer && database.is_tls() && !self.applicant.client.is_tls();
         loop {
@@ -173,6 +180,7 @@ impl Handshake<'_> {
                 (b'E', _) => return Err(Failure::Refused(message.frame.into())),
                 (b'R', None) => return Err(invalid("a short authentication request").into()),
                 // The server has accepted the login without a challenge, although a client at this address must prove who it is.
+                // The refusal names `treat_as_local`, the configuration key that could exempt the client.
                 (b'R', Some(OK)) if needs_credentials => {
                     database.write(&terminate()).await?;
                     let what = "the server asks for no password because it trusts the proxy, not the client";
@@ -252,7 +260,9 @@ impl Handshake<'_> {
     }
 }
 
-/// Whether a cleartext password would be encrypted on one connection and readable on the other.
+/// Whether a cleartext password would be encrypted on one connection and readable on the other. A Unix socket to the server
+/// counts as safe, and so does a client on loopback or in `treat_as_encrypted`. With a generated certificate the operator has not
+/// asked for TLS, so the password may go on in clear (`may_expose_password`).
 fn exposes_password(route: &Route, origin: Origin, client: &Packets, database: &Packets) -> bool {
     match (client.is_tls(), database.is_tls()) {
         (true, false) => !database.is_socket() && !route.may_expose_password(),

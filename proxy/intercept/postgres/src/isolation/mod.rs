@@ -2,6 +2,15 @@
 //!
 //! `read_committed`, `checked_read` and `write_sources` check what a statement reads, and `claim` what it takes from a queue.
 //! `side_effects` finds the statements that write or lock without saying so, and `unenlisted` those that need no check at all.
+//!
+//! The other modules are these:
+//!
+//! * `read_scope` and `tables_read` find the rows that a statement reads, before it runs and afterwards.
+//! * `rows_read` waits until the writers of those rows are decided.
+//! * `before_images` answers a read from before images, and `views` expands its views for that.
+//! * `stale_saves` keeps a later write from saving those old values over the hidden change.
+//! * `guards` makes FOR UPDATE wait for undecided child rows, and advisory locks for their undecided holders.
+//! * `own_writes` keeps a global transaction from missing the writes of its own prepared XA branches.
 
 mod before_images;
 mod checked_read;

@@ -8,6 +8,9 @@
 //! A statement of the class `Counted` may write rows that its text does not show, as MERGE, CALL and EXECUTE do.
 //! `reads.is_enabled()` says that the session may use `read_committed`. After an error, `link.skips()` is true until the
 //! client's Sync.
+//!
+//! A *block* is a transaction block, such as BEGIN starts. The server also puts the statements of a multi-statement query into an
+//! implicit one, which the proxy must reproduce (`MultiStatement`).
 
 use super::Session;
 use crate::{
@@ -30,11 +33,12 @@ use std::sync::Arc;
 const UNCLEAR: &str = "a query with ambiguous string literals, because it or an earlier statement may change \
      standard_conforming_strings or client_encoding,";
 
-/// The statements of a multi-statement query run in batches of this size.
+/// The statements of a multi-statement query run in batches of about this many bytes.
 const QUEUE_LIMIT: usize = 1 << 20;
 
 impl Session {
-    /// Handles a Query: relays it, refuses it, or runs its statements. `query` is the one that the message is `about`.
+    /// Handles a Query: relays it, refuses it, or runs its statements. `about` is the result of reading the message's SQL, and
+    /// `query` is the list of statements in it.
     pub(super) async fn on_query(
         &mut self,
         message: &Message,
@@ -48,7 +52,8 @@ impl Session {
             return Ok(());
         }
         query.statements.iter().for_each(|statement| link.statements.observe(statement));
-        // It was read under the settings of the last ReadyForQuery, which earlier statements of its batch may have changed.
+        // The query was lexed under the settings of the last ReadyForQuery. If earlier statements of its batch have changed
+        // those, it is lexed again.
         let reread =
             (query.syntax != link.syntax()).then(|| Query::read(query.raw(), link.syntax(), &link.plans));
         let query = reread.as_ref().unwrap_or(query);
@@ -58,6 +63,10 @@ impl Session {
             Ok(false) => return self.relay(message, about).await,
             Err(stop) => return self.refuse_message(message, about, stop).await,
         }
+
+        // The server would run no statement of a query that has a syntax error anywhere. So several statements are parsed first.
+        // If that fails, the client has the error. Otherwise they run, and `conclude` gives the client the error of a failed
+        // stage.
         if query.statements.len() == 1 || Box::pin(check_syntax(&mut self.link, query)).await? {
             let ran = self.run_statements(&query.statements).await;
             self.conclude(ran).await?;
@@ -147,7 +156,8 @@ impl Session {
             )
             .into());
         }
-        // In a failed block the server returns its own error, unless a statement ends the failure.
+        // In a failed block the server returns its own error, so the query is relayed. The exceptions are a query that ends the
+        // failure, and a block for which the proxy has an error of its own (`abort_reason`).
         let recovers = |one: &Arc<Statement>| {
             one.ends_transaction()
                 || one.prepares_transaction()
@@ -217,7 +227,9 @@ impl Session {
             }
             self.link.proceed()?;
 
-            // The blocks need attention only at the start, and around a statement that controls the transaction.
+            // The blocks need attention only at the start, and around a statement that controls the transaction. `Step::Done`
+            // means that `next_step` has handled the statement itself. `Step::Prepare` is a PREPARE TRANSACTION that ends the
+            // implicit block.
             let continues = at > 0 && !statements[at - 1].controls_block() && !statement.controls_block();
             let step = match statements.len() == 1 || continues {
                 true => Step::Run,

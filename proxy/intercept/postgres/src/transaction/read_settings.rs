@@ -1,6 +1,7 @@
 //! What the proxy knows, without a query, of the settings that decide how a session's reads are checked.
 //!
-//! Two of the three are guesses from the text of the session's statements. They err towards "may", and are never reset.
+//! `may_keep_snapshot` and `may_hold_session_locks` are guesses from the text of the session's statements. They err towards true,
+//! and are never reset.
 
 use crate::statement::{ISOLATION, Statement};
 use atone_proxy_branch::ClientError;

@@ -1,7 +1,7 @@
 //! Session state tracking: the changes that OK packets report to clients that request them.
 //!
-//! Format (MySQL manual, "OK_Packet"): if the status has [`STATE_CHANGED`], the info is followed by a length
-//! and that many bytes of changes. Each has a type, a length and data.
+//! Format (MySQL manual, "OK_Packet"): if the status has [`STATE_CHANGED`], the info is followed by a length and that many bytes
+//! of changes. Each has a type, a length and data. The *info* is the packet's text for humans, such as "Rows matched: 1".
 
 use super::{
     packet::{PayloadReader, put_lenenc},
@@ -10,9 +10,9 @@ use super::{
 
 /// Status: session state changes follow the info.
 pub const STATE_CHANGED: u16 = 1 << 14;
-/// The GTID of a commit.
+/// The type of the change that has the GTID of a commit.
 pub const COMMIT_NAME: u8 = 3;
-/// The transaction state, in eight characters.
+/// The type of the change that has the transaction state, in eight characters.
 pub const TRANSACTION: u8 = 5;
 
 /// A change: its type and its data.

@@ -4,15 +4,16 @@
 //! before it takes the row locks in its database, where it would block the holder's undo. A granted reservation lasts until the
 //! proxy releases it. It only avoids errors: safety comes from the global locks. A *ticket* is the proxy's id of a reservation.
 //!
-//! A reservation waits for other transactions' global locks, through their undo, and for conflicting reservations. A *local*
-//! transaction here is one outside any global transaction. Two of those never conflict here: their database orders them. Only a
-//! global lock makes a reservation fail. If other reservations keep it too long, or in a cycle, it *overtakes* them and meets
-//! their row locks in the database.
+//! A reservation waits for conflicting reservations, and for other transactions' global locks. A transaction that rolls back
+//! keeps those until its undo has finished. A *local* transaction here is one outside any global transaction. Two of those never
+//! conflict here: their database orders them. Only a global lock makes a reservation fail. If it has waited too long for other
+//! reservations, or waits for them in a cycle, it *overtakes* them. Its statement then runs, and meets their row locks in the
+//! database.
 //!
 //! A *fence key* stands for a whole table, or for the whole resource if its table is `FENCE`. DDL reserves the fence keys of its
 //! tables, or that of the whole resource, which *closes* them. It waits for all that hold or have reserved keys there, and other
-//! transactions that request those fence keys wait for it. Additive DDL requests its keys as shared, and does not wait for global
-//! locks.
+//! transactions that request those fence keys wait for it. DDL is *additive* if older undo records still apply after it, as with
+//! a new column. Such DDL requests its keys as shared, and does not wait for global locks.
 //!
 //! A closed table is not locked yet. To *raise a fence* is to take a shared global lock on the fence key, which keeps other
 //! transactions from locking rows there. A *migration* is a PostgreSQL transaction with several DDL statements, which keeps the
@@ -54,13 +55,16 @@ pub(in crate::leader) struct Reservation {
     pub stream: SessionId,
     /// Its global transaction. `None` for a local transaction and for DDL.
     pub xid: Option<Xid>,
+    /// The session's database connection: the resource, and the database's id of the connection.
     pub connection: Connection,
+    /// The keys that it reserves, each as shared or exclusive.
     pub wants: Vec<LockRequest>,
     /// Those of `wants` that only the database will lock, to check foreign keys. They are the keys of parent rows.
     parents: BTreeSet<Lock>,
-    /// For DDL: it waits for the prepared XA branches of the transactions up to this one. Later ones have waited for it, or use
-    /// other tables.
+    /// For DDL: the greatest xid that was unfinished when the DDL arrived. The DDL waits for prepared XA branches only up to this
+    /// xid. Later transactions have waited for the DDL, or use other tables.
     pub newest_before: Option<Xid>,
+    /// Wakes or fails the request that waits for this reservation.
     pub wakeup: Arc<Wakeup>,
     stage: Stage,
 }
@@ -550,8 +554,9 @@ impl Reservations {
     ///
     /// For example, a migration has altered the table `a` and still fences it. A transaction that has written `b` waits at that
     /// fence, and the migration's `ALTER TABLE b` waits for the transaction. Overtaking would only move that wait into the
-    /// database. The transaction is the victim, unless the migration merely drains the whole resource, and can go on without
-    /// that.
+    /// database. So the transaction's reservation fails. The exception is a statement that has reserved the fence key of the
+    /// whole resource. It only waits for the transactions there to finish, and can go on without that, so its own reservation
+    /// fails instead.
     pub(crate) fn spare_migration(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
         let member = |at: usize| &cycle[at % cycle.len()];
 
@@ -567,8 +572,7 @@ impl Reservations {
                 Some((&want.lock, held.others(&fence, None).pop().filter(|_| want.lock.key.is_fence())?))
             })?;
 
-            // If the DDL wants the key of the whole resource, it only waits for that to drain, and so its wait is the one that
-            // fails.
+            // The DDL's wait is optional if it wants the key of the whole resource.
             let is_optional = self.all[&migration].wants[0].lock.key.table() == FENCE;
             Some((if is_optional { migration } else { waiter }, conflict(lock, holder, status)))
         });

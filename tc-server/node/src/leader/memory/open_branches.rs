@@ -8,7 +8,8 @@
 //! of its tenant. If one stays silent, the transaction is made *rollback-only*: it is undecided, but cannot commit.
 //!
 //! A reporter has a numeric id, which outlasts its streams. A `SessionId` names one such stream, while the `session` of a branch
-//! is the database's id of its connection.
+//! is the database's id of its connection. Each stream and each transaction belongs to one *tenant*, and a commit waits only for
+//! the proxies of its own.
 
 use crate::leader::proxies::SessionId;
 use atone_protocol::open_branches::{OpenBranch, OpenBranches, OpenKey};
@@ -23,7 +24,8 @@ use tokio::time::Instant;
 const RECONNECT: Duration = Duration::from_secs(5);
 /// A proxy stays a reporter for this long after its last open branch, so that steady traffic costs no log write.
 const LINGER: Duration = Duration::from_secs(2);
-/// For this long a proxy may still bring a begin that an earlier leader has accepted.
+/// A leader may accept the begin of a global transaction without logging it. For this long, a proxy may still report such a begin
+/// to the next leader.
 pub(in crate::leader) const LATE_BEGIN: Duration = Duration::from_secs(35);
 
 pub(in crate::leader) struct Open {
@@ -43,8 +45,8 @@ pub(in crate::leader) struct Open {
 enum Link {
     /// The proxy was a reporter when this leader started, and has not sent its list.
     Unheard(Instant),
-    /// The proxy has a stream, and has sent its list. `logged`: it was made a reporter during this stream. That also proves that
-    /// no later leader has its list.
+    /// The proxy has a stream, and has sent its list. `logged` says that this leader has logged it as a reporter during this
+    /// stream. That write has succeeded after the list arrived, so no later leader can have had the list already.
     Connected {
         session: SessionId,
         logged: bool,
@@ -110,7 +112,8 @@ impl OpenTable {
     pub(crate) fn replace(&mut self, session: SessionId, reporter: Reporter, list: OpenBranches) {
         let OpenBranches { reporter: id, stream, branches, begins } = list;
 
-        // `begins` are those that an earlier leader may have accepted without logging them, so they count as inherited too.
+        // `begins` are the transactions whose begin an earlier leader may have accepted without logging it, so they count as
+        // inherited too.
         self.inherited.extend(begins);
         if self.proxies.get(&id).is_some_and(|known| known.stream > stream) {
             return;

@@ -31,7 +31,8 @@ pub struct ProxyInfo {
     pub tasks: usize,
 }
 
-/// Counts the waiters of each lock.
+/// Counts the waiters of each lock: those in its queue (`Waiters`), and the waiting lock checks of local writes and locking reads
+/// (`Checks`).
 pub struct Waiting<'a>(&'a Waiters, &'a Checks);
 
 impl Waiting<'_> {

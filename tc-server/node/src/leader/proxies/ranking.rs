@@ -1,8 +1,8 @@
 //! Compares the [health](super::health) of the proxies that serve the same databases.
 //!
-//! An unhealthy proxy is *passed over* while a healthier one serves the same database: it gets no undo or other task. It also loses its
-//! *lease*, which lets it answer lock checks from its own copy of the locks. Each commit waits for all proxies with a lease, so one slow
-//! proxy would delay everybody. A proxy's *stream* is its connection to the leader.
+//! An unhealthy proxy is *passed over* while a healthier one serves the same database: it gets no undo or other task. It also
+//! loses its *lease*, which lets it answer lock checks from its own copy of the locks. Each commit waits for all proxies with a
+//! lease, so one slow proxy would delay every commit. A proxy's *stream* is its connection to the leader.
 
 use super::health::{Fitness, Health, MAX_RECOVERY, Symptom};
 use super::{Proxies, Session, SessionId};
@@ -10,7 +10,8 @@ use atone_protocol::messages::ToProxy;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// The health of the proxies whose streams have just ended, by name. A frozen proxy loses its stream again and again.
+/// The health of the proxies whose streams have just ended, by name. A frozen proxy loses its stream again and again, and must
+/// not count as healthy each time it reconnects.
 #[derive(Default)]
 pub(super) struct Departed(BTreeMap<String, Health>);
 
@@ -59,7 +60,8 @@ impl Proxies {
                 }
                 continue;
             }
-            // With the lower median, at least half of the proxies count as fast.
+            // The proxy is judged against the `usual` delay of its group. That is the lower median, so at least half of the
+            // proxies count as fast.
             let mut known = Vec::from_iter(group.into_iter().flatten());
             known.sort_unstable();
             let usual = known.get(known.len().saturating_sub(1) / 2).copied();

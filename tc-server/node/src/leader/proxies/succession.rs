@@ -16,6 +16,9 @@
 //!
 //! This file only decides. `primaries.rs` logs the result, together with the successor's *contents*: its undo records and the
 //! time in its `atone.progress`, which show what a failover has lost.
+//!
+//! A proxy's report is a `Resource`. Its `primary` is the server that the proxy has found, whether or not that is the primary
+//! here. Its `evidence` has the round, and says whether the server is unusable.
 
 use super::SessionId;
 use super::progress::{KnownProgress, RestoreCheck};
@@ -58,10 +61,11 @@ pub(in crate::leader) struct Succession {
     pub lineage: Option<Lineage>,
     /// The primary that the leader has decided on, with its addresses and its known copies.
     pub primary: Primary,
-    /// What the log has. A server acts only once it is logged.
+    /// The primary that the Raft log has. Results from a new primary count only once it is logged.
     pub logged: Primary,
     pub views: BTreeMap<SessionId, View>,
-    /// The number of the last round. A branch report is valid only until the next.
+    /// The number of the last round. A report that a branch has committed locally is valid only until the next round, because a
+    /// new primary may lack that commit.
     pub round: u64,
     /// When the current round began, if there is one.
     contested: Option<Instant>,
@@ -69,6 +73,7 @@ pub(in crate::leader) struct Succession {
     reported: bool,
     /// The server that an operator has chosen.
     pub chosen: String,
+    /// The newest time that the database is known to have in `atone.progress`, and whether a restore is being checked.
     pub progress: KnownProgress,
     /// When the database last got a branch, or had an unfinished one.
     pub used_at: Option<Instant>,
@@ -217,7 +222,8 @@ impl Succession {
         reports.find(|contents| contents.server == self.primary.server)
     }
 
-    /// Takes a succession back before it is logged. The successor counts as a copy.
+    /// Takes a succession back before it is logged, because the successor is a former primary that lacks later commits. It then
+    /// counts as a copy.
     pub(crate) fn refuse_successor(&mut self) {
         let copy = std::mem::replace(&mut self.primary, self.logged.clone()).server;
         tracing::error!(
@@ -238,9 +244,9 @@ impl Succession {
         self.views.values_mut().for_each(|view| (view.answered, view.contents) = (false, None));
     }
 
-    /// Whether this view's server may succeed the primary. It must be writable and another server. It must also follow the
-    /// primary at its address, or be in the primary's place: at one of its addresses and no copy, or anywhere if there is no
-    /// primary yet.
+    /// Whether this view's server may succeed the primary. It must be writable, and must not be the primary itself. One of three
+    /// things must also hold. The view's address has led to the primary before (`follows_primary`). Or the view is fresh, has one
+    /// of the primary's addresses, and is not that of a copy. Or the view is fresh, and there is no primary yet.
     fn is_candidate(&self, view: &View) -> bool {
         let Primary { server, addresses, copies } = &self.primary;
         let is_copy = view.follows_copy || copies.contains(&view.server);
@@ -339,7 +345,7 @@ impl Succession {
         self.is_settled() && self.reported && self.primary.server == server
     }
 
-    /// Whether a proxy is at the primary, as far as is known.
+    /// Whether this proxy's address leads to the primary. It is also true if the proxy has not reported a server yet.
     pub(crate) fn admits(&self, id: SessionId) -> bool {
         self.views.get(&id).is_none_or(|view| view.server.is_empty() || view.server == self.primary.server)
     }

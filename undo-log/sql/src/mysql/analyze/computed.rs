@@ -8,6 +8,9 @@
 //! `Write` is the analysed statement. Its `assigned` and `values` list the columns and expressions of the SET list, and `at` is
 //! an index into both. MySQL evaluates a SET list from left to right, so a later expression sees the earlier assignments. A query
 //! that runs in advance sees only the old row.
+//!
+//! The two `check_` functions accept or refuse one key expression. `evaluation` gives a finer answer, for the planner of a write
+//! (`plan::given` in the MySQL proxy).
 
 use super::{
     Value,

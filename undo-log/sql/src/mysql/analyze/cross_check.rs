@@ -3,8 +3,9 @@
 //! sqlparser gets normalized tokens, without comments and with simple literals, so that neither `sql_mode`
 //! nor a string's contents can mislead it. Its rendering and spans are never used.
 //!
-//! sqlparser is only a second opinion, because it mistakes modifiers for table names. Its disagreement refuses the write. That it
-//! does not know an expression is no disagreement: it then gets the statement without its expressions.
+//! sqlparser is only a second opinion, because it mistakes modifiers for table names. The write is refused if sqlparser
+//! disagrees. An expression that sqlparser cannot parse does not count as a disagreement. It then gets the statement once more,
+//! without the expressions.
 //!
 //! sqlparser is the third-party SQL parser crate. The statement without its expressions is its *skeleton* (`super::skeleton`). An
 //! `Omission` is a part that the skeleton leaves out, with the text that replaces it. In the comparisons, "ours" is what the
@@ -29,7 +30,8 @@ use sqlparser::{
     parser::{Parser, ParserError},
 };
 
-/// Fails unless sqlparser reads the write as the proxy's own analysis has.
+/// Fails unless sqlparser reads the write as the proxy's own analysis has. `outline` has the tokens and the structure of the
+/// whole text, and `block` is the INSERT, UPDATE or DELETE in it.
 pub(super) fn confirm(outline: &Outline<'_>, block: &Block, write: &Write) -> Result<(), Unsupported> {
     let tokens = outline.part(&block.span);
     // Try the whole statement first. If it is too large or does not parse, use the skeleton, which keeps only an INSERT's first

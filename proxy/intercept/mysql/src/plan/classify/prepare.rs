@@ -1,4 +1,7 @@
 //! Reads the SQL commands PREPARE and EXECUTE.
+//!
+//! For `PREPARE s FROM 'UPDATE …'`, the proxy needs the name and the text, so that it knows what a later `EXECUTE s` does. These
+//! are the commands in SQL text, and not the protocol's COM_STMT_PREPARE.
 
 use atone_proxy_io::wire::text::mentions;
 use atone_sql::{
@@ -20,7 +23,7 @@ pub(crate) fn prepared_name(text: &[u8], token: &Token) -> Option<String> {
     }
 }
 
-/// Whether the SQL definitely prepares no statement.
+/// Whether the SQL definitely prepares no statement. It is false for a text that has the word PREPARE and cannot be lexed.
 pub(crate) fn prepares_nothing(text: &[u8], mode: SqlMode) -> bool {
     const PREPARE: &[u8] = b"PREPARE";
     if !mentions(text, PREPARE) {
@@ -42,6 +45,8 @@ pub(crate) fn prepares(text: &[u8], mode: SqlMode) -> Option<(String, Option<Vec
     while all.last().is_some_and(|t| t.is_punct(text, b';')) {
         all.pop();
     }
+
+    // The text must be one statement, without a version comment (`conditional`), whose tokens only some servers run.
     let one = !all.iter().any(|t| t.is_punct(text, b';') || t.conditional);
     if !one || !all.first()?.is_word(text, "PREPARE") {
         return None;

@@ -1,4 +1,7 @@
 //! Tests on a statement's words. Those on its first word need no lexer.
+//!
+//! These tests let the session skip the full analysis of most statements. `Words` has the results that every statement needs. The
+//! other functions serve single questions, such as whether a text has more than one statement.
 
 use super::parts::ROUTINES;
 use atone_proxy_io::wire::{
@@ -59,8 +62,8 @@ pub(crate) enum Inspection {
 /// The functions whose result or effect would show that a write has run twice.
 const STATEFUL: [&[u8]; 6] = [b"NEXT", b"SETVAL", b"_LOCK", b"LAST_INSERT_ID", b"ROW_COUNT", b"FOUND_ROWS"];
 
-/// The results of the byte scans that the session needs for every statement. A scan may match inside a name, and in a text
-/// without a template also inside a string or comment. Each errs on the side of more inspection.
+/// The results of the byte scans that the session needs for every statement. A scan may match inside a name, and also inside a
+/// string or comment if the scanned text is the client's own and not its template. Each errs on the side of more inspection.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Words {
     /// The statement starts like a read.
@@ -135,7 +138,8 @@ fn has_read(text: &[u8]) -> bool {
     mentions(text, b"SELECT") || mentions(text, b"VALUES")
 }
 
-/// Whether a statement evaluates the queries and calls in it. DDL does so only to fill a table.
+/// Whether running the statement may evaluate a query or call in it. `CREATE TABLE … SELECT` does, but `CREATE VIEW` and other
+/// DDL only store theirs.
 pub(crate) fn computes(text: &[u8], mode: SqlMode) -> bool {
     if !has_read(text) && !text.contains(&b'(') {
         return false;
@@ -225,7 +229,8 @@ pub(crate) fn may_lock(text: &[u8]) -> bool {
         || places(text, b"LOCK").any(|at| follows(&text[at + 4..], &[b"IN", b"/*", b"--", b"#"]))
 }
 
-/// Whether the statement definitely locks nothing, although `may_lock` matched.
+/// Whether the lexer shows that the statement locks nothing, although `may_lock` has matched. The session's settings are not
+/// needed, because only an ASCII text that has the same tokens under every `sql_mode` can pass.
 pub(crate) fn surely_free(text: &[u8]) -> bool {
     let plain = text.is_ascii() && same_in_any_mode(text);
     plain && locks(text, SqlMode::default()) == Locks::None

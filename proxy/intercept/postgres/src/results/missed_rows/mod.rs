@@ -7,6 +7,10 @@
 //! - The write has failed or was skipped because of an undecided row (`duplicates`, `skipped_inserts`).
 //! - A prepared XA branch of its own global transaction has written the row, which is still invisible (`prepared_rows`).
 //! - A join, subquery or trigger has searched a table with such a row (`indirect_reads`).
+//!
+//! `MissedRows` names the check that a statement needs. Its variants `Named` and `Unconfirmed` are not about missed rows, and
+//! only share the moment at which they are handled. A `Completion` is the end of one statement's reply, with its row count and
+//! its offset in the reply that is held back. The `position` of a pending check is the index of its completion.
 
 mod duplicates;
 mod hidden_rows;
@@ -39,7 +43,8 @@ pub(crate) async fn note(
 ) {
     let statement = &execution.statement;
 
-    // `matches_rows`: it chooses existing rows by a condition. A counted statement, such as `MERGE` or `CALL`, may do both.
+    // `matches_rows`: it chooses existing rows by a condition. A *counted* statement, such as `MERGE` or `CALL`, is one whose
+    // writes only the row counters show. It may both match and insert rows.
     let (matches_rows, may_insert) = match statement.class() {
         Class::Write(write) => (write.verb != Verb::Insert, write.verb == Verb::Insert),
         Class::Counted(_) => (statement.plan.traits.may_change_existing_rows, true),
@@ -68,7 +73,8 @@ pub(crate) async fn note(
             } else if txn.writes.counters.are_expected()
                 && indirect_reads::may_run_code(link, statement).await
             {
-                // If this branch is prepared, its marks must say that any column may have been assigned.
+                // The row counters are in use (`are_expected`), and the statement may run stored code. If this branch is prepared
+                // later, its marks must therefore say that any column may have been assigned.
                 txn.writes.marks.note_opaque();
             }
         }
@@ -130,7 +136,8 @@ pub(crate) async fn check(
     Ok(())
 }
 
-/// Replaces the reply, from this offset on, with the error of a check that has run `queries`.
+/// Replaces the reply, from this offset on, with the error of a failed check. `stop` says where the error comes from: the client
+/// has it already (`Skipped`), the proxy has made it (`Refused`), or one of the check's `queries` has got it (`Server`).
 pub(super) async fn fail_check(
     link: &mut Link,
     txn: &mut Transaction,
@@ -141,7 +148,8 @@ pub(super) async fn fail_check(
         Stop::Skipped => Ok(()),
         Stop::End(end) => Err(end),
         Stop::Refused(error) => txn.fail_at(link, offset, &link.error_response(&error)).await,
-        // A query with a Sync has left the server ready, so `fail_at` must make it skip again. Without one it skips already.
+        // After an error the server must skip the client's messages until its Sync. If the check's query had a Sync of its own,
+        // the server has stopped skipping, so `fail_at` makes it fail again. Otherwise it is still skipping.
         Stop::Server(error) if queries::syncs(link) => txn.fail_at(link, offset, &error).await,
         Stop::Server(error) => {
             link.reply.bytes.truncate(offset);

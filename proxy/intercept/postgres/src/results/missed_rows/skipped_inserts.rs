@@ -1,16 +1,17 @@
-//! An insert that `ON CONFLICT` skipped relies on the existing row, so it waits for that row's holder.
-//!
-//! `DO NOTHING` takes no row lock, so the row may also be undone before the check. A mark from before the statement reveals that.
-//! The check tries three things in turn:
-//! 1. The table has no holder, and no undo since the statement began.
-//! 2. Each proposed row has a conflicting row, and those have no holder.
-//! 3. The holders of the table commit. `DO UPDATE` locks the rows that it skips, so only the holders of locked rows count.
-//!
-//! A *holder* is an undecided global transaction with a global lock on a row. A *mark* is a moment in the history of undecided
-//! branches. The one from before the statement shows whether a branch was undone since.
+//! An insert that `ON CONFLICT` has skipped relies on the existing row, so it waits until that row is decided.
 //!
 //! For example, an undecided branch has inserted key 7, and `INSERT … VALUES (7) ON CONFLICT DO NOTHING` skips its row. If the
 //! branch is undone, neither row exists, although the client believes that one does.
+//!
+//! A *holder* is an undecided global transaction with a global lock on a row. The *proposed* rows are those that the INSERT tries
+//! to store. A *mark* is a moment in the history of undecided branches. `DO NOTHING` takes no row lock, so the existing row may
+//! be undone even before the check. The mark from before the statement shows whether a branch was undone since.
+//!
+//! The insert passes if one of three things holds, which the check tries in turn:
+//!
+//! 1. The table has no holder, and no undo since the statement began.
+//! 2. Each proposed row has a conflicting row, and those have no holder.
+//! 3. The holders of the table commit. `DO UPDATE` locks the rows that it skips, so only the holders of locked rows count.
 
 use super::queries;
 use crate::{
@@ -46,7 +47,8 @@ const RESOLVE: &str = concat!(
 );
 
 /// The mark for a statement that is being queued. It must be current: with an older one, an undo from before the statement could
-/// fail it. Only an insert into an excluded table does not wait for the first leader.
+/// fail it. A proxy that has just started has no current mark until it reaches the coordinator's leader, so this waits for that.
+/// An insert into an excluded table is never checked, and need not wait.
 pub(crate) async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Moment {
     if let Some([insert]) = statement.plan.skipping_inserts()
         && let Ok(Some(entry)) = entry_of(&link.resource, txn.targets.number(&insert.table)).await
@@ -88,6 +90,9 @@ pub(crate) async fn check(
         // A query that reads the written table gives other rows once the insert has changed that.
         let selected =
             selected.filter(|_| inserts.len() == 1 && (count == Some(0) || !reads_its_table(statement)));
+
+        // Step 2 needs a query for the conflicting rows. That needs the table's keys, a client that can read the table, and the
+        // proposed rows, either from the statement's text or from `selected`.
         if let Some(keys) = entry.table_keys().filter(|_| readable && statement.is_utf8())
             && let Some(rows) = insert.rows.as_ref().or(selected)
             && let Some(query) = insert.conflict_query(rows, &keys, statement.values())
@@ -128,7 +133,7 @@ enum TableState {
     Free,
     /// The table has holders, but nothing was undone.
     Held,
-    /// Rows may have been undone. With the current mark.
+    /// Rows may have been undone since the mark. The value is the current mark, for the next round.
     Undone(Moment),
 }
 
@@ -222,7 +227,8 @@ impl Check<'_> {
         let resource = &self.link.resource;
         let all = Finding::of_holders(&resource.undecided, &self.table, self.txn.binding.xid()).await;
         let scope = Scope::Tables(vec![self.entry.name.clone()]);
-        // After any failure here, the check waits for every writer of the table.
+        // List the table's undecided branches. One key of each is enough, because their images give all rows. After any failure
+        // here, the check waits for every writer of the table.
         let Ok(listed) = resource.undecided.list(self.txn.binding.xid(), scope, 1).await else {
             return all;
         };
