@@ -87,7 +87,8 @@ pub async fn probe_targets(config: &Config) -> Vec<Finding> {
     crate::configured_targets::open(&config.targets).unwrap_or_default().probe().await
 }
 
-/// Checks that Nacos answers and lists no other coordinator. Without a list, the node would not register, so that fails too.
+/// Checks that Nacos, the registry in which Seata's clients find a coordinator, answers and lists no other coordinator. The check
+/// also fails if the list cannot be read, because the node would then not register.
 #[dyn_future]
 pub async fn probe_nacos(config: &Config) -> Vec<Finding> {
     // `diagnose_config` reports invalid settings and an unreadable directory.

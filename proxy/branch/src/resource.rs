@@ -34,6 +34,7 @@ pub struct Resource {
     pub undecided: UndecidedRows,
     /// The tables that global transactions use. Only local writes to those need a lock check.
     pub enlistment: Arc<Enlistment>,
+    /// The plain reads that Atone has failed in strict transactions, which cannot commit until those reads are sent again.
     pub failed_reads: FailedReads,
     /// The tables for which DDL is queued or running.
     pub ddl: DdlWatch,
@@ -85,13 +86,15 @@ impl Resource {
         self.enlistment.enlist(&self.coordinator, self.backend.name(), table).await;
     }
 
-    /// See [`UndecidedRows::maintain_records`].
+    /// Caches the undo records of the undecided branches that statements may ask for, and drops the others, forever. See
+    /// [`UndecidedRows::maintain_records`].
     #[dyn_future]
     pub async fn keep_records(self: Arc<Self>) {
         self.undecided.maintain_records().await;
     }
 
-    /// Whether statements are compared with the prepared XA branches of their own global transaction.
+    /// Whether statements are checked for missing the writes of their own global transaction. A prepared XA branch is invisible
+    /// until the decision, even to that transaction's later statements.
     pub(crate) fn checks_own_writes(&self) -> bool {
         self.backend.mode().may_prepare() && self.rules.checks_own_writes && !self.backend.is_read_only()
     }

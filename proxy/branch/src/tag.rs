@@ -1,17 +1,15 @@
 //! Joins a local transaction to the global transaction that its statements are tagged with.
 //!
-//! A plain read only records the tag, so it is relayed like any other. The session enters the global transaction at
-//! the first statement that may write or lock. Register refuses a finished xid.
+//! A *tag* is an xid in a statement's comment or attributes, such as `/*atone_xid='XID'*/`. A plain read only records the tag, so
+//! it is relayed like any other. At the first statement that may write or lock, the session *enters* the global transaction: it
+//! binds its local transaction to the xid. A finished xid is refused later by *Register*, the request by which a branch takes its
+//! global locks at the local commit.
 //!
-//! Background work may inherit the trace of a request, and outlast it. The coordinator is therefore asked about an xid
-//! that comes only with a trace. If it has committed, the statement is a local one. A write that can run again unnoticed
-//! leaves that question to its Register.
+//! A tag is *inherited* if it came only with a trace. Background work may inherit the trace of a request, and outlast the
+//! request's transaction. The coordinator is therefore asked about an inherited xid. If it has committed, a write under it is a
+//! *late write*, and runs as a local one. A write that can run again unnoticed leaves that question to its Register.
 //!
-//! A *tag* is an xid in a statement's comment or attributes, such as `/*atone_xid='XID'*/`. It is *inherited* if it came only
-//! with a trace. A write under an inherited xid that has committed is a *late write*.
-//!
-//! *Register* is the request by which a branch takes its global locks at the local commit. To *enter* a transaction is to bind
-//! the local transaction to it. `Carried` is what the lexer has found in one SQL text: its xids, settings and trace.
+//! `Carried` is what the lexer has found in one SQL text: its xids, its assignments to `atone.xid`, and its trace.
 
 use crate::binding::Tag;
 use crate::lost_tags::check_late_write;
@@ -22,7 +20,8 @@ use crate::{
 use atone_protocol::{Xid, activity::TraceParent};
 use atone_sql::carrier::{self, Carried};
 
-/// What remains of a prepared statement's comments when it shares the server's statement with others.
+/// The tag and the trace of one prepared text. Texts that differ only in their comments share one prepared statement on the
+/// server, so the proxy keeps this for each of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Comments {
     pub tag: Tag,
@@ -41,7 +40,7 @@ impl Comments {
         Some(Self { tag, trace })
     }
 
-    /// What the whole text has carried.
+    /// The `Carried` that lexing the original text would give.
     pub fn carried(self) -> Carried {
         let traceparent = self.trace.map(|trace| trace.to_string().into_bytes());
         Carried {
@@ -79,7 +78,8 @@ pub enum Access {
     Reads,
     /// The statement may write or lock rows.
     Enters,
-    /// An autocommit write that its session runs again after [`Binding::has_refused_late_write`].
+    /// An autocommit write that its session can run again as a local write, if it turns out to be late
+    /// ([`Binding::has_refused_late_write`]).
     RepeatableWrite,
 }
 
@@ -97,7 +97,8 @@ pub async fn follow<S: ControlSession>(
     let recorded = binding.recorded_tag();
     let Some(mut tag) = tag.or(recorded) else { return Ok(()) };
 
-    // If the session is bound to this xid already, an explicit tag only makes that binding explicit.
+    // `same` is an error if the session has joined another xid. If it is bound to this xid already, an explicit tag only makes
+    // that binding explicit.
     let same = binding.check_same(tag.xid);
     if binding.is_bound() && same.is_ok() {
         binding.inherited &= tag.inherited;
@@ -137,8 +138,8 @@ pub async fn follow<S: ControlSession>(
         same => same.map_err(ControlError::from),
     };
 
-    // The status of an inherited xid matters only if the statement would enter the transaction or be refused. If the transaction
-    // has committed, the statement runs as if it had no tag.
+    // The status of an inherited xid matters only if the statement would enter the transaction or be refused. That is
+    // `is_decisive`. If the transaction has committed, the statement runs as if it had no tag.
     let is_decisive =
         checked.as_ref().map_or_else(|error| matches!(error, ControlError::Refused(_)), |()| enters);
     if tag.inherited && is_decisive && session.binding().has_committed(tag.xid).await {
@@ -147,6 +148,7 @@ pub async fn follow<S: ControlSession>(
             return Box::pin(follow(session, None, access, requires_xid)).await;
         }
         if enters {
+            // The write is refused if its tag seems stale: the connection's latest text had another xid, which is active.
             Box::pin(check_late_write(session.binding(), tag.xid)).await?;
         }
         session.binding().forget_tag();

@@ -1,7 +1,8 @@
 //! `[[database.version_column]]`: the column of a table that the application's optimistic locks compare.
 //!
-//! An undo would set such a column back, and the next write would then give it the number that the undone write had. A form that
-//! was filled from the undone row would pass its optimistic lock. So an undo advances a declared column instead.
+//! An undo advances a declared column instead of setting it back. Suppose that a branch raises a version from 5 to 6, and an
+//! application reads that row. If the undo restored 5, the next write would make it 6 again. The application's
+//! `UPDATE … WHERE version = 6` would then succeed, although the row that it has read was undone.
 
 use crate::{
     Counter,

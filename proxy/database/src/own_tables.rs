@@ -29,7 +29,7 @@ pub enum Writability {
     Unknown,
 }
 
-/// An undo record's status and its parts, each with the expected part count and its bytes.
+/// An undo record's status and its parts. Each part has the number of parts that the whole record should have, and its own bytes.
 pub type Stored = (String, Vec<(u16, Vec<u8>)>);
 
 /// One part of an undo record: xid, branch id, status, part count and bytes.
@@ -40,7 +40,8 @@ pub(crate) const MAX_PEEKED_PARTS: u16 = 8;
 
 /// The row of `atone.coordinators` expires after this long without an update. Proxies update it every few seconds.
 pub(crate) const EXPIRY: Duration = Duration::from_secs(10);
-/// A proxy without a leader dates that row this many seconds back. So a newer date shows that another proxy has one.
+/// A proxy that reaches no leader still updates that row, but writes a time this many seconds in the past. So a newer time shows
+/// that another proxy does reach a leader.
 pub(crate) const LEADERLESS_LAG_S: u64 = 2;
 
 /// The row of `atone.coordinators`.
@@ -49,21 +50,21 @@ pub(crate) struct Known {
     pub cluster: String,
     /// The id of the period of leadership in which `entry` was reported.
     pub run: String,
-    /// The log position that it had reached.
+    /// The log index that the cluster's leader had applied.
     pub entry: u64,
     /// A proxy updated the row recently.
     pub alive: bool,
-    /// Undo records exist, and the requesting cluster is not the owner.
+    /// The cluster for which the row was read is not the owner, and the database still has undo records.
     pub open: bool,
 }
 
-/// How long the owner must have been silent before this cluster replaces it. A cluster that an operator has rebuilt from the
-/// owner need not wait.
+/// How long the row must have gone without an update before the cluster at the position `now` replaces the cluster `owner` in it.
+/// A cluster that an operator has rebuilt from the owner need not wait.
 pub(crate) fn expiry(now: &LogPosition, owner: &str) -> Duration {
     if now.succeeds(owner) { Duration::ZERO } else { EXPIRY }
 }
 
-/// The SQL that differs between the dialects.
+/// The SQL that differs between the dialects. Each dialect has one value of it, such as `crate::mysql::outbox::SYNTAX`.
 pub(crate) struct Syntax {
     /// The server's time in microseconds. All proxies use this one clock.
     pub now: &'static str,
@@ -75,7 +76,7 @@ pub(crate) struct Syntax {
     pub delete_barriers: &'static str,
     /// What starts a statement that must use indexes. The planner's statistics lag behind a growing backlog.
     pub by_index: &'static str,
-    /// The outbox, to be searched by the index with this name.
+    /// The outbox's name for a FROM clause. On MySQL it forces the index with the given name.
     pub outbox_by: fn(&str) -> String,
     /// What stands before the result of `outbox_by` in a DELETE.
     pub delete_from: &'static str,

@@ -14,10 +14,6 @@
 //!
 //! Once images have answered a read, they must answer all later reads too, also after the branch has committed, or the reads
 //! would not repeat. Only the transaction's own change of a row ends that.
-//!
-//! A `SeenBranch` is a branch as the view lists it, with the moments of its registration and its end. It is undecided, undone, or
-//! part of a *split commit*: a committed transaction with several branches, of which the snapshot may have only some. A `Suspect`
-//! is such a branch with its undo record.
 
 use crate::{
     examine::{Depth, PartKeys, Question, Suspect, rows_met},
@@ -42,7 +38,7 @@ pub struct KeptSnapshot {
     taken: Option<Taken>,
     /// A moment after all statements before the running one.
     statement_began: Option<Moment>,
-    /// All branches of the transactions that a read has hidden.
+    /// All branches of the transactions that a read has hidden. A `Suspect` is a branch with its undo record.
     pub(crate) hidden: Vec<Suspect>,
     /// The branches whose undo records the session has looked for in the snapshot, each with whether the record was there.
     examined: BTreeMap<BranchId, bool>,
@@ -52,7 +48,8 @@ pub struct KeptSnapshot {
     is_doubtful: bool,
 }
 
-/// Two moments after the snapshot. A `ReadEnd` is a moment that may be known only once the leader has answered in the background.
+/// Two moments after the snapshot. The view learns of each registration and release of locks with a delay, so these say when it
+/// had caught up. A `ReadEnd` is a moment that may be known only once the leader has answered in the background.
 #[derive(Clone)]
 struct Taken {
     /// At this moment, the view had every registration from before the snapshot. It ends the window.
@@ -153,7 +150,9 @@ impl KeptSnapshot {
         self.examined.extend(asked.iter().map(|branch| (*branch, found.contains(branch))));
     }
 
-    /// Whether the snapshot certainly has no change of this branch.
+    /// Whether the snapshot certainly has no change of this branch. A `SeenBranch` is a branch as the view lists it, with the
+    /// moments of its registration and its end. It is undecided, undone, or part of a *split commit*: a committed transaction
+    /// with several branches, of which the snapshot may have only some.
     pub(crate) fn lacks(&self, seen: &SeenBranch) -> bool {
         self.examined.get(&seen.branch.id) == Some(&false)
     }
@@ -182,8 +181,9 @@ impl KeptSnapshot {
         let was_hidden = self.hidden.iter().any(|hidden| hidden.seen.branch.id == seen.branch.id);
         let has_record = self.examined.get(&seen.branch.id) == Some(&true);
 
-        // The first line: the branch had its locks before the window began, and kept them through it, or an earlier read has
-        // hidden it. The second line: the snapshot has its undo record. A split commit then counts only if it is hidden already.
+        // These are the two ways of the module comment. The first line: the branch had its locks before the window began, and
+        // kept them through it, or an earlier read has hidden it. The second line: the snapshot has its undo record. A split
+        // commit then counts only if it is hidden already.
         seen.registered_at <= self.window().since && (has_outlasted || was_hidden)
             || has_record && (seen.state != BranchState::SplitCommit || was_hidden)
     }

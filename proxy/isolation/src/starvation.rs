@@ -4,7 +4,8 @@
 //! beside many writers one of them nearly always is. After [`FAILURES_BEFORE_TURN`] such runs in a row, the next run gets a turn: its
 //! tables are [closed](super::closure) to new global transactions, and the present ones get time to finish.
 //!
-//! Runs are counted by the statement's text without its values. The client may retry on another connection, so the proxy counts too.
+//! Runs are counted by the statement's text without its values. Each session counts its own runs. The proxy also counts across
+//! sessions, because the client may retry on another connection.
 //!
 //! A *streak* is the failed runs of one statement in a row, and the statement is *starved* once its streak is long enough. Each
 //! session has its own streak in its `Turn`, and `Streaks` has those of all sessions.
@@ -116,7 +117,8 @@ impl Turn {
         self.closure.is_none() && self.starved_of(streaks).is_some()
     }
 
-    /// Drops a noted failure. The statement has not run yet, so the undos that it has waited for have not failed it.
+    /// Drops a noted failure. Call it after the wait that precedes a statement. An undo during that wait is noted like any other,
+    /// but has not failed the statement, which has not run yet.
     pub fn forget_undos(&mut self) {
         self.failed_on = None;
     }
@@ -144,7 +146,8 @@ impl Turn {
         self.failed_on = Some(tables.iter().cloned().collect());
     }
 
-    /// Closes the tables of a starved statement, and returns them.
+    /// Closes the tables of a starved statement, and returns them. They open again when the statement ends, or after
+    /// `BRIEF_CLOSURE` at the latest. `session` is the database's id of the connection.
     pub(crate) fn close(
         &mut self,
         streaks: &Streaks,

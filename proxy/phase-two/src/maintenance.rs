@@ -1,13 +1,15 @@
-//! Background tasks of one database: deleting the undo records of committed branches, sweeping guards and
-//! undone records, counting undo rows, and recording the coordinator's log position.
+//! Background tasks of one database: deleting the undo records of committed branches, sweeping guards and undone records,
+//! counting undo rows, and recording the coordinator's log position. A *guard* is a row that keeps a branch from committing
+//! (`guard`).
 //!
 //! It also has the queues in which the coordinator's tasks for that database wait. An undo that is slow while others wait is
-//! *postponed*: its next attempt runs in a queue of its own. A *guard* is a row that keeps a branch from committing (`guard`).
+//! *postponed*: its next attempt runs in a queue of its own.
 //!
 //! Only one proxy of a database need do most of the periodic work. A loop therefore calls `await_upkeep` before each round, which
 //! waits until this proxy has such work. `await_wake` waits while the database is *dormant*, because nobody uses it.
 //!
-//! `on_each_primary` starts a loop anew whenever the database's primary changes. `on_this_primary` gives its work up then.
+//! `on_each_primary` starts a loop anew whenever the database's primary changes. `on_this_primary` abandons its work at such a
+//! change, and returns `None`.
 
 use super::{
     LIMIT, forget,
@@ -59,7 +61,7 @@ pub(crate) struct Maintenance {
     /// The undos that are in `postponed`. They may wait for as long as they must, since no other task queues behind them.
     slow_undos: InFlight,
     other_tasks: InFlight,
-    /// The undos that have given way to other tasks.
+    /// The undos that have given way to other tasks. A `Work` is an xid, a branch id and a `TaskKind`.
     pub postponed: Arc<DashSet<Work>>,
     deletions: mpsc::Sender<Deletion>,
     _tasks: JoinSet<()>,
@@ -161,7 +163,7 @@ async fn delete(backend: &Backend, coordinator: &Client, waiting: &mut mpsc::Rec
         next_batch =
             Instant::now() + if batch.len() < BUSY_BATCH { BATCH_INTERVAL } else { BUSY_BATCH_INTERVAL };
 
-        // Delete its records, and report each task.
+        // Delete its records, and report each task with the identity of the primary on which it ran. A failed task names none.
         let branches: Vec<(Xid, BranchId)> = batch.iter().map(|d| (d.1, d.2)).collect();
         let begun = Instant::now();
         let forgotten = backend.on_this_primary(forget::forget(backend, &branches)).await;
@@ -189,7 +191,8 @@ async fn count_loop(backend: &Backend) {
     }
 }
 
-/// Deletes the old entries of `atone.resolutions`, the account of the branches whose rows others had changed, forever.
+/// Deletes the old entries of `atone.resolutions`, forever. That table records how rollbacks that met a dirty write were
+/// resolved.
 async fn expire_loop(backend: &Backend) {
     loop {
         tokio::time::sleep(EXPIRE_EVERY).await;
@@ -200,7 +203,8 @@ async fn expire_loop(backend: &Backend) {
     }
 }
 
-/// Records the coordinator's log position in the database, forever.
+/// Records the coordinator's log position in the database, forever. With it, a proxy later recognizes a coordinator that was
+/// restored from an old backup.
 async fn record_position_loop(backend: &Backend, coordinator: &Client) {
     loop {
         tokio::time::sleep(NOTE_EVERY).await;

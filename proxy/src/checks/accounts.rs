@@ -23,8 +23,8 @@ struct Concerned {
     by_identity: Vec<String>,
 }
 
-/// Notes on the accounts whose rules the proxy applies itself, since the server sees only the proxy's address. A server that
-/// cannot be reached is reported by the other checks.
+/// Notes on the accounts whose rules the proxy applies itself, since the server sees only the proxy's address. `account` is the
+/// service account. A server that cannot be reached is reported by the other checks.
 pub(crate) async fn examine_accounts(config: &Database, account: &Account) -> Vec<Finding> {
     let name = &config.name;
     let note = |text: &str| Finding::Note(format!("database '{name}': {text}"));
@@ -79,8 +79,9 @@ pub(super) async fn unknown_required_accounts(
     Ok(listed)
 }
 
-/// Notes on the MySQL accounts that could pass for the undo. A trigger that skips the undo recognizes it by `USER()`, which is
-/// the name that the client has given. Anonymous accounts, and those with the service account's user name, accept the same name.
+/// Notes on the MySQL accounts that could pass for the undo. A trigger may be written to do nothing during an undo. It recognizes
+/// the undo by `USER()`, which is the name that the client has given. Anonymous accounts, and those with the service account's
+/// user name, accept the same name.
 fn could_skip_triggers(logins: &[Login], service_user: &str) -> Vec<String> {
     let named = |user: &str| {
         let same = logins.iter().filter(|login| login.user == user).take(LISTED);

@@ -1,5 +1,5 @@
-//! The only place that spawns tasks, apart from those of one gRPC call (the log writer is a thread). Every task has a name
-//! and ends before `drain` returns.
+//! The only place that spawns tasks, apart from those of one gRPC call (the log writer is a thread). To *drain* is to stop all
+//! tasks when the node shuts down. Every task has a name, and ends before `Drain::drain` returns.
 
 use atone_protocol::WhenWoken;
 use futures_util::future::BoxFuture;

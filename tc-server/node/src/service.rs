@@ -141,7 +141,8 @@ const MEMBER_CHECK: Duration = Duration::from_secs(1);
 type Inbound = Streaming<wire::FromProxy>;
 
 impl Service {
-    /// Reads and checks a proxy's hello, and starts the task that serves its stream.
+    /// Reads and checks a proxy's hello, and starts the task that serves its stream. `peer` is the role as which the other end
+    /// has authenticated.
     async fn open(
         &self,
         peer: Peer,
@@ -198,7 +199,7 @@ impl Service {
 /// The task that serves one proxy's stream.
 struct Session {
     stream: ProxyStream,
-    /// The nodes' addresses, as the proxy knows them.
+    /// The addresses of the cluster's nodes, as they were last sent to the proxy.
     members: Vec<String>,
     /// The requests that are being answered.
     pending: FuturesUnordered<Abortable<BoxFuture<'static, CoordinatorMessage>>>,
@@ -304,7 +305,8 @@ impl Session {
         }
     }
 
-    /// Tells the proxy of changed members, so that it still finds the cluster when all configured nodes are gone.
+    /// Tells the proxy when the cluster's nodes have changed, so that it still finds the cluster when all configured nodes are
+    /// gone.
     async fn send_members(&mut self) -> Result<(), ()> {
         let members = self.stream.leader.node().members();
         let members = Vec::from_iter(members.into_iter().map(|member| member.address));

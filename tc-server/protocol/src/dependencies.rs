@@ -76,7 +76,8 @@ pub struct Dependencies {
     pub reads: Vec<Dependency>,
 }
 
-/// A wait for other transactions that never fails. If it would close a cycle of waits, it ends for the transaction in that cycle.
+/// A request to wait for the decisions of other transactions. It never fails: the answer lists the writers that are still
+/// undecided. If a writer in turn waits for this session, the session stops waiting for that writer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AwaitDecisions {
     /// The global transaction of the waiting session, if it has one.

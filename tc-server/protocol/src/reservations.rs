@@ -2,7 +2,8 @@
 //!
 //! The undo of a global lock's holder needs the row lock. A session that waited with that row lock would block the undo.
 //!
-//! Reservations are advice, and are lost with the leader or the stream. The registration of a branch and the lock check decide.
+//! Safety does not depend on reservations, and they are lost with the leader or the stream. Only the registration of a branch, or
+//! the lock check of a local write, decides whether a write may commit.
 
 use crate::{LockKey, Xid};
 use std::sync::Arc;
@@ -35,8 +36,9 @@ pub struct Reserve {
     pub shared: Vec<LockKey>,
     /// The rows that only the database will lock, to check foreign keys. They delay the request, but never fail it.
     pub parents: Vec<LockKey>,
-    /// The statement takes the first rows in some order, and has waited for rows that another then took. It precedes the requests
-    /// that have not waited yet. Otherwise it could be last in the queue of each next row.
+    /// The request goes ahead of those that have not waited yet. It is set for a statement such as
+    /// `… ORDER BY id LIMIT 1 FOR UPDATE` that has waited for a row which another session then took, and now asks for the next
+    /// row. Otherwise it could be last in the queue of each next row.
     pub keeps_turn: bool,
     /// After this time it is refused if a global lock is in its way, and otherwise granted.
     pub wait: Duration,

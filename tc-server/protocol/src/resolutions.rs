@@ -42,7 +42,8 @@ impl Remedy {
     }
 }
 
-/// What the leader asks of a proxy. The task names the transaction.
+/// What the leader asks of a proxy. `Preview` and `Apply` have no xid, because the task that carries the request names the
+/// transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// Finds what would become of the rows of these branches, newest first. The first is blocked, and gets the remedy. The others
@@ -50,7 +51,8 @@ pub enum Request {
     Preview(Remedy, Vec<(BranchId, Option<UndoKey>)>),
     /// Finishes these branches in order, and stops at the first that fails.
     Apply(Vec<(Step, Option<UndoKey>)>, Operator),
-    /// Reads the newest records, at most this many. Only those of one transaction come with their rows.
+    /// Reads the newest records, at most this many. With an xid, it reads only that transaction's records, and includes their
+    /// rows.
     List(Option<Xid>, usize),
 }
 

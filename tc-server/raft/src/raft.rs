@@ -1,7 +1,8 @@
 //! Raft: openraft on Atone's own segmented log, hidden behind [`Node`] and [`Proposer`].
 //!
-//! A batcher combines all waiting entries into one command. The leader flushes it while its followers do.
-//! This module does not interpret entries (`state`) or act as the leader (`leader`, `cluster`).
+//! A batcher combines all waiting entries into one *command*, which is one entry of the Raft log. The leader flushes it to its
+//! disk at the same time as its followers. The module `state` interprets the entries, and `leader` and `cluster` of the node's
+//! crate act on them.
 
 mod acknowledged;
 mod batcher;

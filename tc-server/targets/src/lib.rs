@@ -1,7 +1,7 @@
 //! The services and brokers that the coordinator may call. A client names a target and a path below it, never a URL.
 //!
-//! The coordinator calls a *target* to confirm or cancel a TCC branch, to run or compensate a saga step, or to deliver a message.
-//! This crate makes single attempts, and its caller repeats them.
+//! The coordinator calls a *target* to confirm or cancel a TCC (try, confirm, cancel) branch, to run or compensate a saga step,
+//! or to deliver a message. This crate makes single attempts, and its caller repeats them.
 
 mod capacity;
 mod config;
@@ -31,7 +31,7 @@ pub struct Call {
     pub token: String,
     /// The key of a message.
     pub key: String,
-    /// The body. `None` is a tombstone, which only a target with [`Policy::takes_null`] gets.
+    /// The body. `None` is a tombstone, Kafka's message without a value, which only a target with [`Policy::takes_null`] gets.
     pub payload: Option<Arc<[u8]>>,
     /// Further headers.
     pub headers: Headers,
@@ -67,7 +67,8 @@ pub trait Transport: Send + Sync {
     /// Makes one attempt.
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Receipt, Failure>>;
 
-    /// Whether it can run a TCC branch or a saga step. A broker cannot, because it does not answer for the service.
+    /// Whether its calls can name a path, as a TCC branch or a saga step needs. A broker cannot run those, because it does not
+    /// answer for the service.
     fn has_paths(&self) -> bool;
 
     /// Connects without sending a call.

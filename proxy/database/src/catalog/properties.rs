@@ -3,8 +3,9 @@
 //! An `Entry` is the catalog's description of a table. The dialects differ most in triggers. On PostgreSQL an undo *suppresses*
 //! them, and one that it cannot suppress *blocks* it. On MySQL the undo fires them, so they are *analyzed*.
 //!
-//! A table is *plain* if all its types, indexes and properties are *listed* as safe for an undo. A write to any other table is
-//! refused, or must *prove* at its commit that the server would accept the undo.
+//! A table is *plain* if all its types, indexes and properties are *listed* as safe for an undo. Depending on what another table
+//! has, a write to it is either refused (`unlisted_property`), or must *prove* at its commit that the server would accept the
+//! undo (`reasons_for_proof`).
 
 use super::{
     column_limits::ColumnLimits,
@@ -42,7 +43,8 @@ impl Entry {
         }
     }
 
-    /// Whether a trigger rules out every undo. On MySQL the undo fires the triggers, and checks what they do.
+    /// Whether a trigger rules out every undo. `self.triggers` has only those that an undo would fire. On MySQL the undo fires
+    /// the triggers, and checks what they do.
     pub fn has_blocking_triggers(&self) -> bool {
         match &self.specific {
             DialectEntry::MySql(_) => false,
@@ -192,7 +194,8 @@ impl Entry {
         }
     }
 
-    /// Whether the undo's upsert also checks the columns that it does not change.
+    /// The undo may merge several UPDATEs into one upsert. This says whether the server then also checks the columns that do not
+    /// change, so that the upsert may fail where single UPDATEs would succeed.
     pub fn upsert_checks_all_columns(&self) -> bool {
         match &self.specific {
             DialectEntry::MySql(_) => true,

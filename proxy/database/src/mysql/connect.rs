@@ -42,6 +42,7 @@ const ANY_NAME: &str = "NotValidForName";
 /// Opens service connections to one address.
 #[derive(Clone)]
 pub(super) struct Connector {
+    /// The resource's name, for errors.
     name: String,
     account: Arc<Account>,
     plain: OptsBuilder,
@@ -111,6 +112,7 @@ impl Connector {
     }
 }
 
+/// Whether the server offers no TLS or the TLS handshake has failed, so that a plain connection may still work.
 fn is_about_tls(error: &Error) -> bool {
     match error {
         Error::Driver(DriverError::NoClientSslFlagFromServer) | Error::Io(IoError::Tls(_)) => true,

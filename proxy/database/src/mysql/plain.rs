@@ -1,4 +1,5 @@
-//! The list of what a MySQL or MariaDB table may have, by the words of SHOW CREATE TABLE.
+//! Decides whether a MySQL or MariaDB table has only features that the undo is known to handle. It compares the words of SHOW
+//! CREATE TABLE with the lists below. `created` is always the output of that statement.
 //!
 //! The generated test of the undo covers each of these words. A table with any other word is refused, so a feature of a future release
 //! is refused until it is listed. The types are listed in `ColumnKind::of_mysql_type`, and the expressions in `super::expressions`.

@@ -1,7 +1,7 @@
 //! A transaction of the service account on MySQL or MariaDB.
 //!
-//! It serves the undo of a branch, its inspection by an operator, and *holds* (`crate::hold`). The methods implement those of
-//! `crate::Tx`, which documents them for both dialects.
+//! It serves the undo of a branch, its inspection by an operator, and *holds* (`crate::hold`). A hold is a short row lock that
+//! makes a SKIP LOCKED read skip a row. `crate::Tx` wraps this type and its PostgreSQL counterpart.
 //!
 //! A *step* is one reverse statement of an undo. A `Reference` is a foreign key that leads to a table. Some steps run without
 //! foreign key checks, and the undo then makes those checks itself, with `missing_parent`, `has_child` and the like.
@@ -55,7 +55,7 @@ impl MySql {
     /// server's transaction starts only with `place_guard`.
     pub async fn begin(self: &Arc<Self>, reading: bool) -> Result<(Tx, Arc<str>), BackendError> {
         if !reading {
-            // It is not pinged, because its callers have timeouts.
+            // The pooled connection is not tested with a ping. If it is dead, the timeouts of the callers end the wait.
             let (conn, primary) =
                 self.connect(|pools| connected(move || pools.transactions.get_conn(), &self.name)).await?;
             return Ok((self.tx(conn), primary));
@@ -91,6 +91,7 @@ impl MySql {
 }
 
 impl Tx {
+    /// The server's id of the connection.
     pub fn session(&self) -> u64 {
         self.conn.id().into()
     }
@@ -148,6 +149,7 @@ impl Tx {
         parts.map_err(|e| self.wrap(e))
     }
 
+    /// Marks the undo record as undone, and deletes all its parts but the first.
     pub(crate) async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
         self.batch(&self.marking_undone(xid, branch)).await.map(drop)
     }
@@ -184,6 +186,8 @@ impl Tx {
         entry.map_err(|e| self.wrap(e))
     }
 
+    /// Reads the current rows with these keys, and locks them unless the transaction only reads. `None` if the table cannot be
+    /// captured, or if a key or a row does not fit its description.
     pub async fn rows(
         &mut self,
         entry: &Entry,
@@ -205,6 +209,8 @@ impl Tx {
         rows: &[&Row],
     ) -> Result<Option<Vec<Captured>>, BackendError> {
         let Ok(table) = &entry.table else { return Ok(None) };
+
+        // A `Scope` is a condition that all these rows meet. `|_| false` leaves no column out of it.
         let Some(scope) = Scope::around(table, rows.iter().copied(), |_| false) else { return Ok(None) };
         let query = scope.query(table) + if self.reading { "" } else { " FOR UPDATE" };
         self.images(table, vec![query]).await
@@ -228,9 +234,10 @@ impl Tx {
         Ok(Some(found))
     }
 
-    /// Locks rows for a hold, and returns each query that took shared locks, with its number of rows. The locks are shared unless
-    /// `exclusive` is set, so that the holds of several sessions can overlap. An exclusive hold skips a row that another hold
-    /// has, although that one may be about to release it.
+    /// Locks rows for a hold. It returns each query that took shared locks, with its number of rows, and the hold repeats those
+    /// to notice a session that waits for one of the rows. The locks are shared unless `exclusive` is set, so that the holds of
+    /// several sessions can overlap. An exclusive hold skips a row that another hold has, although that one may be about to
+    /// release it.
     pub async fn hold(
         &mut self,
         (entry, table): (&Entry, &Table),
@@ -247,7 +254,8 @@ impl Tx {
         Ok(shared)
     }
 
-    /// Gives the session this zone, or the server's default zone.
+    /// Gives the session this zone, or the server's default zone. `reset_connection(true)` does not reset it now, but when it
+    /// returns to the pool.
     pub(crate) async fn set_time_zone(&mut self, zone: Option<&str>) -> Result<(), BackendError> {
         self.has_time_zone = true;
         self.conn.reset_connection(true);

@@ -1,10 +1,8 @@
 //! The knock-on writes of a table: the tables that its triggers and cascading foreign keys may write.
 //!
 //! The server's row counters reveal such writes. Reading the counters of all tables costs a scan of `pg_class`, so a local write
-//! reads only those of the tables found here. No query here depends on the number of tables in the database.
-//!
-//! A write to a table without triggers, cascades, children or user functions skips the counters, which cover every
-//! table of the database.
+//! reads only those of the tables found here. A write to a table without triggers, cascades, children or user functions reads
+//! none. No query here depends on the number of tables in the database.
 //!
 //! The bodies of the trigger functions name the tables. If a body builds its SQL, or calls a function that is not
 //! understood, all tables are counted.
@@ -29,7 +27,8 @@ const ROW_EDITORS: [&str; 5] = [
 ];
 
 /// For the table and each of its partitions: the OID, the language and source of each trigger function, and the tables to which
-/// foreign keys cascade. Those are found by their internal triggers, because `pg_constraint` has no index on the referenced table.
+/// foreign keys cascade. Those are found by their internal triggers, because `pg_constraint` has no index on the referenced
+/// table. `TREE` must precede it, and defines `tree` as the table `$1` with its partitions.
 const TRIGGERS: &str = "SELECT t.oid, l.lanname::text AS language_name, p.prosrc AS source, \
     ARRAY(SELECT k.conrelid FROM pg_trigger i JOIN pg_constraint k ON k.oid = i.tgconstraint WHERE i.tgrelid = t.oid \
         AND k.confrelid = t.oid AND (k.confupdtype IN ('c', 'n', 'd') OR k.confdeltype IN ('c', 'n', 'd'))) AS cascades_to FROM tree t \

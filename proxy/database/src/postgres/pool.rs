@@ -37,7 +37,8 @@ pub(crate) struct Pools {
     pub transactions: Pool,
     /// For single queries, mostly on the catalog.
     pub queries: Pool,
-    /// For holds, so that they never make a transaction wait for a connection.
+    /// For holds, the short row locks that make a SKIP LOCKED read skip globally locked rows (`crate::hold`). They have a pool of
+    /// their own, so that they never make a transaction wait for a connection.
     pub holds: Pool,
     /// For finishing XA branches. These connections keep the role that they have set last, and run nothing else.
     pub finishers: Pool,
@@ -46,13 +47,17 @@ pub(crate) struct Pools {
 #[derive(Clone)]
 pub(crate) struct Pool(managed::Pool<Manager>);
 
+/// Opens the connections of one pool, and has the caches that all pools of the server share.
 struct Manager {
+    /// The resource's name, for errors.
     name: String,
     connector: Connector,
-    /// Each new connection checks its server's identity against this.
+    /// The identity of the server for which the pool was made (`super::identity`). A new connection that reaches a server with
+    /// another identity, as after a failover, is refused.
     primary: Arc<str>,
     identity_query: IdentityQuery,
     idle_timeout: Duration,
+    /// The cached case-folded forms of `citext` values.
     fold_cache: FoldCache,
     /// The cached values of expression indexes.
     answers: IndexValueCache,
@@ -105,9 +110,13 @@ pub(super) struct CatalogQueries {
     pub children: Statement,
     /// Its own foreign keys.
     pub parents: Statement,
+    /// How its column types compare (`super::forms`).
     pub forms: Statement,
+    /// Its column types and their parts, to find those that are not known to be safe for an undo (`super::plain`).
     pub types: Statement,
+    /// Its other properties that are not known to be safe for an undo.
     pub properties: Statement,
+    /// Its owner, and whose code a statement on it may run (`super::owners`).
     pub owner: Statement,
     /// The roles whose code a write may run in other tables.
     pub authors: Statement,

@@ -1,7 +1,13 @@
 //! The probe of a PostgreSQL server, which decides whether it is the primary.
 //!
-//! The proxy probes its database's address regularly. A server with a new identity is accepted only if it meets the requirements
-//! and has the same *lineage*, the random id that replicas and backups inherit.
+//! The proxy probes its database's address regularly. A server's *identity* is a text that changes whenever the server may have
+//! lost commits, as in a failover or a crash (`super::identity`). A server with a new identity is accepted only if it meets the
+//! requirements and has the same *lineage*, the random id that replicas and backups inherit.
+//!
+//! The identity contains the time at which some statistics were last reset, because a crash resets them. But
+//! `pg_stat_reset_shared()` does so too. So the first identity after each start is stored in the server, and stays its `name`.
+//! `current` is what the identity query returns now, and differs from `name` after such a reset. Client sessions get only that
+//! value, so `PrimaryInfo` keeps it as the `alias`.
 
 use super::{BackendError, Cause, Pools, Postgres, Primary, Server, requirements, schema};
 use crate::PrimaryInfo;
@@ -41,7 +47,10 @@ impl Server for Postgres {
             if known || self.read_only { Ok(()) } else { check(&client, &self.name, self.lineage).await };
 
         // A failed requirement, or an error that the server itself has sent, refuses the server. A broken connection shows
-        // nothing about it.
+        // nothing about it, and is the probe's own error.
+        //
+        // `check` returns only `Misconfigured` and `Database`. The other four variants cannot occur on this connection, and are
+        // listed only to make the match complete.
         let refused = match checked {
             Ok(()) => None,
             Err(BackendError::Misconfigured { what, .. }) => Some(what),
@@ -67,6 +76,7 @@ impl Server for Postgres {
         Ok(PrimaryInfo { primary: identity.name, alias: Some(identity.current), refused })
     }
 
+    /// Stands in for a probe when the server is at `max_connections`, and so refuses the probe's new connection.
     async fn is_still_primary(&self, known: &PrimaryInfo) -> bool {
         // Any answer on a pooled connection will do. A server cannot become a standby without a restart, which would end it.
         let check = async { self.primary.connections().queries.get().await?.run("SELECT 1").await };
@@ -85,6 +95,8 @@ impl Server for Postgres {
         pools.finishers.close();
     }
 
+    /// Drops the cached table definitions. It is called when a probe has found a server with another identity, which may have
+    /// other tables.
     fn forget(&self) {
         self.catalog.forget();
     }

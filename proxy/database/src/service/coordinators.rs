@@ -4,13 +4,12 @@
 //! Without them it would trust a coordinator that was restored from an old backup, was started empty, or
 //! differs from the one that the database's other proxies use.
 //!
-//! The row also shows a proxy that has lost the leader whether the database's other proxies still reach one.
+//! The row has a second use. A proxy that has lost the leader learns from it whether a *peer*, another proxy of the same
+//! database, still reaches one. Each proxy keeps setting the column `seen` to the current time. During an *outage*, in which it
+//! has no leader, it writes a time `LEADERLESS_LAG_S` seconds in the past. So a newer time shows that a peer has a leader.
 //!
-//! A *peer* is another proxy of the same database. An *outage* is a time in which this proxy has no leader.
-//!
-//! A `LogPosition` is the cluster's id with the last log index that its leader has applied. `Known` is the stored row. Each proxy
-//! keeps setting the row's column `seen` to the current time. One without a leader dates it `LEADERLESS_LAG_S` seconds back, so a
-//! newer date shows that a peer has a leader.
+//! Each parameter `now` is a `LogPosition`: the cluster's id with the last log index that its leader has applied. `Known` is the
+//! stored row.
 
 use super::{Backend, Side};
 use crate::{
@@ -32,7 +31,8 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Attempts to claim the row, when proxies with different coordinators race for it.
 const MAX_ATTEMPTS: usize = 3;
 
-/// By this time after the leader's failure, all proxies have noticed it, and the dates of their earlier updates have passed.
+/// The search for peers starts only this long into an outage. If the leader has failed, all proxies have noticed that by then,
+/// and the times that they wrote before are too old to suggest a leader.
 const OUTAGE_IS_COMMON: Duration = Duration::from_secs(7);
 /// A proxy with a leader updates the row within this time, even if the database is unused.
 const PEER_SILENCE: Duration = Duration::from_secs(12);
@@ -71,7 +71,8 @@ impl Backend {
         );
         let answer = tokio::time::timeout(RECORD_TIMEOUT, self.select::<1>(&query)).await;
         let mut sightings = self.peers.sightings();
-        // If the database does not answer, its probe takes the proxy out of the load balancer.
+        // If the database does not answer, nothing is learnt about the peers. The probe of the database then takes the proxy out
+        // of the load balancer anyway.
         let Ok(Ok((rows, _))) = answer else {
             sightings.watched_since = None;
             return;

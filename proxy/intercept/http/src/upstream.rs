@@ -1,4 +1,7 @@
-//! Forwards requests to the application.
+//! Forwards the requests of the HTTP gateway to the application behind it, which is its *upstream*.
+//!
+//! `address` prepares a request. `relay` then streams the response to the client. `fetch` instead reads all of it first, so that
+//! the gateway can decide the request's global transaction before the client gets the response.
 
 use super::grpc_web;
 use atone_proxy_config as config;

@@ -27,7 +27,9 @@ pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End>
     // any name.
     match sql.plan.prepares().filter(|_| sql.is_readable()) {
         Some((name, what)) => {
-            // A pool sends USE or SET before each use. The text counts as known only under the settings that it has now.
+            // The text counts as known only under the settings that it is prepared with. A connection pool sends USE or SET
+            // before each use, which starts a new epoch but usually changes nothing. So the settings are read now, to compare
+            // them later.
             if what.is_some() && link.settings.current().is_none() && !link.state.is_tracked() {
                 Box::pin(link.settings()).await?;
             }
@@ -56,7 +58,7 @@ pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), E
     let has_branches =
         link.resource.undecided.view().peek(|view| view.has_other_branches(None)) == Some(true);
 
-    // A client that tracks its transaction's state would see the proxy's query.
+    // A client that uses `session_track_transaction_info` would see the proxy's query.
     if !has_branches || link.state.is_tracked() {
         return Ok(());
     }
@@ -92,8 +94,8 @@ pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), E
     Ok(())
 }
 
-/// Forgets all names before a statement that may call a procedure, because a procedure may PREPARE them anew. The names stay for
-/// an EXECUTE whose `reach`, the set of tables that it may write, is known.
+/// Forgets all prepared names before a statement that may call a procedure, because a procedure may PREPARE them anew. The
+/// exception is an EXECUTE for which the proxy knows the tables that it may write, so that `reach` is not `Everything`.
 pub(crate) fn invalidate_prepared(link: &mut Link, plan: &Plan, reach: &Reach) {
     if *reach == Reach::Everything || !plan.starts_with(&["EXECUTE"]) {
         link.statements.forget_names();

@@ -1,7 +1,14 @@
 //! Response bodies. Times are RFC 3339 in UTC with milliseconds.
 //!
-//! During a rolling upgrade, the CLI and the nodes read the replies of another release. So missing fields have
-//! defaults, unknown fields are ignored, and states are strings.
+//! During a rolling upgrade, the CLI and the nodes read the replies of another release. So unknown fields are ignored, states are
+//! strings, and missing fields have defaults. `Dependency` and `Origin` are exceptions, in which only the `Option` fields may be
+//! missing. `Origin` is flattened into `Branch`, where the absence of its fields must give `None`.
+//!
+//! A *resolution* is an operator's choice of how to finish a branch that cannot finish by itself, such as one whose undo has met
+//! a dirty write. A *TCC* branch (try, confirm, cancel) and a *saga* step have no undo record. The coordinator calls a service
+//! for them, which is their *target*.
+//!
+//! The `///` comments here become the descriptions in the API's schema. The `//` comments do not.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -105,6 +112,8 @@ pub struct TransactionDetails {
     pub waits: Vec<PastWait>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub begun_by: Option<Origin>,
+    // The id of the process that has begun the transaction and will decide it. If that process is gone, the coordinator rolls the
+    // transaction back before its timeout.
     /// The process with which it ends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
@@ -137,26 +146,36 @@ pub struct Branch {
     /// `at`, `xa`, `tcc`, `saga`, `messages`, `seata_at`, `seata_tcc` or `seata_xa`.
     pub kind: String,
     pub resource: String,
+    // The branch's order in its transaction. Branches are undone newest first.
     pub sequence: u64,
+    // The last two statuses follow a resolution. `restoring`: the before images are to be written over the current rows.
+    // `keeping`: the current rows are to stay.
     /// `registered`, `failed`, `done`, `blocked`, `restoring` or `keeping`.
     pub status: String,
     pub reason: String,
+    // The number of lock keys that it has registered.
     pub keys: u64,
     pub registered_at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started_at: Option<String>,
+    // The random id of the branch's database, which only its replicas and restored backups share.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lineage: Option<String>,
     #[serde(flatten)]
     pub origin: Option<Origin>,
+    // For a TCC branch: the path below its target that is called after a commit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub confirm: Option<String>,
+    // For a TCC branch: the path that is called after a rollback.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cancel: Option<String>,
+    // For a saga step: the path that runs it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub action: Option<String>,
+    // For a saga step: the path that reverses it. It is empty if the step has no compensation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compensate: Option<String>,
+    // For a saga step: whether its action has succeeded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acted: Option<bool>,
     /// The last call to the target of a TCC branch or a saga step.
@@ -278,7 +297,10 @@ pub struct Column {
 pub struct Resolved {
     pub xid: String,
     pub branch: String,
+    // The operator's choice. `retry` tries the normal undo again, and `restore` writes the before images over dirty rows.
+    // `keep-current` leaves all rows as they are, and `gone` gives up a branch whose database is lost for good.
     pub how: String,
+    // The status of the transaction.
     pub status: String,
     pub branch_status: String,
 }
@@ -289,6 +311,8 @@ pub struct Resolved {
 pub struct TccBranch {
     pub xid: String,
     pub branch: String,
+    // The *try* is the application's own first call to the service. The service passes this token to `atone_barrier()`, which
+    // tells it to skip a duplicate, or a try that arrives after its cancel.
     /// The barrier token for its try.
     pub barrier: String,
 }
@@ -581,7 +605,9 @@ pub struct Node {
     pub leads: bool,
     /// `up`, `catching up`, `unreachable` or `lost its data`.
     pub state: String,
+    // The index of the last Raft log entry that the node has applied.
     pub applied: Option<u64>,
+    // By how many log entries it trails the node that has applied the most.
     pub behind: Option<u64>,
     pub release: Option<String>,
 }
@@ -681,8 +707,11 @@ pub struct BlockedRollback {
 pub struct RefusedServer {
     pub resource: String,
     pub proxy: String,
+    // The address at which the proxy connects to the database.
     pub address: String,
+    // The identity of the server that the proxy finds at that address.
     pub server: String,
+    // The identity of the server that the coordinator accepts as the database's primary.
     pub primary: String,
     pub reason: String,
 }

@@ -23,7 +23,9 @@ impl BranchRows {
     }
 }
 
-/// A column has `before`, `after` and `current` only where that row exists. JSON null is SQL NULL.
+/// Converts one row. In an `InspectedRow`, the flags `before`, `after` and `current` say whether the row existed before the
+/// branch, after it, and now. For an operator's resolution, `becomes` says whether the row exists afterwards. A column gets each
+/// of its four values only if the row exists at that time. JSON null is SQL NULL.
 fn row(row: InspectedRow) -> Row {
     let column = |column: InspectedColumn| Column {
         column: column.name,

@@ -1,4 +1,5 @@
-//! The begins that the leader has accepted, and that are not in the state yet.
+//! The begins that the leader has accepted, and that are not in the state yet. The *state* is the replicated state machine, to
+//! which log entries are applied.
 //!
 //! The leader may answer a Begin before its log entry is committed, which saves the client a log write's time. Until that entry
 //! is applied, other requests find the transaction's tenant and creator here.
@@ -22,7 +23,8 @@ pub(super) struct Initiator {
     pub owner: String,
 }
 
-/// The initiators of the accepted begins. Logged ones are removed as others are accepted. It is locked after the state.
+/// The initiators of the accepted begins. Logged ones are removed as others are accepted. To avoid a deadlock, code that needs
+/// both locks takes the state's first.
 #[derive(Default)]
 pub(super) struct Accepted(Mutex<BTreeMap<Xid, Initiator>>);
 

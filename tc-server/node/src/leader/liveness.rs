@@ -25,7 +25,8 @@ impl Leader {
         }
     }
 
-    /// Handles what a proxy knows of an owner in its tenant.
+    /// Handles a proxy's report on the owner `id`: one of its sessions has announced that owner, or the last such session has
+    /// ended. An id counts only within the proxy's tenant.
     pub fn report_owner(&self, stream: SessionId, id: String, presence: Presence) {
         let Memory { proxies, owners, .. } = &mut *self.memory();
         if let Some(session) = proxies.sessions.get(&stream) {

@@ -1,4 +1,5 @@
-//! Decides whether Seata's client and a proxy mean the same table.
+//! Decides whether Seata's client and a proxy mean the same table. Seata is another distributed transaction system, whose client
+//! library can use Atone's coordinator. The two name tables differently:
 //!
 //! | | resource | table in a lock key |
 //! |---|---|---|
@@ -64,7 +65,8 @@ impl SeataTable {
         self.resource.strip_prefix(SEATA_PREFIX).unwrap_or(&self.resource)
     }
 
-    /// Whether it may be a proxy's `table`, in the database at `address`. That is `None` if no proxy of the database is connected.
+    /// Whether it may be the table that a proxy calls `table`, in the database at `address`. The address is `None` if no proxy of
+    /// that database is connected.
     pub(super) fn may_be(&self, table: &str, address: Option<&str>) -> bool {
         let Some(url) = JdbcUrl::parse(self.url()) else { return false };
         let Some((schema, name)) = table.rsplit_once('.') else { return false };

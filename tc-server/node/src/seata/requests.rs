@@ -107,12 +107,15 @@ impl Handler<'_> {
 
     /// Begins a global transaction, and returns its xid.
     async fn begin(&self, timeout_ms: i32, name: &str) -> Result<String, CallError> {
-        // By default a state machine registers no branch, and its report comes only after its writes.
+        // Seata's sagas run in a *state machine*. By default it registers no branch, and its report comes only after its writes.
+        // So it must be refused here, by its name, before it has written.
         if name.starts_with(SAGA_NAME_PREFIX) {
             return Err(NO_SAGAS.to_owned().into());
         }
         let timeout =
             u64::try_from(timeout_ms).map_err(|_| format!("the timeout of {timeout_ms} ms is negative"))?;
+
+        // The xid leaves the option `strict` open, so each proxy applies its own default.
         let xid = Xid::new(self.seata.now(), rand::random()).with_strict_option(None);
         self.call(SeataCall::Begin {
             xid,

@@ -38,7 +38,8 @@ impl State {
         Reply::Done
     }
 
-    /// Applies an operator's decision on a transaction that is in doubt.
+    /// Applies an operator's decision on a transaction that is in doubt. `by` is the operator's name, and `reason` is recorded
+    /// for a rollback. `effects` collects what the leader must act on.
     pub(super) fn decide(
         &mut self,
         xid: Xid,
@@ -57,7 +58,8 @@ impl State {
             return self.rollback(xid, reason, by, effects);
         }
 
-        // A saga with steps left cannot commit yet. It gets a deadline again, and continues.
+        // A saga with steps left cannot commit yet. It gets a deadline again, and continues. `moved` tells the leader to look at
+        // it.
         if tx.branches.values().any(|branch| branch.kind.needs_action()) {
             self.extend_deadline(xid, MAX_TIMEOUT_MS);
             effects.moved.push(xid);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 impl State {
     /// Registers a branch and takes all its locks, `keys` exclusively and `shared` in shared mode, or does neither. A repeated
-    /// request gets the same reply.
+    /// request gets the same reply. The reply's `sequence` is the branch's order in its transaction.
     ///
     /// `lineage` tells databases with one resource name apart, and `undo_key` is the secret that signs the branch's undo record.
     pub(super) fn register(
@@ -69,7 +69,8 @@ impl State {
         }
 
         // Check the keys against the locks and fences of other transactions. A *fence* is a key that keeps others out of a whole
-        // table or database, as DDL needs. A key that is wanted in both modes is locked exclusively.
+        // table or database, as DDL needs. A key that is wanted in both modes is locked exclusively. The `bool` of `conflict` and
+        // `take` says that the keys are wanted in shared mode.
         let mut keys = Keys::new(Key::all(keys).collect());
         let shared = Key::all(shared).filter(|key| !keys.has(key));
         let mut shared = Keys::new(shared.collect());
@@ -139,8 +140,8 @@ impl State {
 
     /// Records that a branch will never commit locally, and releases its locks.
     ///
-    /// The transaction becomes rollback-only, with two exceptions. With `tracked`, the caller records the branch's statements as
-    /// failed writes, which the application may still repeat. And a saga that can only go forward never rolls back.
+    /// The transaction becomes rollback-only, with two exceptions. With `tracked`, the caller itself records the branch's
+    /// statements as failed writes, which the application may still repeat. And a saga that can only go forward never rolls back.
     pub(super) fn failed(
         &mut self,
         xid: Xid,

@@ -1,10 +1,11 @@
-//! The pivot of a saga: the first of its last steps that have no compensation.
+//! The pivot of a saga: the first step from which on no step has a compensation.
 //!
 //! A saga is a list of steps, each with an *action* and usually a *compensation* that reverses it. Take the steps "reserve",
 //! "charge" and "ship", of which only "reserve" has a compensation. The pivot is "charge".
 //!
-//! Once the pivot is due, its action may have run and cannot be reversed. Only its own refusal then rolls the saga back.
-//! Otherwise the saga is *forward-only*: it goes on, or a step blocks until an operator resolves it.
+//! Once the pivot is due, its action may have run and cannot be reversed. From then on the saga is *forward-only*. It rolls back
+//! only if the pivot's service refuses the action. In every other case it goes on, or a step blocks until an operator resolves
+//! it.
 
 use super::{Effects, Reply, State, Transaction};
 use atone_protocol::{BranchId, Xid};
@@ -12,6 +13,7 @@ use std::sync::Arc;
 
 impl Transaction {
     /// The pivot. `None` if the last step has a compensation, or if this is no saga. Step ids ascend in the order of the steps.
+    /// `backward` is the path of a step's compensation.
     fn pivot(&self) -> Option<BranchId> {
         let last = self
             .saga_steps()
@@ -55,6 +57,8 @@ impl State {
         if self.transaction(xid).and_then(Transaction::pivot) != Some(step) {
             return self.blocked(xid, step, reason, effects);
         }
+
+        // No operator or client has asked for this rollback, so the name of who decided is empty.
         self.decide_rollback(xid, reason, "", effects);
         Reply::Done
     }

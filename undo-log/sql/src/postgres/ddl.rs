@@ -3,8 +3,8 @@
 //! The proxy makes such DDL wait for the undecided branches of those tables, unless it is *additive*, as a new nullable column is
 //! (`crate::alter`).
 //!
-//! An `Extension` describes DDL that looks additive. Whether it really is depends on the table's current definition. A list of
-//! words, as in `is(at, "A B")` or `has("A B")`, means any one of them.
+//! An `Extension` describes DDL that looks additive, and has nothing to do with CREATE EXTENSION. Whether it really is depends on
+//! the table's current definition. A list of words, as in `is(at, "A B")` or `has("A B")`, means any one of them.
 
 use super::token_list;
 use crate::{
@@ -38,6 +38,7 @@ pub struct NestedDdl {
 impl<'s> Ddl<'s> {
     /// Reads one such statement. `None` for any other.
     pub fn read(text: &'s str) -> Option<Self> {
+        // The session's `standard_conforming_strings` is not known here, so try on, and then off.
         let list = token_list(text, true).or_else(|_| token_list(text, false)).ok()?;
         let all = list.cursor();
         let parents = all.indexes().filter(|at| all.is(*at, "REFERENCES"));

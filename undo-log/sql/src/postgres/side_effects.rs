@@ -7,13 +7,8 @@
 //! objects that use those. Their names and operators are the *routes* to that effect. `reached_by` then only looks for routes in
 //! a statement's text.
 //!
-//! A *claim* is a read with SKIP LOCKED by which a worker takes a job.
-//!
 //! For example, the function `audit()` has an INSERT, and the view `v` calls it. Then `v` is a route to a write, and
 //! `SELECT * FROM v` may write.
-//!
-//! `Locks` grades the locking reads in a routine (`super::bodies`). `ToWrite` means that they lock only tables which the routine
-//! also writes. `ToRead` is worse: some lock rows that are only read.
 
 use super::{
     bodies::{Locks, calls, locks, may_choose_names, skipped_tables, words},
@@ -104,7 +99,7 @@ pub struct Reached {
     pub only_computes: bool,
     /// It reaches an operator, a cast or a domain whose function may read a table that the statement does not name.
     pub reads_unnamed: bool,
-    /// It reaches a routine with SKIP LOCKED, as the claim of a job does.
+    /// It reaches a routine with SKIP LOCKED. Such a read is a *claim*, by which a worker takes a job.
     pub leads_to_claim: bool,
     /// It reaches a routine that may change what the session's names mean, by setting the role or the search path, or by creating
     /// a temporary table.
@@ -167,7 +162,8 @@ impl SideEffects {
     /// Finds them among all user-defined objects.
     pub fn among(objects: &[Object]) -> Self {
         // Index the routines by the words in their bodies (`saying`) and by the names that they call (`calling`). Note which
-        // objects lock rows.
+        // objects lock rows, each with its grade (`super::bodies`). `Locks::ToWrite` means that a routine locks only tables which
+        // it also writes. `Locks::ToRead` is worse: it also locks rows that it only reads.
         let (mut saying, mut calling, mut locking) = (ByWord::new(), ByWord::new(), Vec::new());
         for object in objects {
             match &object.role {
@@ -181,7 +177,8 @@ impl SideEffects {
             }
         }
 
-        // Find the routes to the objects that write, lock or claim. For a writer, any mention of its name counts as a use.
+        // Find the routes to the objects that write, lock or claim. For a writer, any mention of its name counts as a use, so
+        // `saying` is passed in place of `calling`.
         let writers = WRITING.split(' ').filter_map(|word| saying.get(word)).flatten().copied();
         let all_writing = Routes::to(with_users(writers.collect(), objects, &saying, &saying));
         let mut writing = all_writing.clone();
@@ -195,7 +192,8 @@ impl SideEffects {
             routes(locking.iter().filter(|(locks, _)| *locks >= least).map(|(_, one)| *one).collect())
         };
 
-        // A routine counts as a claim if its body has both words, `skip` and `locked`.
+        // A routine counts as a claim if its body has both words, `skip` and `locked`. Its tables are read as with
+        // `standard_conforming_strings = on`, which is the `true`.
         let skips = |object: &&Object| {
             saying.get("locked").is_some_and(|all| all.iter().any(|other| other.oid == object.oid))
         };
@@ -270,7 +268,8 @@ impl SideEffects {
 
     /// Computes `Reached::only_computes`, apart from the test for writes.
     fn only_computes(&self, sql: &[u8]) -> bool {
-        // With a backslash, the session's settings decide what is a string.
+        // With a backslash, the session's `standard_conforming_strings` decides what is a string. Without one, either value gives
+        // the same tokens.
         if self.computing.is_empty() || !sql.contains(&b'(') || sql.contains(&b'\\') {
             return false;
         }
@@ -295,8 +294,8 @@ impl SideEffects {
         }
     }
 
-    /// The routes to row locks that matter, and the weakest use of locks that does. `inside`: the statement is in a global
-    /// transaction.
+    /// The routes to the row locks that count as a hidden side effect, and the lowest grade of `Locks` that counts. `inside`: the
+    /// statement is in a global transaction.
     fn lockers(&self, inside: bool) -> (&Routes, Locks) {
         if inside { (&self.only_locking, Locks::ToRead) } else { (&self.locking, Locks::ToWrite) }
     }

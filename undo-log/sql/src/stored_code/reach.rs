@@ -1,13 +1,16 @@
-//! [`StoredCode`]: a database's views, routines, triggers and policies, and the one function that follows a statement through them.
+//! [`StoredCode`]: a database's views, routines, triggers and policies, and the one function that follows a statement through
+//! them.
 //!
-//! A *search* is one use of a table, with the condition by which rows are chosen there. The walk keeps a list of *runs*. Each is
-//! a body with the constants that its caller or the written row gives to its variables. A run adds its searches to the result,
-//! and its calls and writes start further runs. The parent module has an example.
+//! The result is the statement's *searches*. A search is one use of a table, with the condition by which rows are chosen there.
+//! The proxy waits for the undecided changes that may affect them.
 //!
-//! A `Code` is what one body does: its searches, reads, calls and writes. An `Operand` in its conditions is a constant or a
-//! variable. `Origin` says how the code resolves names: as the client's statement, as stored code with the session's
-//! `search_path`, or with a path of its own. Code that is called inherits the caller's origin if that is further down this list.
-//! A `Qualifier` is the schema that is written before a name, if any.
+//! For example, a client sends `CALL pay(7)`, and `pay(wanted)` has `UPDATE bill SET paid = due WHERE id = wanted`. The walk
+//! follows the call with `wanted = 7`, and finds a search of `bill` with `id = 7`. The parent module has an example with a
+//! trigger and a view.
+//!
+//! A `Code` is what one body does: its searches, reads, calls and writes. The walk keeps a list of *runs*. Each is a `Code` with
+//! the constants that its caller or the written row gives to its variables. A run adds its searches to the result, and its calls
+//! and writes start further runs.
 
 use super::code::Qualifier;
 use super::{
@@ -126,13 +129,16 @@ enum Wanted {
 #[derive(Debug, Default)]
 pub struct StoredCode(HashMap<String, Vec<(String, Definition)>>);
 
-/// The known value of each variable in one run of a body, by the variable's name.
+/// The known value of each variable in one run of a body, by the variable's name. An `Operand` is a constant or a variable in a
+/// condition. Those here are all constants.
 type Constants = BTreeMap<String, Operand>;
 
 /// One run of a body.
 struct Run<'c> {
     code: &'c Code,
     constants: Constants,
+    /// How the code resolves names. In ascending order: as the client's statement, as stored code with the session's
+    /// `search_path`, or with a path of its own. Code that is called gets the greater of its own origin and its caller's.
     origin: Origin,
 }
 
@@ -205,6 +211,7 @@ impl StoredCode {
         };
         walk.open.push(Run { code: statement, constants: Constants::new(), origin: Origin::Statement });
         while let Some(mut run) = walk.open.pop() {
+            // Code with dynamic SQL, or that could not be analysed, may use any row of any table.
             if run.code.reaches_all || wanted == Wanted::Reads && run.code.reads_all {
                 return Reads { searches: Searches::Everywhere, has_later_snapshots: true };
             }
@@ -256,7 +263,8 @@ impl<'c> Walk<'c> {
         self.named_in(name, |schema| self.may_find(schema, qualifier, origin))
     }
 
-    /// Whether a name with this qualifier may mean an object of this schema.
+    /// Whether a name with this qualifier may mean an object of this schema. The qualifier is the schema that is written before
+    /// the name, if any.
     fn may_find(&self, schema: &str, qualifier: &Qualifier, origin: Origin) -> bool {
         // Without a known `search_path`, any schema may be meant. A session's temporary schema always may, because it has a
         // number in its name, and may be created at any time.

@@ -1,11 +1,11 @@
-//! Writes a query with a client's condition anew, token by token, so that the service account can run it.
+//! Writes a query with a client's condition anew, token by token, so that the service account can run it. That account has more
+//! rights than the client, so it must not run the client's text as it is.
 //!
 //! The result has only the keywords and functions of `RESERVED`, `KEYWORDS` and `FUNCTIONS`, the server's further `Builtins`,
 //! quoted names that are never called, operators, numbers and strings without escapes. It has no comment, variable, locking
 //! clause or second statement, and lexes alike in every `sql_mode`.
 //!
-//! The service account has more rights than the client, so it must not run the client's text as it is. A *numbered marker*, such
-//! as `?0`, stands for one of the statement's values (`super::fragments`).
+//! A *numbered marker*, such as `?0`, stands for one of the statement's values (`super::fragments`).
 
 use super::{
     Literal,
@@ -59,7 +59,8 @@ impl RestrictedQuery {
     }
 }
 
-/// One literal, written anew. `is_introduced`: a character set precedes it. `None` if it is not allowed.
+/// One literal, written anew. `is_introduced` says that a character set precedes it, as in `_latin1 'a'`. `None` if it is not
+/// allowed.
 pub(super) fn restricted_literal(literal: &str, is_introduced: bool, mode: SqlMode) -> Option<Cow<'_, str>> {
     // Most values need no change, and no lexer.
     let digits = literal.strip_prefix('-').unwrap_or(literal);

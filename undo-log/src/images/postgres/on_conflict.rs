@@ -98,7 +98,8 @@ impl SkippingInsert {
     /// format and that row's version (`xmin`). The row is NULL if there is none. The version is NULL if the snapshot may be too
     /// old to show a change: the row has an `xmax`, and the level is above READ COMMITTED.
     ///
-    /// `None` if the statement does not give the values of a key on which it may conflict.
+    /// `given` has this statement's values for the markers of its template. The result is the query's text, with the client's
+    /// parameters that it uses. It is `None` if the statement does not give the values of a key on which it may conflict.
     pub fn conflict_query(
         &self,
         rows: &ProposedRows,
@@ -119,8 +120,9 @@ impl SkippingInsert {
         if conditions.is_empty() {
             return None;
         }
-        // Within the subquery, an index expression's unqualified columns are those of `t`. OFFSET keeps it a subquery, in which the
-        // values of `v` are constants that an index can look up.
+        // Within the subquery, an index expression's unqualified columns are those of `t`. OFFSET keeps it a subquery, in which
+        // the values of `v` are constants that an index can look up. `sent("t", None)` is the SQL for the whole row `t` in binary
+        // format, written in hexadecimal.
         let sql = format!(
             "SELECT found.* FROM {} LEFT JOIN LATERAL (SELECT {}, CASE WHEN t.xmax = '0' \
              OR pg_catalog.current_setting('transaction_isolation') = 'read committed' THEN t.xmin END \

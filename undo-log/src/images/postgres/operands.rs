@@ -19,7 +19,8 @@ use jiff::{
 };
 use std::borrow::Cow;
 
-/// Types that compare with each other as they do with themselves: their names in casts, and their OIDs.
+/// Types whose values the server compares as if they had one type, such as `int2` and `int8`. `names` are the column types and
+/// casts of the family. `oids` are the types that a parameter may be declared with.
 struct Family {
     names: &'static [&'static str],
     oids: &'static [u32],
@@ -54,7 +55,8 @@ const TEXT_OIDS: [u32; 2] = [25, 1043];
 /// The declared types that leave the choice to the server: none, and `unknown`.
 const INFERRED_OIDS: [u32; 2] = [0, 705];
 
-/// An operand as the images of a column have it. `None` unless it is a constant of the column's own kind.
+/// Converts an operand to the bytes that a row image would have for the same value. `kind` is the column's type. `None` unless it
+/// is a constant of the column's own kind.
 pub fn operand_value(kind: &ColumnKind, operand: &str, arguments: Arguments<'_, '_>) -> Option<Datum> {
     let (name, family) = family_of(kind)?;
     let bare = without_casts(operand, family, "");
@@ -88,7 +90,8 @@ pub fn array_values(kind: &ColumnKind, operand: &str, arguments: Arguments<'_, '
     elements.into_iter().map(convert).collect()
 }
 
-/// The items of a list without a backslash.
+/// The text of each item of a comma-separated list. The list must have no backslash, so that it lexes alike under both values of
+/// `standard_conforming_strings`.
 pub fn list_items(list: &str) -> Option<Vec<String>> {
     let tokens = stream(list.as_bytes(), true).collect::<Result<_, _>>().ok()?;
     let whole = TokenList::new(list, tokens, Dialect::Postgres);

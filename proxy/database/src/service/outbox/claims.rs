@@ -92,8 +92,9 @@ impl Backend {
         Ok(self.select(&sql).await?.0.into_iter().map(listed).collect())
     }
 
-    /// The first messages of each lane, up to its limit or to one that is undecided, claimed, paused or delayed. Lanes without
-    /// such messages are left out.
+    /// The due messages at the start of each lane, at most as many as the number beside the lane. A lane stops at a message that
+    /// is not due: its global transaction is undecided, or it is claimed, paused or delayed. Lanes without due messages are left
+    /// out.
     pub async fn due_messages(
         &self,
         target: &str,
@@ -132,6 +133,8 @@ impl Backend {
                 Lane::Single(id) => ids.push(id.as_str()),
             }
         }
+
+        // An outbox that has not been migrated to version 2 lacks this column.
         let trace = if self.messaging.is_migrated() { "traceparent" } else { "''" };
         let small = format!("octet_length(payload) <= {MAX_PREFETCHED}");
         let select = format!(

@@ -1,4 +1,4 @@
-//! Captures a write to one table whose rows are known in advance: reads the before images, runs the statement, and
+//! Captures a write to one table whose rows can be found before it runs. It reads the before images, runs the statement, and
 //! compares the row counts.
 //!
 //! Equal counts do not prove equal rows, because the server may compare a parameter in another way than its literal. So the branch
@@ -91,7 +91,8 @@ pub(crate) async fn capture_directly(
     let bytes = captured.iter().map(|row| row.row.size()).sum();
     refuse_too_large(&link.resource, branch, captured.len() + plan.inserted.len(), bytes)?;
 
-    // Compute the new keys of an UPDATE that changes keys. For an INSERT with computed keys, note whether rows have them already.
+    // Compute the new keys of an UPDATE that changes keys. For an INSERT with computed keys, `occupied` notes whether rows have
+    // them already. If such an INSERT still succeeds, the keys were computed wrongly, and `read_inserted` fails.
     let moving = plan_move(&mut link.server, description, plan, &captured, &computed).await?;
     let occupied = keys_are_taken(&mut link.server, description, plan, &keys).await?;
 
@@ -123,7 +124,7 @@ pub(crate) async fn capture_directly(
         ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
     }
 
-    // Add its rows to the branch.
+    // Add its rows to the branch. The last argument of `captured` says that they were deleted.
     let first = branch.changes.len();
     branch.may_change_references |=
         write.verb == Verb::Update && description.assigns_references(&write.assigned);

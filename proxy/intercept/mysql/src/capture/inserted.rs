@@ -1,8 +1,9 @@
 //! Captures an INSERT by comparison: an upsert, an INSERT … SELECT, one whose keys the server makes, or one into a
 //! table without a key.
 //!
-//! The rows that it may overwrite are locked first. Afterwards its rows are found by their unique values or by their
-//! generated numbers. The server's count of written rows shows that there are no others.
+//! First the server *evaluates* the values that the INSERT gives to its unique keys. The rows that it may overwrite are then
+//! locked and read, which makes them *watched*. Afterwards its rows are found by their unique values or by their generated
+//! numbers. The server's count of written rows shows that there are no others.
 //!
 //! An upsert locks only the values that exist. At REPEATABLE READ, a locking read of a missing value locks a gap, and
 //! two upserts of new keys would deadlock. So the service account looks first, at READ UNCOMMITTED and without locks.
@@ -10,23 +11,6 @@
 //! A row that turns up only after the statement is new unless it is in the committed data. The session has locked it,
 //! so the committed version is its exact before image. That covers a concurrent insert of the same key, and other
 //! sessions' numbers among generated ones.
-//!
-//! # Terms
-//!
-//! * `GivenValues` is the plan for learning the values that the INSERT gives to its unique keys. Its queries *evaluate* them
-//!   before the statement runs, and its `Prediction` says how sure it is that the statement then gets the same ones.
-//! * `Probes` has the evaluated rows. A `Hit` is a table row that has one of their unique values (`super::probes`).
-//! * A `Watch` has, for each table, the rows that were read `before` and `after` the statement. The first table is the INSERT's
-//!   own, and the others are those that a cascade reaches.
-//! * A `Difference` sorts these rows into `gone`, `changed`, `kept` (unchanged) and `new`.
-//! * A `Tally` counts the statement's rows that were found in no table row (`missing`), or in the same one as another
-//!   (`repeated`).
-//! * `Conflict` is what the INSERT does to an existing row: `Keep` it, `Update` it, or `Replace` it.
-//! * A `Baseline` is what is known of a table without a key before the statement (`super::keyless`). It is `Proved` if the
-//!   evaluated values can serve as the images of the new rows.
-//!
-//! The service account reads with `Visibility::Latest`, which includes uncommitted rows, or with `Visibility::Committed`. A plan
-//! `has_proven_values` if the form of the values proves that their literals find the rows which the server stores.
 
 use super::{
     cascades::{Written, find_moved_children, watch_with_children},
@@ -59,6 +43,8 @@ const HINT: &str =
 
 /// Runs the write, and adds its rows to `branch`. Once the write has run, a failure to find its rows is in the second part of the
 /// result.
+///
+/// `given` is the plan for learning the values that the INSERT gives to its unique keys, with the queries that evaluate them.
 pub(crate) async fn capture_inserted(
     link: &mut Link,
     branch: &mut Branch,
@@ -68,10 +54,14 @@ pub(crate) async fn capture_inserted(
     let plan = job.plan;
     let write = &job.plan.write;
     let table = table_of(&plan.entry)?;
+
+    // The branch has only the keys of the rows that it has inserted earlier. This write or its cascades may change those rows, so
+    // they are read first. `None` means those of all tables.
     images::read_inserts(&mut link.server, branch, None).await?;
 
     // Have the server evaluate the values that the INSERT gives. With `has_whole_rows`, the table has no key and all its columns
-    // are evaluated, so the result may serve as the images.
+    // are evaluated, so the result may serve as the images. `probes` keeps the evaluated rows, for the lookups by their unique
+    // values (`super::probes`).
     let evaluated = evaluate(link, job, given).await?;
     let whole_rows = if given.has_whole_rows { images_of(table, &evaluated) } else { None };
     let generated = &plan.entry.as_mysql().generated;
@@ -79,7 +69,11 @@ pub(crate) async fn capture_inserted(
     let probes = Probes { table, generated, limits, given, rows: given.values(plan, table, evaluated) };
     refuse_too_large(&link.resource, branch, probes.rows.len(), 0)?;
 
-    // Read the state before the statement: the baseline of a table without a key, or else the rows that an upsert may overwrite.
+    // Read the state before the statement. For a table without a key, that is its `baseline` (`super::keyless`). Otherwise it is
+    // the rows that an upsert may overwrite: `write.conflict` says whether the INSERT keeps, updates or replaces an existing row.
+    //
+    // `watch` has the watched rows of each table. Its first table is the INSERT's own, and the others are those that a cascade
+    // reaches. A hit is a table row that has one of the evaluated unique values.
     let mut watch = Watch::default();
     let mut hits = Vec::new();
     watch.table(&plan.entry);
@@ -87,7 +81,8 @@ pub(crate) async fn capture_inserted(
     if table.is_keyless() {
         baseline = Some(Baseline::read(link, &probes, whole_rows).await?);
     } else if write.conflict != Conflict::Keep {
-        // Only values that exist are locked, because the lock for a missing one would cover a gap.
+        // Only values that exist are locked, because the lock for a missing one would cover a gap. `Visibility::Latest` lets the
+        // service account see uncommitted rows too.
         let existing =
             find_by_values(link, &probes, &probes.all(), ProbeConnection::Service(Visibility::Latest))
                 .await?;
@@ -95,6 +90,9 @@ pub(crate) async fn capture_inserted(
         hits =
             find_by_values(link, &probes, &Vec::from_iter(existing), ProbeConnection::Session("FOR UPDATE"))
                 .await?;
+
+        // Watch these rows, and the children that cascades may reach from them. `effect` is what the INSERT may do to a
+        // conflicting row: delete it, or change certain columns.
         let effect = given.effect.clone();
         let written = Written {
             entry: plan.entry.clone(),
@@ -109,8 +107,9 @@ pub(crate) async fn capture_inserted(
     let mut rewritten =
         given.locked_statement.clone().or_else(|| given.rewritten(plan, job.sql(), &probes.rows));
 
-    // MySQL may convert a parameter to the type that it had in an earlier run. The proof that the evaluated values are the stored
-    // ones holds only for literals, so a prepared statement is sent as text.
+    // A baseline is `Proved` if the evaluated values can serve as the images of the new rows. MySQL may convert a parameter to
+    // the type that it had in an earlier run. The proof that the evaluated values are the stored ones holds only for literals, so
+    // a prepared statement is sent as text.
     let is_proved = matches!(baseline, Some(Baseline::Proved(_)));
     if is_proved && rewritten.is_none() && !job.statement.command.is_query() && !link.mysql.is_mariadb() {
         rewritten = Some(probe::text_of(job.sql(), 0..job.sql().len(), write, &plan.params));
@@ -118,7 +117,8 @@ pub(crate) async fn capture_inserted(
     let mut ran = send_write(link, job, rewritten, table.auto_increment.is_some()).await?;
     ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
 
-    // Find the rows that it has written.
+    // Find the rows that it has written. Without a key nothing conflicts, so there are only new rows, and the `false` says that
+    // the statement has relied on no existing one.
     if let Some(baseline) = baseline {
         let recorded = baseline.new_rows(link, branch, &probes, &ran.ok).await.and_then(|new| {
             let entry = plan.entry.clone();
@@ -157,6 +157,15 @@ async fn evaluate(link: &mut Link, job: Job<'_>, given: &GivenValues) -> Result<
 /// show that it has written no others.
 ///
 /// The first table of `watch` is the INSERT's own. `hits` are the rows that had its unique values before it ran.
+///
+/// For example, `stock` has a row for `'lamp'`, and an INSERT with `ON DUPLICATE KEY UPDATE n = n + 1` gives `'lamp'` and
+/// `'desk'`. The server counts 2 for the update and 1 for the insert, and reports 3. The proxy finds one changed row and one new
+/// row. Those explain all 3, so nothing is `unexplained`, and the capture is complete.
+///
+/// If the INSERT gives `'desk'` twice, the server also updates the new row, and reports 5. The proxy still finds one changed row
+/// and one new row, so one write is `unexplained`. The second `'desk'` can account for it, but so could a write to a row that the
+/// proxy has not seen. The capture then stands only if the statement has used exactly the evaluated values, and no unwatched
+/// committed row has one of them. With a count of 7, no repeated value could account for the rest, and the capture would fail.
 async fn compare_inserted(
     link: &mut Link,
     branch: &mut Branch,
@@ -178,7 +187,8 @@ async fn compare_inserted(
     watch.0[0].found_again(found.iter().map(|hit| &hit.row));
     read_after(link, &mut watch).await?;
 
-    // The rows that were not watched are added in the order of the statement's rows.
+    // Add the found rows that were not watched, in the order of the statement's rows. `add_late_rows` decides whether each is
+    // new.
     let mut in_order: Vec<&Hit> = found.iter().filter(|hit| !watch.0[0].has(&hit.row)).collect();
     in_order.sort_by_key(|hit| hit.lookups.first().map(|(_, row)| *row));
     add_late_rows(link, branch, &mut watch.0[0], in_order.into_iter().map(|hit| hit.row.clone()).collect())
@@ -193,17 +203,23 @@ async fn compare_inserted(
         add_late_rows(link, branch, &mut watch.0[0], moved?).await?;
     }
 
-    // Find the remaining rows by their generated numbers. IGNORE may skip any row, but then the reply has the exact number of
-    // inserts and updates, which is `writes`.
+    // The rows that no lookup has found must have AUTO_INCREMENT keys. The next steps work out how many there are, and find them
+    // by those numbers.
+    //
+    // `writes` is known only with IGNORE, which may skip any row. It is the exact number of inserts and updates: 2 for the reply
+    // `Records: 3 Duplicates: 1`.
     let writes = writes_despite_ignore(ok).filter(|_| write.ignore && !write.returning);
     // Without a unique key nothing conflicts.
     let overwrites = write.conflict != Conflict::Keep && !probes.given.keys.is_empty();
+
+    // `tally` sorts the statement's own rows: `rows` counts all, `missing` those that were found in no table row, and `repeated`
+    // those that were found in the same one as another. `new` counts the new table rows found so far.
     let tally = Tally::of(probes, write.conflict, &hits, &watch.0[0]);
     let new = watch.0[0].after.iter().filter(|row| !watch.0[0].has(row)).count() as u64;
 
-    // `missing` is the number of new rows that have not been found yet. If nothing is overwritten, each affected row is a new
-    // one. An upsert's count also includes updates, so its tally is used. With IGNORE, no more can be missing than `writes`
-    // leaves over.
+    // `missing` is the number of new rows that are still to be found. If nothing is overwritten, each affected row is a new one:
+    // with 3 affected rows and 1 found, 2 are missing. An upsert's count also includes updates, so its tally is used. With
+    // IGNORE, a row that was not found may have been skipped, so the second line caps the number at what `writes` leaves over.
     let missing = if overwrites { tally.missing } else { ok.affected.saturating_sub(new) };
     let missing = writes.map_or(missing, |writes| missing.min(writes.saturating_sub(new)));
     find_numbered(link, branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
@@ -217,10 +233,17 @@ async fn compare_inserted(
     let must_reinsert =
         write.conflict == Conflict::Replace && !job.plan.entry.columns_advanced_by_triggers().is_empty();
     let replacements = if must_reinsert { watch.0[0].after.clone() } else { Vec::new() };
+
+    // A `Difference` sorts one table's rows into `gone`, `changed`, `kept` (unchanged) and `new`. `at == 0` says that the
+    // statement inserts into this table, which holds only for the first.
     let differences = watch.0.into_iter().enumerate().map(|(at, table)| table.difference(at == 0));
     let mut differences: Vec<Difference> = differences.collect::<Option<_>>().ok_or_else(not_found)?;
 
-    // An INSERT that overwrites nothing must have exactly as many new rows as the server has counted.
+    // An INSERT that overwrites nothing must have exactly as many new rows as the server has counted, and no other difference.
+    //
+    // The last argument of `record_differences` gives the `kept` rows shared global locks, because the statement would have had
+    // another effect without them. Here that holds only with IGNORE, for the rows that made it skip. For an upsert it always
+    // does.
     let own = &differences[0];
     if !overwrites {
         let complete = own.new.len() as u64 == ok.affected && own.len() == own.new.len();
@@ -231,11 +254,14 @@ async fn compare_inserted(
         };
     }
 
-    // For an upsert, the rows that differ must explain the server's count. With IGNORE, an equal number of writes settles that.
+    // For an upsert, the rows that differ must explain the server's count. `seen` is the number of new and changed rows. With
+    // IGNORE, an equal number of `writes` settles that.
     let seen = (own.new.len() + own.changed.len()) as u64;
     if writes == Some(seen) {
         return record_differences(&link.resource, branch, differences, true);
     }
+
+    // With RETURNING, the reply has no such count.
     let affected = ran.returned.is_none().then_some(ok.affected);
 
     // An INSERT … SELECT must have got as many rows from its query as were evaluated. The first number of the reply's info is
@@ -244,8 +270,8 @@ async fn compare_inserted(
     let same_rows = write.rows.query.is_none() || count.is_none_or(|count| count == tally.rows);
 
     // The server counts 1 for an insert and 2 for an update. `unexplained` is the number of its writes to existing rows beyond
-    // the rows that differ. For example, a statement that updates one row twice has one such write. `None` means that neither
-    // repeated nor unchanged rows can account for the count.
+    // the rows that differ. For example, a statement that updates one row twice has one such write. `found_rows` says that the
+    // client has set CLIENT_FOUND_ROWS. `None` means that neither repeated nor unchanged rows can account for the count.
     let found_rows = link.server.counts_matched();
     let unexplained = tally.unexplained(write.conflict, affected, found_rows, own).filter(|_| same_rows);
     let unexplained = unexplained.ok_or_else(not_found)?;
@@ -301,11 +327,11 @@ fn may_have_converted_key(link: &Link, probes: &Probes<'_>, ran: &Ran) -> bool {
         })
 }
 
-/// Whether the statement's queries gave the values that were evaluated before it.
+/// Whether the statement's queries gave the values that were evaluated before it. `given.prediction` says how sure that is.
 async fn gave_predicted_rows(link: &mut Link, job: Job<'_>, probes: &Probes<'_>) -> Result<bool, WriteError> {
     let given = probes.given;
     match given.prediction {
-        // The server may store other values than the literals suggest.
+        // The form of the values does not prove that their literals find the rows which the server stores.
         _ if !job.plan.has_proven_values => Ok(false),
         // The rows that the queries read are locked.
         Prediction::Locked => Ok(true),

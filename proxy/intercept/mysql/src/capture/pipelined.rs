@@ -1,8 +1,8 @@
 //! Runs a prepared local write, pipelined with the queries that must precede it.
 //!
-//! An execution cannot join a multi-statement, and the server runs it even if the commands before it failed. After a killed BEGIN
-//! or a deadlock, the write would autocommit unchecked. A *latch* in between prevents that: `SET TRANSACTION READ ONLY`, which
-//! takes effect only if no transaction is open, and then makes the write fail.
+//! A COM_STMT_EXECUTE cannot be a part of a multi-statement query, and the server runs it even if the commands before it failed.
+//! After a killed BEGIN or a deadlock, the write would autocommit unchecked. A *latch* in between prevents that:
+//! `SET TRANSACTION READ ONLY`, which takes effect only if no transaction is open, and then makes the write fail.
 //!
 //! A *local write* is one outside any global transaction. Its *leading* queries begin the transaction and read its keys
 //! (`super::batch`). Its *trailing* ones read its diagnostics and its new keys (`super::trailing`). The write is *barred* if a
@@ -35,9 +35,12 @@ const TIMED_OUT: u16 = 1205;
 /// Timeout of an interrupt.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
 
-/// Sends the leading queries, the latches, the write and its trailing queries at once, and reads all their results.
+/// Sends the leading queries, the latches, the write and its trailing queries at once, and reads all their results. The outcome
+/// has the keys of the written rows, for the lock check, or says why there are none.
 pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<KeyedOutcome, End> {
     let Job { plan, statement: Statement { command, .. }, autocommit, .. } = job;
+
+    // If the session's settings are not known, a leading query reads them. The `None` says that it has no prediction to confirm.
     let reads_settings = link.settings.current().is_none();
     let ours = leading_queries(job, reads_settings.then(|| settings_query(link, None)));
     if ours.is_empty() {
@@ -46,6 +49,8 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
     // A session with `autocommit = 0` gets no latch before the first statement of a transaction. No transaction is open yet, so a
     // latch would bar the write. None is needed either, because nothing commits by itself there.
     let latches = if autocommit || link.state.in_transaction() { LATCHES } else { 0 };
+
+    // `after` has the queries that read the keys again after the write, if that is needed.
     let after = keys_after(link, job);
     let mut before: Vec<&str> = ours.iter().map(String::as_str).collect();
 
@@ -55,7 +60,8 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
     let trailing = trailing_queries(&link.server, after.as_deref());
     link.server.send_between(&leading, command, &trailing).await?;
 
-    // Read the results in the order in which the commands were sent.
+    // Read the results in the order in which the commands were sent. The settings come first, or second if there is a BEGIN,
+    // which only an `autocommit` write has.
     let mut results = link.server.results(before.len()).await?;
     let found = found.map(|at| results.remove(at));
     if reads_settings {

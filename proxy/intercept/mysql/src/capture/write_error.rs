@@ -1,4 +1,7 @@
 //! The ways in which a captured write fails, and what each means for the local transaction.
+//!
+//! `Aborted` always rolls the local transaction back. After `Refused`, `Server` or `Failed`, a client's open transaction normally
+//! goes on. It does not if the server has rolled it back, or if the proxy has interrupted the statement as a deadlock victim.
 
 use crate::{
     error,

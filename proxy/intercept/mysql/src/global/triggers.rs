@@ -26,7 +26,7 @@ pub(crate) fn has_row_checks(branch: &Branch) -> bool {
     })
 }
 
-/// The branch's tables that have triggers, with their indexes.
+/// The branch's tables that have triggers, each with its position in `branch.tables`.
 pub(crate) fn with_triggers(branch: &Branch) -> impl Iterator<Item = (usize, &Entry)> {
     branch.tables.iter().map(|entry| &**entry).enumerate().filter(|(_, entry)| !entry.triggers.is_empty())
 }
@@ -62,7 +62,8 @@ fn check_locating_columns(branch: &Branch, after: &AfterImages) -> Result<(), Co
     for (at, entry) in with_triggers(branch) {
         for (trigger, name) in entry.locating_columns() {
             let column = branch.description(at).and_then(|table| table.column(&name));
-            // Walk back through the changes. The result of an UPDATE is the next before image of its row, or its after image.
+            // Walk back through the changes. The result of an UPDATE is the next before image of its row, which `later` has by
+            // key. For the row's last change it is the after image. `Moved` is an UPDATE of the key, and has its result itself.
             let mut later = std::collections::HashMap::new();
             for change in branch.changes.iter().rev().filter(|change| change.table() == at) {
                 let Some(old) = change.before_image() else { continue };
@@ -120,7 +121,8 @@ async fn check_rows(mysql: &MySql, branch: &Branch) -> Result<(), CommitError> {
     Ok(())
 }
 
-/// An image of each row of one table that the branch has written by a statement of the kind `verb`.
+/// An image of each row of one table that the branch has written by a statement of the kind `verb`. That is the before image for
+/// an UPDATE or DELETE. Inserted rows count once they have been read, which makes them `Change::Resolved`.
 fn rows_written(branch: &Branch, table: usize, verb: Verb) -> Vec<&Row> {
     let mut rows = Vec::new();
     for change in branch.changes.iter().filter(|change| change.table() == table) {

@@ -1,4 +1,5 @@
-//! [`Rerun`]: whether a statement may run again, and the one budget for all reasons to do so.
+//! [`Rerun`]: whether a statement may run again. Two limits apply: the time that it spends on global locks, and the number of its
+//! runs.
 //!
 //! The session's driver runs a statement until a stage answers the client. A stage that has met a reason for another run asks
 //! here. If the answer is yes, it takes the run back and returns `Attempt::Repeat`. The reasons are:
@@ -76,6 +77,7 @@ impl Restart {
     }
 
     /// Like [`Self::of`], without a round trip. It returns `None` if an earlier error may have made the status flags stale.
+    /// Unlike `of`, it does not rule out an XA transaction. The caller must do that before it runs the restart.
     pub(crate) fn if_certain(link: &Link, has_written: bool) -> Option<Self> {
         let state = &link.state;
         let is_first = !has_written
@@ -131,9 +133,13 @@ impl Restart {
 
 /// What one statement keeps from run to run.
 ///
-/// Before the first run, a stage chooses the `restart`, with `set_up` or `tailor`. `progress` keeps later runs from choosing
-/// again. After a failed run, one of the `after_…` methods decides on another. Two limits apply: `retry` bounds the time spent on
-/// global locks, and `repeats` bounds the number of runs.
+/// Before the first run, a stage chooses the `restart`. Analysed writes and locking reads call `set_up`. Claims and statements
+/// that the proxy does not analyse call `tailor`, through `super::behavior`. They need more, because they may skip locked rows or
+/// change session state that a ROLLBACK leaves. `progress` keeps later runs from choosing again, but lets `tailor` replace the
+/// choice of `set_up`.
+///
+/// After a failed run, one of the `after_…` methods decides on another. Two limits apply: `retry` bounds the time spent on global
+/// locks, and `repeats` bounds the number of runs.
 #[derive(Default)]
 pub(crate) struct Rerun {
     progress: Progress,
@@ -156,7 +162,7 @@ pub(crate) struct Rerun {
 enum Progress {
     #[default]
     New,
-    /// A stage has announced the statement.
+    /// The first run has begun. What happens only once, such as listing the statement for operators, is not repeated.
     Begun,
     /// The way to take a run back has been chosen.
     SetUp,
@@ -196,8 +202,9 @@ impl Rerun {
         self.progress == Progress::Tailored
     }
 
-    /// Like [`Self::set_up`], for a statement whose `Behavior` is known: whether it has SKIP LOCKED, and which session state a
-    /// run may change.
+    /// Like [`Self::set_up`], for a statement whose `Behavior` has been worked out. That is a summary of what the statement may
+    /// do, also in its routines. `skips` is set if it has SKIP LOCKED. `restart` also restores the session state that a run may
+    /// change, such as user variables.
     pub(super) fn tailor(&mut self, restart: Option<Restart>, skips: Option<Skips>) {
         self.set_up(restart);
         self.progress = Progress::Tailored;
@@ -233,16 +240,18 @@ impl Rerun {
         self.repeats.may_avoid_waits()
     }
 
-    /// Whether a read should try its row locks with NOWAIT. If it then stops at a row lock, it can reserve that row before it
-    /// waits.
+    /// Whether a locking read that cannot be taken back should first *probe*: try its row locks with NOWAIT. A locked row may be
+    /// about to get a global lock. If the probe fails, the next run can reserve that row before it waits for the row lock.
+    /// `reserved` says whether this run's reservation has had to wait.
     ///
-    /// The read gives that up if it has stopped once, and the reservation after that had no wait (`Reserved::AtOnce`). The row
+    /// The read stops probing if a probe has failed, and the reservation after that had no wait (`Reserved::AtOnce`). The row
     /// lock is then no global transaction's, so the read may simply wait for it.
     pub(super) fn may_probe(&self, reserved: Reserved) -> bool {
         self.may_avoid_waits() && !(self.has_met_row_lock && reserved == Reserved::AtOnce)
     }
 
-    /// A read has stopped at a row lock, and runs again.
+    /// A probe has met a row lock, and the read runs again. The result of `spend` does not matter, because `may_probe` allows
+    /// probes only within the first half of the budget.
     pub(super) fn met_row_lock(&mut self) {
         self.has_met_row_lock = true;
         self.repeats.spend();
@@ -276,6 +285,10 @@ impl Rerun {
         let is_conflict = matches!(**error, CallError::Refused(Refusal::Conflict { .. }));
 
         // The next run follows at once if it will skip the row, or if this check was given less than the session's lock wait.
+        // That happens when `lock_wait` gave it no time, in order to skip, and the time for skipping has run out since.
+        //
+        // The result of `spend` is ignored, because `skips` ends these repeats: it returns `None` after `SKIPPING`, or once half
+        // of the budget is spent. The next check then gets the whole lock wait.
         if is_conflict && (self.skips().is_some() || waited < link.lock_wait()) {
             self.repeats.spend();
             return restart.run(link).await;
@@ -317,8 +330,13 @@ impl Rerun {
         Box::pin(await_keys(link, tx, keys, begun)).await
     }
 
-    /// Takes back a run whose result is invalid through no fault of the statement, and returns whether it runs again. The causes
-    /// are: rows were hidden from it, it was the victim of a deadlock (perhaps with an undo), or it has lost its hold.
+    /// Takes back a run whose result is invalid through no fault of the statement, and returns whether it runs again. Despite its
+    /// name, it serves three causes:
+    ///
+    /// * A change that has since been undone may have hidden rows from the statement, or decided whether it met a duplicate key
+    ///   or a missing parent.
+    /// * A claim was the victim of a deadlock in the server, perhaps with an undo.
+    /// * A claim's hold has ended early, so that it has chosen other rows than the proxy had captured.
     pub(crate) async fn after_miss(&mut self, link: &mut Link) -> Result<bool, End> {
         if !self.is_possible() || !self.spend() {
             return Ok(false);

@@ -69,14 +69,16 @@ async fn lock_free_rows(
     // `taken` has all rows that this run has locked, and `met` those of them that have a global lock.
     let key = |at: &usize| lock_key(&taken.rows[*at].0.name, &taken.rows[*at].1.key);
 
-    // If the row locks can be given back, the service account holds these rows, and the next run passes them. `attempts` ends
-    // that after too many runs, or if one row keeps coming back although it was held.
+    // If the row locks can be given back, by a `restart` that rolls back and begins again, the service account holds these rows,
+    // and the next run passes them. `attempts` ends that after too many runs, or if one row keeps coming back although it was
+    // held.
     if let Some(restart) = rerun.restart().filter(|_| attempts.with(met.rows.iter().map(key)).is_ok()) {
         if !Hold::during(hold, restart.run(link)).await? {
             return Err(LockFailure::Refused(met.failure.because("Its row lock could not be released")));
         }
 
-        // Without the hold, another restart would only meet the same rows. So the next run excludes them by key.
+        // Without the hold, another restart would only meet the same rows. So `stop` forbids further restarts, and the next run
+        // excludes them by key.
         if !hold_rows(&link.resource, read, &taken, &met, hold).await {
             rerun.stop();
         }
@@ -84,7 +86,8 @@ async fn lock_free_rows(
         return Ok(Locked::RunAgain);
     }
 
-    // Otherwise this run keeps their row locks, and searches on without them.
+    // Otherwise this run keeps their row locks, and searches on without them. `passed` has the rows to leave out. The first query
+    // has begun the transaction, so the later ones get `autocommit: false`.
     let mut passed = Vec::new();
     loop {
         passed.extend(met.rows.iter().map(|at| taken.rows[*at].clone()));
@@ -138,6 +141,8 @@ async fn hold_undecided(link: &mut Link, read: &Read<'_>, hold: &mut Option<Hold
 
 /// Adds the rows in `met` to the hold, which is begun if there is none. The service account locks those that have no row lock.
 /// Returns false if it cannot, or if the hold has reached its time limit.
+///
+/// The last argument of `take` says that the read is FOR SHARE, which skips only rows with an exclusive lock.
 async fn hold_rows(
     resource: &Resource,
     read: &Read<'_>,

@@ -67,7 +67,8 @@ async fn saved_rows(link: &mut Link, write: &Statement) -> Result<Option<(TableU
         }
     }
 
-    // Without the values, as after EXECUTE … USING, any row may meet the conditions.
+    // Without the values, as after EXECUTE … USING, any row may meet the conditions. `0..0` says that none of the values is
+    // treated as a count of LIMIT.
     let values =
         link.params_of(&write.command).and_then(|params| Values::of(&sql, params, 0..0, &settings).ok());
     Ok(Some((TableUses::saved(uses), values.map(|values| values.constants().clone()).unwrap_or_default())))

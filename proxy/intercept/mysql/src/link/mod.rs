@@ -1,10 +1,11 @@
 //! The link between a client and the server: both sockets, and the state of the MySQL protocol on them.
 //!
 //! The client must not notice the proxy, although the proxy runs its own queries on the client's connection. Those overwrite
-//! warnings, FOUND_ROWS() and status flags, and a refused statement leaves the server behind the client. The link keeps track
-//! of all that. It knows nothing of branches or write sets.
+//! warnings, FOUND_ROWS() and status flags. A statement that the proxy refuses has failed for the client, but has never reached
+//! the server. The link keeps track of all that. It knows nothing of branches or write sets.
 //!
-//! Each part of the state is a type with private fields. A stage reports what has happened, and the type decides what follows.
+//! Each part of the state is a type with private fields. The code that runs a statement reports what has happened, and the type
+//! updates itself.
 //!
 //! | Part | Follows |
 //! |---|---|

@@ -1,7 +1,7 @@
 //! The check of a write whose keys are unknown: which of the undecided rows has this local transaction touched?
 //!
-//! The session holds its row locks, so no branch can newly register a row that it has touched. It is enough to look at
-//! the branches that are undecided now, and their tables need never be free.
+//! The session holds its row locks, so no branch can newly register a row that it has touched. So it is enough to look at the
+//! branches that are undecided now. The write need not wait until its tables have no global locks at all.
 //!
 //! 1. The service account finds the rows that a session has touched. Usually there are none. A row is changed if it
 //!    differs between READ COMMITTED and READ UNCOMMITTED, and locked if SKIP LOCKED skips it.
@@ -14,8 +14,9 @@
 //! A write's *reach* is the tables that it may write. Its *trace* says whether it only changes rows, or may also lock rows that
 //! it leaves unchanged.
 //!
-//! The traces are ordered, and each includes the earlier ones: `Changes`, `ExclusiveLocks`, `AnyLocks`, `AnyComputedValue`. Locks
-//! count only where they must, because at REPEATABLE READ a scan also locks the rows that it merely passes.
+//! The values of `Trace` are ordered, and each includes the earlier ones: `Changes`, `ExclusiveLocks`, `AnyLocks`,
+//! `AnyComputedValue`. Locks count only where they must, because at REPEATABLE READ a scan also locks the rows that it merely
+//! passes.
 //!
 //! For example, a procedure has written unknown rows of `stock`, where the rows 7 and 9 are undecided. Step 1 finds that row 7
 //! has an uncommitted change. In step 2 the session can lock it, so the change is its own. The commit then waits for the global
@@ -82,7 +83,8 @@ pub(crate) struct Touched {
     pub unclear: Locks,
 }
 
-/// Adds the keys that the `unknown` writes have touched to the `known` ones. Both are dropped if no branch is undecided.
+/// Adds the keys that the `unknown` writes have touched to the `known` ones. The result is empty if no undecided branch concerns
+/// either. `left` has the warnings of the client's statement, which are saved before the proxy's first query on that connection.
 pub(crate) async fn find_touched(
     link: &mut Link,
     known: Locks,
@@ -111,7 +113,8 @@ pub(crate) async fn find_touched(
             || tables.any(|table| trace_in(table).is_some() || scope.tables.referred.contains(table))
     });
 
-    // Find the rows that those branches depend on, and check each table's rows.
+    // Find the rows that those branches depend on, and check each table's rows. A `Lookup` has them for one table: the undecided
+    // rows, and the queries for related ones.
     let mut lookups =
         Lookups::of(&mysql, &resource.undecided, &branches, &|table| trace_in(table).is_some()).await;
     for (name, lookup) in std::mem::take(&mut lookups.tables) {
@@ -152,7 +155,7 @@ async fn touched_in(
         none => return Ok(none),
     };
     // Step 2 is left out in two cases, so that every suspect counts as this session's. Without a key, no single row can be
-    // locked. A client that tracks its transaction would see the queries.
+    // locked. And a client that uses `session_track_transaction_info` would notice the proxy's queries.
     if table.is_keyless() {
         return Ok(look.at(&[], &related).await);
     } else if link.state.is_tracked() {
@@ -166,6 +169,7 @@ async fn touched_in(
         for (result, key) in left.query(&mut link.server, &tests).await?.into_iter().zip(keys) {
             match result {
                 QueryResult::Error(error) if LOCKED_BY_ANOTHER.contains(&error.code) => {}
+                // A deadlock, a kill or a time limit fails the check.
                 QueryResult::Error(error) if LOCKED.contains(&error.code) => {
                     return Err(CheckFailure::Query(error));
                 }

@@ -67,7 +67,7 @@ struct LexedText {
     options: Option<Box<StatementOptions>>,
 }
 
-/// How far a pass of the lexer holds.
+/// Whether a text's tokens depend on the mode, which is the session's `sql_mode` and character set.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LexerMode {
     /// The text has the same tokens in every mode.
@@ -160,7 +160,8 @@ impl Plans {
         Sql { lexed, plan }
     }
 
-    /// One of a plan's table plans has been built, so it takes more memory.
+    /// Tells the cache that a plan takes more memory, because a part of it that depends on its tables' definitions has been
+    /// built.
     pub(super) fn tables_planned(&self, plan: &Plan) {
         self.cache.tables_planned(&plan.context().cloned(), plan.template(), plan.tables.bytes());
     }
@@ -258,7 +259,7 @@ impl Sql {
         self.values().is_some()
     }
 
-    /// The tags in its comments.
+    /// What the text carries for Atone: the xid tags and the trace in its comments, and whether it names `atone` elsewhere.
     pub(crate) fn carried(&self) -> Carried {
         let LexedText { text, lexed, .. } = &*self.lexed;
         let mut carried = carrier::tags_of(text, lexed);
@@ -309,7 +310,7 @@ impl Sql {
         self.plan.mode().double_byte.is_none() || self.is_lexed() || self.text().is_ascii()
     }
 
-    /// A call of one of Atone's functions from its plan, with this statement's literals as its arguments.
+    /// Fills this statement's literals into `control`, a call such as `atone_commit(?)` that was parsed from the template.
     pub(crate) fn call(&self, control: &Control) -> Result<Control, Unsupported> {
         control_with_values(control, self.text(), self.plan.mode(), self.values().unwrap_or_default())
     }

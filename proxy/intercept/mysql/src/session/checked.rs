@@ -5,6 +5,9 @@
 //!
 //! `tx.sources` carries that check through the stages of the write. It starts as `Unchecked`, and becomes `Passed`, or `Undone`
 //! if a writer was rolled back.
+//!
+//! Two functions also serve checked reads. `needs_own_transaction` tells whether a read must be wrapped in a transaction, and
+//! `fail_checked` fails a statement of either kind.
 
 use super::Session;
 use crate::service_reads::is_denied;
@@ -70,7 +73,8 @@ impl Session {
         if let ReadVerdict::Failed(error) = self.await_sources(reading, statement).await? {
             return self.fail_checked(reading.failure(&error), autocommit).await;
         }
-        // LOAD DATA asks the client for a file, so its reply cannot wait. Its sources are checked when it commits, if that is now.
+        // LOAD DATA LOCAL asks the client for a file, so its reply cannot be held back. If it autocommits, that commit checks its
+        // sources again. In an open transaction it gets only the wait above, and no second check.
         if statement.plan().loads_local_file() {
             let attempt = Box::pin(self.run_once(route, statement, rerun)).await;
             self.tx.sources = None;
@@ -92,6 +96,7 @@ impl Session {
         }
         let held = match held {
             Ok(held) => held,
+            // The error suggests `read_uncommitted`, and `SETTING` is the variable for that, `@atone_isolation`.
             Err(overflow) => {
                 return self
                     .fail_checked(ClientError::result_too_large(overflow, Some(SETTING)), autocommit)
@@ -101,6 +106,10 @@ impl Session {
 
         // A write that autocommits has had its sources checked by its commit. A CALL may have ended without such a commit, and
         // then they are still unchecked. A reply that starts with an error needs no check.
+        //
+        // `verdict` is the result of the check that is made here, and is `Passed` if none is needed. `tx.sources` has the result
+        // of the last check, wherever it was made. So if an autocommit write has failed the check at its commit, `held` has that
+        // error, `verdict` is `Passed`, and `tx.sources` is `Undone` if the cause was an undo.
         let has_failed = held.get(packet::HEADER) == Some(&0xff);
         let is_checked = has_failed
             || autocommit
@@ -111,7 +120,7 @@ impl Session {
         let restart = restart.as_ref().filter(|_| link.server.xa().is_none());
 
         // After an undo the write runs again, if its transaction can begin anew, it may be repeated, and its budget allows.
-        // Otherwise the verdict stands.
+        // Otherwise the client gets the error of `verdict`, or else the reply in `held`, which may be an error too.
         let was_undone = matches!(tx.sources.take(), Some(Sources::Undone));
         if !(was_undone && (autocommit || restart.is_some()) && reading.repeats && rerun.spend()) {
             return match verdict {
@@ -127,6 +136,7 @@ impl Session {
         tx.binding.write_log.retrying();
         if let Some(restart) = restart {
             if !restart.run(link).await? {
+                // `false` makes the error say that the rows cannot be read again, and not that all attempts have failed.
                 return self.fail_checked(ClientError::undone(SETTING, false), autocommit).await;
             }
             tx.branch = None;
@@ -161,7 +171,11 @@ impl Session {
         Box::pin(renew_sources(link, tx)).await
     }
 
-    /// Sends an error in place of the reply that was held back. Unless the statement was in `autocommit`, its transaction ends.
+    /// Sends an error in place of the reply that was held back. Unless the statement was in `autocommit`, its transaction is
+    /// rolled back.
+    ///
+    /// A transaction outside a global one only gets this error. One that is bound to an xid is *aborted*: its later statements
+    /// get the error too, so that they do not commit without the writes that were rolled back.
     pub(super) async fn fail_checked(
         &mut self,
         failure: ClientError,
@@ -173,6 +187,9 @@ impl Session {
             stop_checked(link, tx, failure, autocommit).await?;
         } else {
             link.diagnostics.statement_discarded();
+
+            // `autocommit` describes the session before the statement. If the session autocommits now, the transaction has ended
+            // meanwhile. No later statement belongs to it then, so none gets the error.
             let has_ended = link.state.autocommits();
             tx.abort(link, failure.for_whole_transaction(), has_ended).await?;
         }

@@ -1,8 +1,7 @@
-//! The way of one command, from its arrival to the driver: the steps that happen once, however often its statement runs.
+//! The way of one command, from its arrival to `drive`, which runs and repeats its statement. The steps here happen once, however
+//! often the statement runs.
 //!
-//! A *deferred BEGIN* is one that the proxy has answered itself, since XA START may have to replace it. The *write log* records
-//! what becomes of the session's writes. A statement's *turn* closes its tables to new global transactions, after rollbacks have
-//! made it fail several times in a row. A *mark* is a moment in the order in which this proxy learns of branches and undos.
+//! Several steps report to the *write log*, which records what becomes of the session's writes.
 
 use super::{
     Session,
@@ -39,7 +38,8 @@ impl Session {
         let mut sql = sql.unwrap_or_else(|| self.link.frontend.plans.empty());
         self.link.command_received(&command, &sql.plan);
 
-        // Only a statement with an xid can replace a deferred BEGIN.
+        // A *deferred BEGIN* is one that the proxy has answered itself, since XA START may have to replace it. Only a statement
+        // with an xid can do that, so any other command sends the BEGIN now. `self.tags` has the xid that came with this command.
         let has_xid = matches!(self.tags.xid, Ok(Some(_))) || self.tx.binding.joined().is_some();
         if !has_xid || !command.runs_sql() || sql.plan.may_be_multi_statement() {
             self.link.send_deferred_begin().await?;
@@ -76,7 +76,8 @@ impl Session {
         // For the SQL command EXECUTE, learn the values of its USING variables.
         read_arguments(&mut self.link, &sql.plan).await?;
 
-        // Announce the statement, bind its transaction, and run it.
+        // Report the statement, bind its transaction, and run it. Its `role` is what it means for the binding, such as a read, a
+        // BEGIN or a COMMIT.
         let execution = self.link.begin_execution(&mut command);
         let mut statement = Statement { command, body, sql };
         self.tx.binding.activity().set_running(statement.sql.plan.clone());
@@ -85,7 +86,7 @@ impl Session {
         match self.before_statement(&statement).await {
             Ok(role) => {
                 // `streaks` counts how often in a row rollbacks have made each statement fail. After too many, the statement
-                // takes its turn.
+                // takes its *turn*, which closes its tables to new global transactions.
                 let streaks = &self.link.resource.undecided.streaks;
                 let turn = match self.link.turn.begin_statement(streaks, statement.sql.plan.clone()) {
                     true => Box::pin(self.take_turn()).await,
@@ -128,8 +129,9 @@ impl Session {
     ) -> Result<(), End> {
         let plan = statement.plan();
 
-        // A transaction sees its own version of the rows that it has changed, so no before image may replace those. It needs to
-        // know them only while its snapshot may hold an undecided change. With RETURNING the reply has no count.
+        // At REPEATABLE READ, the transaction's snapshot may hold an undecided change (`may_hide`), which later reads replace
+        // with its before image. They must not do so for a row that the transaction has changed itself. The count in the write's
+        // reply shows whether it has changed all the rows that it may have. With RETURNING the reply has no count.
         let counts_changes = self.reads.are_checked()
             && plan.is_write()
             && plan.starts_with(&["UPDATE", "DELETE"])
@@ -199,7 +201,8 @@ impl Session {
         }
     }
 
-    /// Waits for queued DDL, and begins or ends the XA transaction. Returns what `read_committed` must check.
+    /// The steps before the statement gets its route: waits for queued DDL, and begins or ends the XA transaction. Returns what
+    /// `read_committed` must check.
     async fn before_route(&mut self, statement: &Statement) -> Result<Option<Box<Reading>>, Halt> {
         let Self { link, tx, .. } = self;
         let plan = statement.plan();
@@ -221,7 +224,8 @@ impl Session {
             }
         }
 
-        // Keep a mark from before the transaction's snapshot.
+        // Keep a *mark* from before the transaction's snapshot. That is a moment in the order in which this proxy learns of
+        // branches and undos.
         self.reads.note_mark(link, &mut tx.snapshot_mark).await;
         link.server.interrupts.snapshot_follows(&link.resource, tx.snapshot_mark);
         if !self.reads.are_checked() {

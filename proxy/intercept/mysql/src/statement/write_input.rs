@@ -1,4 +1,4 @@
-//! [`WriteInput`]: what the stages of a write's run work from.
+//! [`WriteInput`]: a write's text, settings and values, from which the proxy plans and runs its capture.
 
 use super::command::Statement;
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
 use atone_sql::{Unsupported, mysql::analyze::names_in};
 use std::sync::Arc;
 
-/// A write as one set of settings reads it.
+/// A write, lexed under the session's `sql_mode` and character set.
 pub(crate) struct WriteInput {
     /// In UTF-8, if it can be converted.
     pub sql: Sql,
@@ -30,16 +30,18 @@ impl WriteInput {
         Self { sql, settings, values }
     }
 
-    /// How to capture this run.
+    /// Plans how to capture the write with these values. `scope` says whether it runs in a global transaction.
     pub(crate) async fn plan(&self, link: &mut Link, scope: Scope) -> Result<RunPlan, NoPlan> {
         let values = self.values.as_ref().map_err(Clone::clone)?;
         let mut level = IsolationLevel::Unknown;
         if scope == Scope::Global && self.sql.plan.needs_isolation_level() {
-            // A broken connection fails the next query too.
+            // The capture of a write that reads other rows depends on the isolation level. An error is ignored here, because a
+            // broken connection fails the next query too.
             level = link.isolation_level(&self.settings).await.unwrap_or(level);
         }
         let mut planner = link.frontend.planner(&self.settings, scope);
         if scope == Scope::Global && calls_only_in_values(&self.sql.plan) {
+            // Such calls run only once, so the planner may accept routines that write only excluded tables.
             planner.accept_routines(&link.resource.rules);
         }
         planner.write(&self.sql.plan, values, level, &link.resource).await
@@ -53,6 +55,8 @@ fn calls_only_in_values(plan: &Plan) -> bool {
     if plan.calls_only_built_ins() || write.has_query || write.rows.query.is_some() || write.join.is_some() {
         return false;
     }
+
+    // The `tail` of an UPDATE or DELETE is its WHERE, ORDER BY and LIMIT.
     let tail = write.tail.clone().map_or("", |tail| &sql[tail]);
     names_in(tail.as_bytes(), plan.mode()).is_some_and(|names| names.called.is_empty())
 }

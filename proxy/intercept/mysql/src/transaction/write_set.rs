@@ -1,7 +1,7 @@
 //! The write set of a local transaction outside any global transaction: just enough for its lock check.
 //!
-//! Before the commit, `crate::local::check` turns the entries into lock keys, and waits until none has a global lock. An `Entry`
-//! is something else: a table's definition in the catalog. A `Reach` is a set of tables, or all of them.
+//! Before the commit, `crate::local::check` turns the entries into lock keys, and waits until none has a global lock. The entries
+//! have the type `WriteEntry`. The type `Entry`, and each field named `entry`, is a table's definition in the catalog.
 
 use crate::plan::Literals;
 use atone_proxy_database::{Entry, Reach, Tables};
@@ -25,7 +25,8 @@ pub(crate) enum WriteEntry {
     Rows { entry: Arc<Entry>, rows: Vec<Captured>, linked: bool, again: bool },
     /// Inserted rows, as key literals.
     Inserted { entry: Arc<Entry>, keys: Vec<Vec<String>> },
-    /// The keys are unknown. The check finds the statement's rows in these tables by their `Trace`: they are changed, or locked.
+    /// The keys are unknown. `Reach` has the tables that the statement may write, which may be all. The check looks there for the
+    /// undecided rows that the transaction has changed or locked. `Trace` says which locks count.
     Unknown(Reach, Trace),
     /// Exactly these keys.
     Keys(Locks),

@@ -1,4 +1,5 @@
-//! What the shared rules for control operations and tags need from a PostgreSQL session.
+//! What the shared rules for control operations and tags need from a PostgreSQL session. A control operation is a call such as
+//! `atone_begin()`, which the proxy executes itself.
 //!
 //! A *block* is a transaction that began with BEGIN. Without one, the messages up to a Sync form an *implicit transaction*. An
 //! *unchecked* write is one that the proxy has relayed without capturing it. `settings.fit` has the reason why this session
@@ -16,7 +17,7 @@ use atone_proxy_branch::{
 };
 use atone_proxy_io::wire::postgres::Fault;
 
-/// A session as `atone_proxy_branch::ControlSession` sees it. That trait documents the methods.
+/// A session, as the rules in `atone_proxy_branch` use it through the trait `ControlSession`.
 pub(crate) struct ControlCall<'a> {
     pub link: &'a mut Link,
     pub txn: &'a mut Transaction,
@@ -34,22 +35,28 @@ impl From<ControlError<End>> for Stop {
 impl ControlSession for ControlCall<'_> {
     type End = End;
 
+    /// The link between the session and its xid.
     fn binding(&mut self) -> &mut Binding {
         &mut self.txn.binding
     }
 
+    /// The account that the client has authenticated as.
     async fn account(&mut self) -> Result<String, End> {
         Ok(self.link.settings.account.clone())
     }
 
+    /// Whether the open local transaction has captured writes.
     fn has_written(&self) -> bool {
         self.txn.writes.has_changes()
     }
 
+    /// Whether the next statement belongs to the same local transaction as this one, because the client has sent BEGIN.
     fn in_local_transaction(&self) -> bool {
         self.link.block.is_explicit()
     }
 
+    /// Fails if the open local transaction has written outside a global transaction. It could not join one then, because those
+    /// writes cannot be undone.
     async fn check_unwritten(&mut self) -> Result<(), ControlError<End>> {
         // Only the server's row counters show whether a function has written.
         if self.txn.writes.may_have_written() {
@@ -64,6 +71,8 @@ impl ControlSession for ControlCall<'_> {
         Ok(())
     }
 
+    /// Fails unless the session may enter a global transaction now. It must be fit for that, its local transaction must not have
+    /// failed or written, and its server must be the primary.
     async fn prepare_to_enter(&mut self) -> Result<(), ControlError<End>> {
         if let Err(why) = &self.link.settings.fit {
             return Err(ClientError::misuse(format!("{why} cannot enter a global transaction")).into());
@@ -73,6 +82,10 @@ impl ControlSession for ControlCall<'_> {
             return Err(ClientError::misuse(message).into());
         }
         self.check_unwritten().await?;
+
+        // `reported_identity` is the server's answer to the identity query at the start of the session. `identity` is the name
+        // under which the proxy knows that server, and is looked up once. The two differ only after a reset of the server's
+        // statistics.
         if self.link.server.identity.is_empty() {
             self.link.server.identity =
                 Box::pin(self.link.resource.backend.name_of_server(&self.link.server.reported_identity))
@@ -81,6 +94,9 @@ impl ControlSession for ControlCall<'_> {
         Ok(control::confirm_primary(&mut self.txn.binding, &self.link.server.identity).await?)
     }
 
+    /// Runs `sql`, an INSERT into one of the proxy's tables, in the client's local transaction. `table` is `atone.outbox`, to
+    /// *publish* a message, or `atone.barrier`, to record the token of a call. Returns whether it has added a row, which it has
+    /// not if the token exists already.
     async fn insert(&mut self, table: &'static str, sql: &str) -> Result<bool, ControlError<End>> {
         if let Err(why) = &self.link.settings.fit {
             return Err(ClientError::misuse(format!("{why} cannot use {table}")).into());
@@ -93,6 +109,8 @@ impl ControlSession for ControlCall<'_> {
                 ControlError::End(_) => error,
             })?;
         }
+
+        // Run the client's messages that are still queued, since they come before the insert.
         send(self.link, self.txn).await.map_err(ControlError::End)?;
 
         // `skips()` means that a message of this batch has failed, so the client's messages are skipped until its Sync.
@@ -100,6 +118,7 @@ impl ControlSession for ControlCall<'_> {
             return Err(ClientError::misuse("an earlier statement has failed").into());
         }
         if self.link.block.is_explicit() {
+            // Make a global commit wait for this local transaction. `true` says that it is about to write.
             self.txn.announce_branch(&mut self.link.client, true);
         }
 
@@ -107,6 +126,8 @@ impl ControlSession for ControlCall<'_> {
         let ran = self.link.query_with_sync(sql).await.map_err(|error| ControlError::End(error.into()))?;
         let Some(FirstError { message: error, .. }) = ran.error else {
             if self.link.block.is_explicit() && self.txn.binding.joined().is_none() {
+                // `None`: the write keeps no admission to a table that is not enlisted. 0: no earlier ReadyForQuery is
+                // outstanding.
                 self.txn.unchecked.sent(None, 0);
             }
             return Ok(ran.kept.first().is_some_and(|rows| !rows.is_empty()));
@@ -123,6 +144,7 @@ impl ControlSession for ControlCall<'_> {
         Err(ClientError::new(kind, format!("cannot insert into {table}: {message}")).into())
     }
 
+    /// Rolls the open local transaction back. `ended(false)` says that no new block is chained to it.
     async fn discard_writes(&mut self) -> Result<(), End> {
         abandon(self.link, self.txn).await?;
         self.link.block.ended(false);

@@ -4,25 +4,15 @@
 //! the setting `atone.xid`. A statement that writes or locks *enters* the global transaction, and a plain read only records the
 //! xid.
 //!
-//! The rules are in `atone_proxy_branch::tag`. This file finds a message's tag and its `Access`: it only `Reads`, it `Enters`, or
-//! it is a `RepeatableWrite`. A tag is *explicit* if it is given as `atone_xid`. Otherwise it came with a trace, which background
-//! work may inherit after the global transaction has committed. Such a late write is refused as a branch, so if possible it runs
-//! again as a local write.
+//! The session calls `join_by_tag` before it handles a message, and `release_binding` afterwards. This file finds a message's
+//! tag, and whether its statement enters. The rules that apply then are in `atone_proxy_branch::tag`.
 //!
-//! A `Subject` has the statements that a message is about, and `Carried` the tags and assignments in their text. A *block* is a
-//! transaction that began with BEGIN, and `link.block.is_explicit()` says that the client has sent that BEGIN. A *batch* is the
-//! messages up to a Sync.
+//! A *block* is a transaction that began with BEGIN, and `link.block.is_explicit()` says that the client has sent that BEGIN. A
+//! *batch* is the messages up to a Sync.
 //!
 //! The word *tag* has a second meaning in the wire protocol. `message.tag`, and any variable `tag` of the type `u8`, is a
-//! message's type byte: B for Bind, E for Execute, F for FunctionCall, Q for Query and S for Sync. The xid tag has the type
-//! `Tag`, and the module `tag` and `carried.tags` are about xid tags too.
-//!
-//! `binding.is_local()` means that the open local transaction has joined a global one, but the session has not. Such a binding
-//! ends with the local transaction. The session calls `join_by_tag` before it handles a message, and `release_binding`
-//! afterwards.
-//!
-//! A *gateway* is the proxy's HTTP listener, which runs each request in a global transaction. If it starts the request's trace,
-//! the trace id holds a prefix of the xid. A write with that trace but without the xid has lost its tag on the way.
+//! message's type byte: B for Bind, E for Execute, F for FunctionCall, Q for Query and S for Sync. Every other tag here is an xid
+//! tag.
 
 use super::{control_call::ControlCall, trailing_tag};
 use crate::{
@@ -48,7 +38,8 @@ use atone_sql::{
 };
 use std::borrow::Cow;
 
-/// Joins the message's local transaction to a global one, if a tag calls for it.
+/// Joins the message's local transaction to a global one, if a tag calls for it. `about` has the statements of a Query or Parse,
+/// or the one that a Bind names.
 ///
 /// The result is the `ends` of `release_binding`. It is true for the Execute of a COMMIT or ROLLBACK, and for some Queries that
 /// have one (see `join_query`). False does not prove that the transaction goes on, because `release_binding` also ends a binding
@@ -67,7 +58,8 @@ pub(crate) async fn join_by_tag(
         return Err(why.clone().into());
     }
 
-    // Remember the xid of the newest text. That later reveals a prepared statement whose comment has an outdated xid.
+    // Remember the xid of the newest text. `carried()` gives the tags and assignments in it. That later reveals a prepared
+    // statement whose comment has an outdated xid.
     about.carried().into_iter().for_each(|carried| txn.binding.tag_history.text_arrived(carried));
     match (tag, about) {
         (_, Subject::Query(query)) => {
@@ -98,7 +90,10 @@ pub(crate) async fn join_by_tag(
     Ok(false)
 }
 
-/// The transaction for which a gateway has started the trace of a message, if the message runs a write without an xid.
+/// Recognizes a write that has lost its tag on the way, and returns the start of the xid that it should have had.
+///
+/// A *gateway* is the proxy's HTTP listener, which runs each request in a global transaction. If it starts the request's trace,
+/// the trace id holds a prefix of the xid. This looks for a write that has such a trace, but no xid.
 pub(crate) fn trace_of_untagged_write(link: &Link, about: &Subject) -> Option<XidPrefix> {
     let statements = about.statements();
     let prefix = statements.iter().find_map(|statement| gateway_trace(statement.traceparent()?))?;
@@ -119,7 +114,8 @@ async fn check_trace(link: &Link, txn: &mut Transaction, about: &Subject) -> Res
     Ok(())
 }
 
-/// Ends the binding of a local transaction that a message has ended. A binding of the whole session stays.
+/// Ends the binding of a local transaction that a message has ended. That is a binding for which `is_local()` holds: the local
+/// transaction has joined a global one, but the session has not. A binding of the whole session stays.
 ///
 /// `tag` is the message's type byte, and `ends` is what `join_by_tag` has returned for the message.
 pub(crate) fn release_binding(link: &Link, txn: &mut Transaction, tag: u8, ends: bool) {
@@ -182,6 +178,7 @@ async fn join_bind(
     body: &[u8],
 ) -> Result<(), Stop> {
     // A *handle* is a name of the client for a statement that several tagged texts share. The tag is then kept with the handle.
+    // `subject` takes the statement's name from the Bind.
     let of_handle = link.statements.comments_of_handle(subject(b'B', body)).map(Comments::carried);
     let own = of_handle.as_ref().unwrap_or(statement.carried());
     own.traceparent.iter().for_each(|trace| txn.binding.activity().note_trace(trace));
@@ -210,9 +207,12 @@ async fn join_bind(
         return Err(ClientError::misuse(NOT_OPEN).into());
     }
 
-    // Only an xid from a trace can turn out to be late. `replay` keeps the messages of a batch so that they can run again.
-    // `will_keep` says that the Execute and the Sync have arrived behind this Bind, so the batch is only this write, and all of
-    // it will be kept.
+    // A tag is `explicit` if it is given as `atone_xid`. Otherwise it came with a trace, which background work may inherit after
+    // the global transaction has committed. Such a late write is refused as a branch, so if possible it runs again as a local
+    // write. That is `RepeatableWrite`.
+    //
+    // `replay` keeps the messages of a batch so that they can run again. `will_keep` says that the Execute and the Sync have
+    // arrived behind this Bind, so the batch is only this write, and all of it will be kept.
     let access = if !carried.explicit
         && is_repeatable_write(link, txn, statement)
         && link.replay.will_keep(link.client.arrived())

@@ -25,10 +25,13 @@ const MAX_LOOKAHEAD: usize = 1 << 20;
 
 /// What the rest of a batch has.
 enum Next {
-    /// The client waits for no reply yet, so more will arrive after this many bytes.
+    /// The batch has not arrived completely. The client waits for no reply yet, so more will come. The number is the offset of
+    /// the first message that has not been examined, where the search resumes.
     Incomplete(usize),
     /// No tag follows in this batch and local transaction.
     Other,
+    /// A later text has a tag. `Carried` is what the lexer has found in that text: the xids in its comments (`tags`), and its
+    /// assignments to `atone.xid` (`settings`).
     Tag(Carried),
 }
 
@@ -52,11 +55,14 @@ pub(crate) fn is_possible(link: &Link, txn: &Transaction, statement: &Statement,
     may_follow(txn, statement, statement.carried()) && !matches!(next(link, rest, 0), Next::Other)
 }
 
-/// What the first tagged text carries that follows the Bind which has just been read.
+/// Call this after reading a Bind. It looks through the rest of the batch, and waits for more of it if necessary. Returns the
+/// tags of the first later text that has any, or `None` if there is no such text.
 pub(crate) async fn await_next(link: &mut Link) -> Result<Option<Carried>, End> {
     let mut seen = 0;
 
-    // While the proxy handles kept messages again, the next messages are those, and not the ones in the client's socket.
+    // `replay` keeps a batch that is a single write, and feeds it to the session again after a lock conflict. Meanwhile the
+    // client's socket has only later batches, whose tags must not be used. Nothing is searched then. A batch is kept only if it
+    // has one Execute, so it runs no later statement that could have the tag.
     while !link.replay.is_pending() {
         match next(link, link.client.arrived(), seen) {
             Next::Tag(carried) => return Ok(Some(carried)),

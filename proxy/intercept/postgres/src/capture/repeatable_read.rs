@@ -5,14 +5,12 @@
 //! question. Then the statement runs again. The database itself skips those rows, so LIMIT, ORDER BY and joins keep their
 //! meaning.
 //!
-//! In a block, the locks are released by rolling back to a savepoint set before the read. Outside one, the read must be first in
-//! its implicit transaction, which is rolled back. Keeping the locks would block their holders' undo for as long as the client
-//! likes.
+//! In a *block*, a transaction that began with BEGIN, the locks are released by rolling back to a savepoint set before the read.
+//! Outside one, the read must be first in its implicit transaction, which is rolled back. A `Rewind` is one of these two ways to
+//! *take a run back*. Keeping the locks would block their holders' undo for as long as the client likes.
 //!
 //! A read that polls an empty queue without SKIP LOCKED is repeated in the same way. It has reserved nothing, so it may lock a
 //! job that has just arrived. It then waits for that job without the row lock.
-//!
-//! A *block* is a transaction that began with BEGIN. A `Rewind` is one of those two ways to take a run back.
 
 use super::rewritten::Rewritten;
 use crate::{
@@ -58,7 +56,8 @@ impl<'a> RepeatableRead<'a> {
     pub(super) fn skipping(link: &mut Link, txn: &mut Transaction, read: Rewritten<'a>) -> Self {
         let rewind = txn.rewind(link, &read.execution.statement, SAVEPOINT);
 
-        // `rewind` is the way back, or the reason why there is none. The client gets that reason if the read meets a global lock.
+        // `rewind` is the way back, or the reason why there is none. `queue` gets it twice: to set the savepoint, and as `Ok` if
+        // the read can run again. Otherwise the client gets the reason if the read meets a global lock.
         read.queue(link, txn, rewind.ok(), rewind.map(drop));
         Self { read, purpose: Purpose::Skipping, rewind: rewind.ok(), hold: None }
     }
@@ -81,15 +80,18 @@ impl<'a> RepeatableRead<'a> {
         Ok(rewind.map(|_| poll))
     }
 
+    /// Queues one run of a polling read. Only SKIP LOCKED shows a client why a read cannot run again, so `AFTER_ERROR` merely
+    /// stands for any reason.
     fn queue_poll(&self, link: &mut Link, txn: &mut Transaction) {
         self.read.queue(link, txn, self.rewind, self.rewind.map(drop).ok_or(AFTER_ERROR));
     }
 
     /// Queues the next run, after [`RunVerdict::RunAgain`].
     pub(crate) fn queue_again(&self, link: &mut Link, txn: &mut Transaction) {
+        // Discard the rows that the last run has left in the portal for a further Execute.
         link.portals.captured(&self.read.execution.bind.portal, Some(VecDeque::new()));
         match self.purpose {
-            // Its savepoint is still there.
+            // Its savepoint is still there, so no new one is set. `Ok` says that it can run yet again.
             Purpose::Skipping => self.read.queue(link, txn, None, Ok(())),
             Purpose::Polling => self.queue_poll(link, txn),
         }
@@ -102,7 +104,8 @@ impl<'a> RepeatableRead<'a> {
         txn: &mut Transaction,
         budget: &mut Budget,
     ) -> Result<RunVerdict, Stop> {
-        // `locked` has the rows of the result that other global transactions hold, if there are any.
+        // `locked` has the rows of the result that other global transactions hold, if there are any. `Hold::during` awaits a
+        // step, and releases the hold if the step outlasts the hold's time limit.
         let locked = Hold::during(&mut self.hold, Box::pin(exchange(link, txn))).await?.locked;
         let Some(rewind) = self.rewind else { return Ok(RunVerdict::Passed) };
         let Some(LockedRows { rows, failure }) = locked else {
@@ -121,7 +124,8 @@ impl<'a> RepeatableRead<'a> {
                 allowed.map_err(impossible)?;
                 let take_back = async {
                     txn.take_back(link, rewind).await?;
-                    // The Binds that follow the rollback of an implicit transaction wait for the next run.
+                    // The rollback to a savepoint is only queued, so it must be sent. That of an implicit transaction has run
+                    // already, and has queued Binds that restore its portals. Those are sent with the next run.
                     if rewind == Rewind::Transaction { Ok(()) } else { send(link, txn).await }
                 };
                 Hold::during(&mut self.hold, Box::pin(take_back)).await?;
@@ -133,7 +137,8 @@ impl<'a> RepeatableRead<'a> {
                 txn.take_back(link, rewind).await?;
                 rewind.release(&mut link.pipeline);
                 send(link, txn).await?;
-                // Wait for the job without its row lock. The next run is the last, unless the queue is empty again.
+                // Wait for the job without its row lock. The next run is the last, unless the queue is empty again, which `polls`
+                // says.
                 let polls = Box::pin(reserve(link, txn, self.read.execution)).await?.polls;
                 if !polls || allowed.is_err() {
                     self.rewind = None;

@@ -1,4 +1,5 @@
-//! The waits of FOR UPDATE for the undecided children of its rows, and of advisory locks for their undecided holders.
+//! Makes two kinds of lock wait for undecided global transactions. FOR UPDATE waits for those that have written *children* of its
+//! rows, which are rows that reference them by a foreign key. An advisory lock waits for those that have held it.
 //! [`atone_proxy_branch::guards`] says why.
 //!
 //! A *guard* is a lock by which an application protects other rows: that of a parent row, or an advisory lock.
@@ -7,7 +8,8 @@
 //! for an open transaction that has added a line. A branch has released its locks at its local commit, so the proxy must wait for
 //! its decision instead. Nothing here waits under `read_uncommitted`.
 //!
-//! `may_have_set` says that the session may have changed `atone.isolation`.
+//! `may_have_set` says that the session may have changed `atone.isolation`. A `Place` is the server's transaction state at the
+//! point where the proxy runs a query of its own.
 
 use crate::{
     link::{Link, Stop},
@@ -29,8 +31,8 @@ use std::collections::BTreeSet;
 
 const ISOLATION: &str = "SELECT pg_catalog.current_setting('atone.isolation', true)";
 
-/// The advisory locks that the session holds: each key as the application gives it, and whether it is exclusive. The marks of XA
-/// branches are taken only at the commit.
+/// The advisory locks that the session holds: each key as the application gives it, and whether it is exclusive. The advisory
+/// locks that the proxy takes for an XA branch are not among them, because it takes those only at the commit.
 ///
 /// `objsubid = 1` means one 64-bit key. Otherwise the key is two 32-bit integers.
 const ADVISORY_LOCKS: &str = "SELECT CASE WHEN objsubid = 1 \
@@ -72,7 +74,8 @@ pub(crate) async fn await_children(
     let Class::Locking(Some(locking)) = execution.statement.class() else { return Ok(()) };
 
     // Only a lock that waits for writers of children guards them: FOR UPDATE or FOR NO KEY UPDATE (`exclusive`), with neither
-    // NOWAIT nor SKIP LOCKED (`waits`). Without undecided branches of others there is nothing to wait for.
+    // NOWAIT nor SKIP LOCKED (`waits`). `weak` is FOR KEY SHARE. Without undecided branches of others there is nothing to wait
+    // for.
     let locks_parents = locking.exclusive && !locking.weak && locking.waits && !locking.skips;
     let (resource, xid) = (link.resource.clone(), txn.binding.xid());
     if !(locks_parents && link.can_run() && checks_guards(link, txn))
@@ -111,7 +114,7 @@ pub(crate) async fn await_children(
     .await
 }
 
-/// Waits for the `holders` of a guard as long as for a row lock.
+/// Waits for the `holders` of a guard as long as for a row lock. `what` names the guard in the client's error.
 async fn await_guard(
     link: &mut Link,
     txn: &mut Transaction,
@@ -136,6 +139,7 @@ pub(crate) async fn advisory_locks(
     txn: &mut Transaction,
     place: Place,
 ) -> Result<Vec<AdvisoryLock>, Stop> {
+    // The query has no parameters, and the limit 0 means all rows.
     let rows = side_query(link, txn, place, ADVISORY_LOCKS, &[], 0).await?;
     let lock = |row| {
         Some(AdvisoryLock {

@@ -4,7 +4,8 @@
 //! locks. The *relay* forwards messages as bytes, without intercepting them.
 //!
 //! A write that may pass is *admitted*. Its `Unchecked` value lets a global transaction that enlists one of its tables wait for
-//! it. The message tags here are `Q` (Query), `P` (Parse), `B` (Bind), `D` (Describe), `E` (Execute) and `S` (Sync).
+//! it. A *block* is a transaction that began with BEGIN. The message tags here are `Q` (Query), `P` (Parse), `B` (Bind), `D`
+//! (Describe), `E` (Execute) and `S` (Sync).
 
 use super::{read_committed::Reads, read_scope::may_read_tables};
 use crate::{
@@ -31,7 +32,8 @@ pub(crate) enum Passage {
     Write(Unchecked),
 }
 
-/// Decides on a Query, Parse or Bind that the lock check would intercept. `rest` is what has arrived after it.
+/// Decides on a Query, Parse or Bind that the lock check would intercept. `tag` and `body` are the message, `about` has its
+/// statements, and `rest` is what has arrived after it. `reads` is the session's state for `read_committed`.
 pub(crate) fn passage_of(
     link: &Link,
     txn: &Transaction,
@@ -62,6 +64,7 @@ pub(crate) fn passage_of(
     }
     match admit_unchecked(link, txn, reads, statement) {
         None => Passage::Intercept,
+        // A Parse runs nothing, so it keeps no admission. The Bind after it is decided by itself.
         Some(_) if tag == b'P' => Passage::Pass,
         Some(admitted) => Passage::Write(admitted),
     }
@@ -77,7 +80,8 @@ fn admit_unchecked(
     let settings = &link.settings;
 
     // The proxy must see the write if the session may write only under an xid, if its uncommitted DDL is unknown to the catalog,
-    // or if what the write reads may need the check of `read_committed`.
+    // or if what the write reads may need the check of `read_committed`. `may_have_set` says that the session may have changed
+    // `atone.isolation`.
     if !txn.checks_local_writes(link)
         || settings.requires_xid
         || txn.targets.has_ddl()
@@ -126,9 +130,14 @@ pub(crate) fn pass_unenlisted(
     let Some(admitted) = admit_unchecked(link, txn, reads, &execution.statement) else { return false };
 
     // The transaction keeps the admission until the server has finished the write, and can no longer join a global transaction.
+    // The 0 says that no ReadyForQuery of an earlier batch is outstanding.
     txn.unchecked.sent(Some(admitted), 0);
+
+    // Queue the messages that must precede the Execute, as far as the server has not got them.
     link.open(execution);
-    // The server's portal is the one that has run, so a second Execute must reach it too.
+
+    // The server's portal is the one that has run, so a second Execute must reach it too. The proxy therefore drops its own
+    // record of the portal.
     link.portals.closed(&execution.bind.portal);
     link.pipeline.pass(execution.frame(), Expected::Execute);
     true

@@ -23,13 +23,15 @@ pub(crate) async fn timeouts(
     place: Place,
 ) -> Result<(Duration, Duration), Stop> {
     let rows = read_settings(link, txn, place, TIMEOUTS).await?;
+
+    // The empty name would appear only in the error, which is dropped.
     let setting = |at| lock_wait::read("", text_at(rows.first()?, at)).ok().flatten();
     let timeout = |at| setting(at).filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX);
     Ok((setting(0).unwrap_or(link.resource.lock_wait).min(timeout(1)), timeout(2)))
 }
 
-/// Reserves keys, and returns whether it had to wait for them. `limit` turns the session's timeout into that of this wait, which
-/// counts from `begun`.
+/// Reserves keys, and returns whether it had to wait for them. `limit` gets the session's lock timeout, and returns how long this
+/// wait may last, counted from `begun`. `place` is the server's transaction state, which decides how the timeouts can be queried.
 pub(crate) async fn await_keys(
     link: &mut Link,
     txn: &mut Transaction,
@@ -39,7 +41,8 @@ pub(crate) async fn await_keys(
     limit: impl FnOnce(Duration) -> Duration + Send,
     place: Place,
 ) -> Result<bool, Stop> {
-    // Most keys are granted at once. The session's timeouts cost a query, so they are read only if it must wait.
+    // Most keys are granted at once. The session's timeouts cost a query, so they are read only if it must wait. The empty list
+    // means that it reserves no parent rows of foreign keys.
     let cancelled = link.server.cancellable.cancelled();
     let queued = match txn.reservations.reserve(xid, locks, &[]).await {
         Progress::Granted { waited } => return Ok(waited),

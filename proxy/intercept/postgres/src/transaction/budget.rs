@@ -12,7 +12,8 @@ pub(crate) enum RunVerdict {
     RunAgain,
 }
 
-/// The runs of one statement so far. All reasons count towards one total, and none may recur without end.
+/// The runs of one statement so far. `attempts` limits the runs for all reasons together, and how often one row may be in the
+/// way. `undone_reads` has a further limit for its own reason.
 #[derive(Default)]
 pub(crate) struct Budget {
     /// All runs, and how often each row has been in the way.
@@ -32,6 +33,7 @@ impl Budget {
 
     /// A run has read rows that were undone meanwhile. Returns whether there may be another.
     pub(crate) fn spend_on_undone_read(&mut self) -> bool {
+        // The run also counts towards the total, with no row in its way.
         self.undone_reads.spend() && self.attempts.with([]).is_ok()
     }
 }

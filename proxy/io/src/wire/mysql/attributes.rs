@@ -86,7 +86,8 @@ pub fn execution_without(payload: &[u8], long: &[bool]) -> Option<Vec<u8>> {
     Some(plain)
 }
 
-/// The number of values in an execution of an unknown statement.
+/// The number of values in a COM_STMT_EXECUTE of a statement that the proxy does not know. It presumes that the statement has a
+/// parameter, so that the number is sent.
 pub fn value_count(payload: &[u8]) -> usize {
     counted(payload, 1).map_or(0, |(_, sent)| sent.min(usize::from(u16::MAX)))
 }

@@ -1,8 +1,9 @@
 //! Finds the end of a server's reply. The tracker inspects only frames that may end a part of it. Rows and
 //! column definitions are counted, never decoded.
 //!
-//! A payload's first byte is its *tag*: 0x00 starts an OK, 0xff an ERR, 0xfe an EOF, and 0xfb a request for a file (LOAD DATA
-//! LOCAL).
+//! A *frame* is one packet on the wire, with its header. A *payload* is one message, which takes several frames if it has 16 MiB
+//! or more. A payload's first byte is its *tag*: 0x00 starts an OK, 0xff an ERR, 0xfe an EOF, and 0xfb a request for a file (LOAD
+//! DATA LOCAL).
 //!
 //! A result set is the number of its columns, their definitions, an EOF, the rows, and another EOF. If the client has negotiated
 //! `DEPRECATE_EOF`, the first EOF is missing, and the second is an OK with the tag 0xfe. The status flags at the end
@@ -39,7 +40,7 @@ pub struct Outcome {
     pub status: Option<u16>,
     /// The last ERR's code.
     pub error: Option<u16>,
-    /// The transaction state in the last OK, if any.
+    /// The last transaction state that an OK has reported: the eight characters of `session_track_transaction_info`.
     pub transaction: Option<[u8; 8]>,
     /// COM_STMT_PREPARE: the statement's id and its number of parameters.
     pub prepared: Option<(u32, u16)>,

@@ -1,10 +1,11 @@
 //! The proxies' leases on their views of the global locks.
 //!
-//! The holder of a lease trusts its view without asking. So a Register is answered only when each holder has acknowledged the
-//! branch, or its lease has run out.
+//! A *view* is a proxy's copy of the global locks, which the *feed* of events keeps up to date. A proxy with a lease trusts its
+//! view without asking the leader. So a *Register*, the request by which a branch takes its locks, is answered only when each
+//! lease holder has acknowledged the branch, or its lease has run out.
 //!
-//! A *view* is a proxy's copy of the global locks, which the *feed* of events keeps up to date. A *subscription* identifies one
-//! proxy process and one of its streams.
+//! A proxy's stream has two names. The `SessionId` is the leader's. The `Subscription` is the proxy's own: the id of its process,
+//! and a number that counts its streams. Leases are logged under the subscription, so that the next leader knows them.
 
 use super::feed::Feed;
 use crate::leader::proxies::SessionId;
@@ -27,7 +28,7 @@ pub(in crate::leader) struct ViewLeases {
 struct Lease {
     /// `None`: it has ended, and that is being logged. It cannot be renewed meanwhile.
     expires: Option<Instant>,
-    /// The lease's stream and that stream's resources. `None` if an earlier leader has granted it.
+    /// The lease's stream, and the resources (databases) whose locks it follows. `None` if an earlier leader has granted it.
     holder: Option<(SessionId, BTreeSet<String>)>,
 }
 
@@ -117,6 +118,7 @@ impl ViewLeases {
                     continue;
                 }
                 if let Some(subscriber) = feed.subscriber_mut(*stream) {
+                    // `None` means that the holder has acknowledged all branches already.
                     let Some(number) = subscriber.request_acknowledgement() else { continue };
                     acknowledgement = Some((*stream, number));
                 }

@@ -22,7 +22,7 @@ const LOST_COMMITS: &str = "lost_commits";
 pub(in crate::leader) type Logged = BTreeSet<(String, Option<String>, Option<String>)>;
 
 impl Leader {
-    /// All current problems.
+    /// All current problems. A table has *two writers* if both Seata's client and a proxy write it.
     pub fn problems(&self) -> Vec<Problem> {
         self.losses()
             .into_iter()
@@ -104,6 +104,8 @@ impl Leader {
         };
         let jobs = Vec::from_iter(jobs.into_iter().map(explain));
         let now = self.now();
+
+        // `origins` records which session has run each branch.
         self.read_origins(|state, origins| {
             let in_commit = committing.into_iter().filter_map(|(xid, id)| {
                 let branch = state.transaction(xid)?.branch(id)?;

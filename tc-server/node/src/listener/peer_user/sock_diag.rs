@@ -1,4 +1,6 @@
 //! Asks Linux for one TCP socket by its addresses, as `ss` does. See sock_diag(7).
+//!
+//! The reply names the user who has opened the socket. With that, the parent module limits a loopback port to certain users.
 
 use super::{ClientSocket, ListedSocket};
 use netlink_packet_core::{NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload};

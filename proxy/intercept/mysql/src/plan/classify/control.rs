@@ -32,6 +32,7 @@ pub(crate) struct Mentions {
 impl Mentions {
     /// Analyses a text. `outline` has its tokens, and is given only if the server certainly finds the same ones.
     pub(crate) fn of(text: &[u8], mode: SqlMode, outline: Option<&Outline<'_>>) -> Self {
+        // A single INSERT, UPDATE, DELETE or REPLACE is no control statement, so it need not be parsed for one.
         let control =
             if is_write(text) && !may_be_multi_statement(text) { None } else { read_control(text, mode) };
 

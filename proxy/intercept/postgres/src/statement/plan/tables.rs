@@ -46,7 +46,8 @@ pub(super) struct Parts {
 }
 
 impl Plans {
-    /// Applies a plan to these entries of [`Plan::tables`]. For a plain read, they are those of each use in its conditions.
+    /// Applies a plan to the catalog `entries` of its tables, which are in the order of [`Plan::tables`]. For a plain read, there
+    /// is instead one entry for each use of a table in the plan's conditions.
     pub(crate) fn on_tables<'p>(&self, plan: &'p Plan, entries: &Entries) -> TablePlan<'p> {
         let address = |entry: &Option<Arc<Entry>>| entry.as_ref().map(Arc::as_ptr);
         let is_for_them =
@@ -80,7 +81,7 @@ impl TablePlan<'_> {
         if let [entry] = self.entries() { entry.as_ref() } else { None }
     }
 
-    /// Which of the statement's values make which keys of its only table.
+    /// Which of the statement's values form the keys of its only table. For `WHERE id = $2`, the second value is the primary key.
     pub(crate) fn key_sources(&self) -> Option<&KeySources> {
         let make = || {
             let entry = self.only_entry()?;
@@ -90,7 +91,8 @@ impl TablePlan<'_> {
         self.parts.key_sources.get_or_init(make).as_ref()
     }
 
-    /// The query for the keys of the rows that the statement would match now. It takes no locks.
+    /// The query for the keys of the rows that the statement would match now. It takes no locks. A `Fragment` is SQL with markers
+    /// for the statement's values.
     pub(crate) fn key_query(&self) -> Option<&Fragment> {
         let make = || {
             let keys = self.entries().iter().map(|entry| match entry {
@@ -144,7 +146,9 @@ impl TablePlan<'_> {
         })
     }
 
-    /// Like [`Plan::rewrite`], but the rows of the known tables have only their keys. That is all which a local statement needs.
+    /// The statement with added result columns, like [`Plan::rewrite`]. But for the known tables, those columns have only the
+    /// keys and not the whole rows. A statement outside a global transaction needs no more. `old_rows` says that the server can
+    /// return the old version of a row, as release 18 can.
     pub(crate) fn key_rewrite(&self, old_rows: bool) -> Option<&Arc<Rewrite>> {
         let make = || {
             let is_write = matches!(self.plan.class, Class::Write(_));

@@ -1,4 +1,5 @@
-//! Whether the query for a locking read's keys can have the read's ORDER BY, although it has another select list.
+//! Decides whether a locking read's ORDER BY can be copied into the proxy's query for the keys of its rows. That query has
+//! another select list than the read. An item of the read's select list is called a *result* here.
 //!
 //! With LIMIT, the order decides which rows are locked. In `SELECT price * 2 AS p … ORDER BY p LIMIT 1`, the name `p` would mean
 //! nothing in the query for the keys. A position such as `ORDER BY 2` is replaced by its column.
@@ -10,8 +11,8 @@ use crate::{
 };
 use std::ops::Range;
 
-/// For each position in ORDER BY, such as `2`: its bytes, and the bytes of the column of the select list that it stands for.
-/// Returns `None` unless the order uses only table columns.
+/// The replacements that the ORDER BY needs. For `SELECT a, b … ORDER BY 2`, that is the byte range of `2` with the byte range of
+/// `b`. Returns `None` if the order cannot be copied, which it can only if it uses nothing but table columns.
 pub(super) fn positions(
     outline: &Outline<'_>,
     block: &Block,
