@@ -48,7 +48,7 @@ fn disk(path: &Path) -> u64 {
         .sum()
 }
 
-/// Runs one global transaction that locks the key `n`.
+/// Runs one global transaction that locks the key `n`. No database takes part: `p1` is the made-up identity of its primary.
 async fn transact(client: &Client, n: u64) -> Result<(), Box<dyn Error + Send + Sync>> {
     let now = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
     let (xid, branch) = (Xid::new(now, rand::random()), BranchId::new(rand::random()));

@@ -46,7 +46,7 @@ pub async fn main() -> ExitCode {
     // `--check` prints its findings and exits. A note does not change the exit code.
     if let Some(file) = arguments.config.as_ref().filter(|_| arguments.check) {
         let mut found = doctor::check(file);
-        // `check` has reported a file that cannot be loaded.
+        // If the file cannot be loaded, `check` has reported that, and the probes use the defaults.
         found.extend(doctor::probe_nacos(&Config::load(file).unwrap_or_default()).await);
         for found in &found {
             match found {
@@ -119,7 +119,8 @@ async fn run(arguments: Arguments) -> Result<(), Box<dyn std::error::Error>> {
     failed.map_or(Ok(()), |why| Err(format!("stopped after a fatal error: {why}").into()))
 }
 
-/// Reads the key `members` again and again. When Kubernetes adds pods, it replaces the file of the running ones, and sends no signal.
+/// Rereads the configuration key `members`, the addresses of the cluster's nodes, every two seconds. When Kubernetes adds pods,
+/// it replaces the file of the running ones, and sends no signal.
 async fn follow_members(running: &Running, file: Option<&Path>) -> std::convert::Infallible {
     const INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
     let Some(file) = file else { return std::future::pending().await };
@@ -140,6 +141,7 @@ async fn follow_members(running: &Running, file: Option<&Path>) -> std::convert:
     }
 }
 
+/// Reads the `[[target]]` sections again: the services and brokers that the coordinator calls.
 fn reload_targets(running: &Running, file: Option<&Path>) -> Result<(), String> {
     let config = Config::load(file.ok_or("there is no --config")?).map_err(|error| error.to_string())?;
     running.prepare_targets(&config).map(|apply| apply())

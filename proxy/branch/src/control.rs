@@ -6,6 +6,9 @@
 //! `atone_create` only begins a global transaction. `atone_begin` also *binds* the session to it, so that each of the session's
 //! local transactions is a branch. `atone_join` binds the session to an existing one. A session has *joined* a transaction if it
 //! is bound to it, or if a read of its open local transaction has carried its xid in a comment (a *tag*). See `crate::binding`.
+//!
+//! A *strict* transaction cannot commit after Atone has failed one of its writes. An *owner* is the process that will decide a
+//! transaction, which rolls back when that process is gone. `atone_own` announces that a session stands for an owner.
 
 use crate::control_session::{ControlError, ControlSession};
 use crate::{Binding, ClientError, ErrorKind, Scope, binding::Tag, messaging};
@@ -23,10 +26,11 @@ const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
 pub const WRITTEN: &str = "the local transaction has uncommitted writes; COMMIT or ROLLBACK it first";
 /// Why a local transaction cannot begin or join a global one any more.
 pub const ALREADY_WRITTEN: &str = "cannot begin or join: this local transaction has already written without an xid; COMMIT or ROLLBACK it first";
-/// Why a statement that would bind only itself is refused.
+/// Why `atone_join_local` is refused outside a local transaction, where the binding would end with the call itself.
 pub const NOT_OPEN: &str = "cannot join for one local transaction: none is open; send BEGIN first";
 
-/// Why a payload that is an unbound parameter is refused. It must not become a tombstone.
+/// Why a payload that is an unbound parameter is refused. It must not count as NULL, which Kafka takes for a deletion (a
+/// tombstone).
 pub const UNBOUND: &str = "the payload is a parameter without a value";
 const WRONG_OPTIONS: &str =
     "the options are either 'strict' or 'strict=false', and 'owner=ID', separated by a comma";
@@ -67,12 +71,13 @@ pub async fn execute<S: ControlSession>(
         Function::Xid => session.binding().joined(),
         Function::Create => Some(create(session, std::array::from_fn(argument)).await?),
         Function::Begin => Some(begin(session, std::array::from_fn(argument)).await?),
+        // `SET @atone_xid` without a value leaves the transaction, and with a value it joins.
         Function::SetXid if argument(0).is_none_or(str::is_empty) => leave(session)?,
         Function::Join | Function::SetXid => Some(join(session, argument(0), Scope::Session).await?),
         Function::JoinLocal if !session.in_local_transaction() => {
             return Err(ClientError::misuse(NOT_OPEN).into());
         }
-        // A replica takes no write, so the xid matters only to reads, as that of a tag does.
+        // A replica takes no write, so the xid matters only to reads. It is therefore recorded as a tag, and binds nothing.
         Function::JoinLocal if session.binding().resource().backend.is_read_only() => {
             let xid = parse_xid(argument(0))?;
             session.binding().check_same(xid)?;
@@ -119,6 +124,7 @@ pub async fn execute<S: ControlSession>(
 pub async fn confirm_primary(binding: &mut Binding, server: &str) -> Result<(), ClientError> {
     let is_primary = binding.resource().backend.is_primary(server).await;
     if !is_primary.map_err(|error| ClientError::backend(&error))? {
+        // The session will be closed once it is idle, so that the application's pool replaces it.
         binding.is_stranded = true;
         return Err(ClientError::not_primary());
     }
@@ -171,7 +177,8 @@ async fn create<S: ControlSession>(
         creator = Box::pin(qualified_account(session)).await?;
     }
     let binding = session.binding();
-    // Strictness goes into the xid, so that it also holds in databases with `strict = false`.
+    // Strictness goes into the xid, so that it also holds in databases with `strict = false`. `Duration::ZERO` is the
+    // transaction's age, by which a deadlock's victim is chosen.
     let mut xid =
         binding.resource().coordinator.new_xid(Duration::ZERO, binding.resource().rules.is_strict_by_default);
     if strict.is_some() {
@@ -192,7 +199,7 @@ async fn create<S: ControlSession>(
 
 /// Binds the session or its local transaction to an existing global transaction.
 ///
-/// A finished or unknown xid is refused here for a quick error. Register would refuse it again.
+/// A finished or unknown xid is refused here for a quick error. The registration of a branch would refuse it too.
 async fn join<S: ControlSession>(
     session: &mut S,
     xid: Option<&str>,
@@ -232,7 +239,8 @@ async fn status(binding: &Binding, xid: Option<&str>) -> Result<&'static str, Cl
     }
 }
 
-/// Fails if the local transaction has written. Otherwise it closes the open branch, so that a global commit does not wait for it.
+/// Fails if the local transaction has written. Otherwise it tells the coordinator that the local transaction is complete, so that
+/// a global commit does not wait for it.
 fn finish_unwritten(session: &mut impl ControlSession) -> Result<(), ClientError> {
     if session.has_written() || session.binding().open_branch.has_published {
         return Err(ClientError::misuse(WRITTEN));

@@ -223,16 +223,20 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             self.local.roll_back_local_transaction().await;
             return Err(CommitError::Backend(error));
         }
+
+        // Note the rows that have had only counter updates, and drop the changes of the tables in `exclude_tables`.
         branch.find_counter_rows();
         branch.exclude(|table| self.rules.excludes(table));
 
-        // `xa` is set if the branch has writes that were not captured. It cannot be undone, so it is prepared instead.
+        // `xa` is set if the branch has writes that were not captured. It cannot be undone, so it is prepared instead. `true`
+        // says that its captured writes can still be checked for global locks by key.
         if branch.xa.is_some() {
             return Box::pin(self.prepare_xa(branch, true)).await;
         }
 
         // Find the lock keys. If only the after images give them, those are read first. They also come first if a table's
-        // expressions may cause a refusal, because a registered branch can no longer become an XA branch.
+        // expressions depend on the session. Reading them may then fail, and only a branch that is not registered yet can fall
+        // back to XA.
         let keys_are_known = self.local.keys_are_known(&branch) && branch.session_dependent_table().is_none();
         let mut after = None;
         if !keys_are_known {
@@ -251,6 +255,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         let failure = match self.register(&mut branch, key, locks, after).await {
             Ok(record) => {
                 let record = Arc::new(record);
+
+                // Cache the record, so that this proxy's reads need not fetch it from the database.
                 self.undecided.remember(self.xid, branch.id, record.clone());
                 return self.commit(&branch, key, &record).await;
             }
@@ -274,6 +280,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             && failure.error.is_uncapturable()
             && self.local.can_prepare()
         {
+            // `false`: without the images, the written tables are checked for global locks as a whole.
             return Box::pin(self.prepare_xa(branch, false)).await;
         }
         Err(self.roll_back(branch.id, failure).await)
@@ -300,6 +307,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
 
     /// Commits as a local write, without an undo record. The transaction has committed since the session entered it.
     async fn commit_late(&mut self, branch: BranchId, locks: Locks) -> Result<CommitOutcome, CommitError> {
+        // Like any local write, it must wait until its rows have no global lock. It has no xid.
         let check = LockRequest { locks, ..LockRequest::default() }.into_request(
             self.backend,
             None,
@@ -407,12 +415,15 @@ impl<'a, L: Local> PhaseOne<'a, L> {
                 Box::pin(self.local.recapture(branch)).await?.ok_or(CommitError::Changed(table))?
             }
         };
+
+        // Fail if a statement has changed a row that the branch does not have.
         changed_rows::confirm(branch, &after)?;
         record(branch, after, self.backend.counters())
     }
 
     /// Builds the Register request for these locks.
     fn request(&self, branch: BranchId, key: UndoKey, mut locks: Locks) -> Register {
+        // Counter locks are shared, but a table's writers are found by their exclusive keys. So each such table gets one.
         mark_counter_tables(&mut locks, branch);
         let [keys, shared] = locks.into_keys(self.backend.counters());
         Register {
@@ -489,7 +500,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         }
     }
 
-    /// A duplicate key in the undo log means that a global rollback has placed the guard row first.
+    /// The error for a refused local commit. A duplicate key in the undo log means that a global rollback has placed the guard
+    /// row first.
     async fn explain(&mut self, error: ServerError) -> CommitError {
         if (error.code == DUPLICATE_KEY || error.message().contains("undo_log_pkey"))
             && let Ok(Some((status, reason))) = self.coordinator.status(self.xid).await
@@ -500,7 +512,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         CommitError::Database(error)
     }
 
-    /// The report is valid only for the server that acknowledged the COMMIT.
+    /// Tells the coordinator that the branch has committed locally. The report is valid only for `primary`, the server that
+    /// acknowledged the COMMIT.
     fn report_committed(&self, id: BranchId, primary: &str) {
         self.write_log.note_commit(Some(id));
         self.coordinator.report_committed(self.xid, id, self.backend.name(), primary);

@@ -34,6 +34,8 @@ pub(crate) fn record(
         changes: Vec::with_capacity(changes.len()),
         ..UndoRecord::default()
     };
+
+    // The dialect adds its own parts to the record.
     branch.specific.complete_record(&mut record);
     let rows = HashMap::with_capacity_and_hasher(changes.len(), RandomState::default());
     let mut builder = Builder { branch, after, record, rows, tables: BTreeMap::new() };
@@ -62,12 +64,14 @@ pub(crate) fn record(
                     moved_to: Some(to_place),
                 });
             }
+            // `Resolved` has inserted rows that have been read back. They have no before image.
             Change::Resolved(table, rows) => {
                 for Captured { key, row, .. } in rows {
                     let place = builder.place(table, key, &row, true)?;
                     builder.record.changes.push(Undo { row: place, before: None, moved_to: None });
                 }
             }
+            // A row that a read has only locked needs no undo.
             Change::Locked { .. } => {}
             Change::Inserted(..) | Change::Returned { .. } => {
                 return Err(CommitError::Malformed("inserted rows were not read"));
@@ -123,7 +127,8 @@ struct Builder<'a, D> {
     /// The after images that are not in the record yet.
     after: AfterImages,
     record: UndoRecord,
-    /// Each row's index in the record, and whether it exists after its last change.
+    /// Each row's place, and whether it exists after its last change. The key is the branch's table index and the row's key
+    /// bytes.
     rows: HashMap<(usize, Datum), (u32, bool), RandomState>,
     /// For each table index of the branch: the table's index in the record.
     tables: BTreeMap<usize, u32>,

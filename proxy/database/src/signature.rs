@@ -21,7 +21,7 @@ pub enum SigningKey {
     Lost,
 }
 
-/// The uncompressed size that a stored form claims, signed or not.
+/// The uncompressed size that a stored record's header states, whether it is signed or not. The signature is not checked.
 pub fn claimed_size(stored: &[u8]) -> Option<usize> {
     let signed = stored.strip_prefix(&[VERSION]).and_then(|rest| rest.get(TAG_LENGTH..));
     UndoRecord::claimed_size(signed.unwrap_or(stored))
@@ -59,7 +59,8 @@ impl Signer<'_> {
         }
     }
 
-    /// Joins, verifies and decodes the parts of a record, each with the expected part count, or describes the damage.
+    /// Joins, verifies and decodes a record, or describes the damage. A large record is stored in several rows. `parts` has each
+    /// row's bytes, with the number of rows that the record should have.
     pub fn decode(&self, parts: Vec<(u16, Vec<u8>)>) -> Result<UndoRecord, String> {
         self.decode_with_environment(parts).map(|(record, _)| record)
     }

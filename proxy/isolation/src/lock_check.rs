@@ -45,7 +45,8 @@ impl LockRequest {
         Self { tables, ..Self::default() }
     }
 
-    /// Adds a written row. `linked`: it was inserted or deleted, or its foreign keys may have changed.
+    /// Adds a written row. `linked` also adds the keys for its references. It is set if the row was inserted or deleted, or its
+    /// foreign keys may have changed.
     pub fn row(&mut self, table: &str, row: &Captured, linked: bool) {
         self.locks.row(table, row);
         if linked {
@@ -213,9 +214,9 @@ impl LockCheck<'_> {
         Ok(())
     }
 
-    /// Waits up to `wait` for the decisions of these transactions. `before` is what the session does next, which
-    /// decides how the wait treats a rollback. A cycle or the end of the wait is no error. A cancel request counts
-    /// from when the statement has `begun`.
+    /// Waits up to `wait` for the decisions of these transactions. `before` is what the session does next, which decides how the
+    /// wait treats a rollback. A cycle or the end of the wait is no error. `begun` is the start of the statement. Any cancel
+    /// request since then ends the wait.
     pub async fn await_decisions(
         &mut self,
         writers: Vec<Xid>,
@@ -237,7 +238,8 @@ impl LockCheck<'_> {
         unless_gone(self.waiter.client, list).await
     }
 
-    /// Sends a request for which the leader waits up to `wait`.
+    /// Sends a request for which the leader waits up to `wait`. `kind` says whether the database's own lock timeout applies to
+    /// that wait.
     pub(crate) async fn ask_leader<T: Send>(
         &mut self,
         kind: WaitKind,
@@ -256,8 +258,8 @@ impl LockCheck<'_> {
         if self.waiter.backend.is_read_only() { Err(read_only(self.waiter.backend).into()) } else { Ok(()) }
     }
 
-    /// For SKIP LOCKED: finds up to `limit` globally locked rows among `rows`, whose keys are in `wanted`. `None` if there is
-    /// none. It does not wait.
+    /// For SKIP LOCKED: finds up to `limit` globally locked rows. `rows` has the key of each row of the read, in order. `wanted`
+    /// has all that must be free, including those keys. `None` if no row is locked. It does not wait.
     pub async fn held_rows(
         &mut self,
         mut wanted: LockRequest,

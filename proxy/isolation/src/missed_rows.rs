@@ -3,9 +3,9 @@
 //! For example, a branch has set an order to `void`, and `UPDATE … WHERE id = 1 AND state = 'open'` has then found no row. If that
 //! branch is undone, the order is open again, and the UPDATE's "0 rows" is wrong.
 //!
-//! A statement first waits for such rows (`row_wait`), but that is only advice. Reservations are lost in an election, NOWAIT makes
-//! none, and cascades and triggers pass them. So after the statement, and before its reply, the proxy's view is asked whether a
-//! branch that was undecided at any moment since the statement's snapshot may have hidden one of its rows:
+//! A statement first waits for such rows (`row_wait`), but that is only advice. Reservations are lost in an election, NOWAIT
+//! makes none, and cascades and triggers write without one. So after the statement, and before its reply, the proxy's view is
+//! asked whether a branch that was undecided at any moment since the statement's snapshot may have hidden one of its rows:
 //!
 //! * If there is none, the result stands. That is the usual case, and costs no query.
 //! * If such a branch is still undecided, the statement waits for it. After a commit, the result stands.
@@ -56,7 +56,8 @@ enum Rows {
     Named(Vec<LockKey>),
     /// The keys were read just before the statement ran, and no other row was hidden then.
     Read(Vec<LockKey>),
-    /// The keys cannot be read beforehand, as for a routine. Each change of other branches needs a proof.
+    /// The keys cannot be read beforehand, as for a routine. For each change of other branches, its images must prove that it
+    /// hides no row.
     Unknown,
 }
 
@@ -66,7 +67,8 @@ pub(crate) fn row_keys(locks: &Locks) -> Vec<LockKey> {
     keys.filter(|key| !key.identity().1.starts_with(EXISTENCE.as_bytes())).cloned().collect()
 }
 
-/// The row keys among the keys that a statement gives. It finds no row by a unique value that it only assigns.
+/// The keys of the table's row key among those that a statement gives. Other unique values are left out: in `SET email = 'a'`,
+/// the value finds no row.
 pub fn named_rows(given: &Locks, table: &Table) -> Vec<LockKey> {
     let keys = given.exclusive.iter().chain(given.shared.iter());
     keys.filter(|key| key.identity().1 == table.key.name.as_bytes()).cloned().collect()
@@ -110,7 +112,8 @@ impl MissCheck {
             match self.uses.hidden(undecided, constants, self.xid, self.since, &mut self.harmless).await {
                 Met::Nobody => Hidden::default(),
                 Met::Writers(rows) | Met::Undone(rows) => Hidden::among(rows),
-                // This wait is only advice, and the check afterwards decides. A gap that has ended does not concern that check.
+                // This wait is only advice, and the check afterwards decides. The view may have had a gap, in which it missed
+                // events. The new mark keeps that gap from failing the check.
                 Met::Unknown(_) => {
                     self.since = undecided.mark();
                     Hidden::default()
@@ -130,7 +133,7 @@ impl MissCheck {
     }
 
     /// Whether an undo since this older mark may concern the statement: one of a row with one of its keys, or of a column in its
-    /// conditions. The view is not confirmed, since the check afterwards covers every undo that it does not have yet.
+    /// conditions. The view need not be current here, since the check afterwards covers every undo that it does not have yet.
     pub fn may_concern_undo_since(&self, undecided: &UndecidedRows, mark: Moment) -> bool {
         mark != self.since
             && (undecided.has_undone_key(self.keys(), mark) != Some(false)

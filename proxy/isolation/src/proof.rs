@@ -44,9 +44,10 @@ pub struct Proof(());
 /// Which versions of a changed row a statement depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Versions {
-    /// The one that the change has replaced. If the new one matches, the statement locks the row, and meets its global lock.
+    /// Only the before image, as for a write or locking read. If the after image matches, the statement locks that row, and its
+    /// lock check finds the global lock.
     Before,
-    /// Both, unless the change has only added to counters.
+    /// Both images, as for a plain read. A change that has only added to counters does not count.
     Both,
 }
 
@@ -99,14 +100,15 @@ pub fn prove_harmless(
 }
 
 impl<'a> Condition<'a> {
-    /// `columns` are those whose changes matter.
+    /// The condition in `rows`, which is one use of a table in a statement. `constants` converts this run's values to the form
+    /// that images have. `columns` are those whose changes matter.
     pub fn new(rows: &'a Restricted, columns: Option<&'a [String]>, constants: &dyn Constants) -> Self {
         let tree =
             rows.table().map(|table| Binder { entry: &rows.entry, table, constants }.tree(&rows.predicate));
         Self { table: rows.table(), tree: tree.unwrap_or_default(), columns }
     }
 
-    /// The condition that any row may meet.
+    /// A condition that any row may meet, so that only the first proof is possible.
     pub fn on_columns(columns: Option<&'a [String]>) -> Self {
         Self { columns, ..Self::default() }
     }
@@ -216,7 +218,8 @@ impl Domain {
         }
     }
 
-    /// The bytes that are the same for all values which may equal this one. `None` if there are none.
+    /// A form of the value that is the same for all values which may equal it. `None` if the value has no such form, as non-ASCII
+    /// text in `AsciiText`.
     fn normalized(self, value: &[u8]) -> Option<Datum> {
         let unpadded = || &value[..value.iter().rposition(|byte| *byte != b' ').map_or(0, |last| last + 1)];
         match self {

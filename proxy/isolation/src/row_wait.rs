@@ -8,10 +8,14 @@
 //!    proxy's view has that list, and usually it is empty.
 //! 3. Reserve those branches' rows for which there is no [proof](super::proof) that the condition rules them out.
 //!
-//! A row that was hidden at step 1 was registered before step 2, and one that was visible is reserved. After a wait, or an
-//! undo since step 1, the rows may be others, and the next round begins.
+//! For example, a branch has changed an order from `open` to `void`. `UPDATE … WHERE state = 'open'` does not see that order, but
+//! would after an undo.
 //!
-//! A reservation can be lost or passed. So the wait ends with the keys that `missed_rows` must check after the statement.
+//! The steps miss no row. One that was visible at step 1 is reserved. If one was hidden then, its branch was already registered,
+//! so step 2 lists it. After a wait, or an undo since step 1, other rows may match, and the next round begins.
+//!
+//! A reservation is no guarantee: an election loses it, and cascades and triggers write without one. So the wait ends with the
+//! keys that `missed_rows` must check after the statement.
 //!
 //! To *reserve* a key is to take a place in the leader's queue for it (`reservations`). The *view* is the proxy's copy of the
 //! global locks. A statement's *given* keys are those whose values its text has, as in `WHERE id = 7`.
@@ -53,9 +57,10 @@ const MAX_COUNTER_KEYS: u32 = 100;
 /// How a statement waits for keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
-    /// A wait for rows that the statement sees. Without the wait, the statement meets their global locks later.
+    /// A wait for rows that the statement sees. If the session does not wait here, a later check still finds their global locks.
     Visible,
-    /// A wait for hidden rows. Nothing meets those later, so a session that does not wait gets the lock error here.
+    /// A wait for hidden rows. The statement will not lock those rows. So even a session with a timeout of zero waits for 1 ms,
+    /// and gets the lock error here.
     Hidden,
 }
 
@@ -69,7 +74,7 @@ impl Wait {
     }
 }
 
-/// A statement in its session.
+/// What `RowWait` needs from the session that runs the statement. Each dialect implements it.
 pub trait Waiter {
     /// What ends the statement or the session.
     type Stop;
@@ -97,8 +102,9 @@ pub trait Waiter {
     }
 }
 
-/// What a statement is expected to lock.
+/// The wait of one statement, with what that statement is expected to lock.
 pub struct RowWait<'a> {
+    /// The source of the undecided branches and their images.
     pub undecided: &'a UndecidedRows,
     pub xid: Option<Xid>,
     /// The keys whose values it gives.
@@ -107,6 +113,7 @@ pub struct RowWait<'a> {
     pub names_all_rows: bool,
     /// The statement's conditions on the tables whose rows it locks. Empty if no row can be hidden from it.
     pub conditions: TableUses,
+    /// The values in those conditions.
     pub constants: &'a dyn Constants,
     /// Whether it inserts, updates, deletes or shares its rows.
     pub intent: Intent,
@@ -261,8 +268,8 @@ impl RowWait<'_> {
         let locks = self.mode.applied_to(locks);
 
         // Without a limit the statement keeps its earlier keys, so that those behind it cannot bring a matching row back first.
-        // With a limit, its new keys replace the old ones. It does not queue again for the same keys, since it may have got them
-        // by overtaking in a cycle.
+        // With a limit, its new keys replace the old ones. If the keys are the same, it keeps its reservation. It may have been
+        // let ahead of others to break a deadlock, and a new one would lose that place.
         if !self.conditions.has_limit() {
             progress.reserved.extend(&locks);
         } else if locks != progress.reserved {
@@ -288,7 +295,8 @@ impl RowWait<'_> {
         progress: &mut Progress,
         since: Moment,
     ) -> Result<Next, W::Stop> {
-        // Find them.
+        // Find them. `Met` says whether the conditions may match rows of undecided branches (`Writers`), or of undone ones too
+        // (`Undone`).
         progress.harmless.clear();
         let now = self.undecided.mark();
         let met = self
@@ -338,7 +346,8 @@ impl RowWait<'_> {
         }
 
         // A check by keys suffices only if every row that could match is reserved. It does not if some keys were not read, or if
-        // hidden rows were passed. The keys of *heirs*, the tables that inherit from the statement's, are never read.
+        // the statement has not waited for some hidden rows. The keys of *heirs*, the tables that inherit from the statement's,
+        // are never read.
         let has_heirs = self.conditions.restricted().any(|rows| !rows.entry.heirs().is_empty());
         let keys_suffice = self.conditions.is_empty()
             || progress.has_all_keys && !progress.has_passed_hidden_rows && !has_heirs;

@@ -35,7 +35,7 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 /// After a slow catalog read, the pause is this multiple of its duration.
 const CATALOG_BACKOFF_FACTOR: u32 = 20;
 
-/// Keeps the cache of views and routines with side effects up to date.
+/// Keeps the cache of views and routines with side effects up to date. It pauses while the database is dormant.
 pub(crate) async fn watch_catalog(backend: Arc<Backend>) {
     let mut took = Duration::ZERO;
     loop {
@@ -57,7 +57,8 @@ pub(crate) async fn watch_progress(backend: Arc<Backend>, coordinator: Client) {
 
         // Wait while the database is dormant, or its background work is left to another proxy.
         backend.await_upkeep().await;
-        // The next pass repeats a check that has failed. No undo record is deleted without a check of its own.
+        // A failed check is harmless: the next pass repeats it, and each deletion of undo records makes its own.
+        // `on_this_primary` gives up if the primary changes, since the old server may never reply.
         let check = tokio::time::timeout(AFTER_PROBE_TIMEOUT, backend.check_progress(&coordinator));
         if let Some(Ok(Err(error))) = Box::pin(backend.on_this_primary(check)).await {
             tracing::debug!(resource = backend.name(), %error, "cannot check atone.progress");
@@ -65,7 +66,8 @@ pub(crate) async fn watch_progress(backend: Arc<Backend>, coordinator: Client) {
     }
 }
 
-/// Finds out whether this proxy alone has lost the leader, forever. Such a proxy tells its load balancer that it does not serve.
+/// While this proxy has no leader, finds out each second whether other proxies still reach one. A proxy that alone is cut off
+/// tells its load balancer that it does not serve.
 pub(crate) async fn watch_peers(backend: Arc<Backend>, coordinator: Client) {
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
@@ -142,7 +144,8 @@ pub(crate) async fn watch(
         };
         let is_requested = tokio::time::timeout(PROBE_INTERVAL, requested).await.is_ok();
 
-        // The leader learns of every check and of its answer, also of one without a login. It prefers other proxies while one is unanswered.
+        // The leader learns of every check and of its answer, even if the check is no probe. It prefers other proxies while a
+        // check is unanswered.
         coordinator.probe_begins(name, &address);
         if is_requested {
             tokio::time::sleep(DEBOUNCE).await;
@@ -224,8 +227,9 @@ async fn probe(backend: &Backend, coordinator: &Client) -> bool {
     backend.probe_failure().is_none()
 }
 
-/// If the leader has yet to accept the server as the primary, this sends it the server's contents. From those the leader can tell
-/// whether a failover or a restore has lost commits.
+/// The work that follows a check. If the leader has yet to accept the server as the primary, this sends it the server's
+/// *contents*: the time in `atone.progress`, and the branches that have undo records. From those the leader can tell whether a
+/// failover or a restore has lost commits.
 ///
 /// If the database `is_needed`, it also keeps a connection open for undos. It runs beside the probes, because pooled connections may
 /// hang with their server.

@@ -1,7 +1,8 @@
 //! A database that is not served yet: it was down or broken when the proxy started, or a pattern has just matched it. Its port is open
 //! and refuses clients, until the database can be served.
 //!
-//! A *pattern* is a section's `also_serve`, which adds further databases of the same PostgreSQL server (`discovery`).
+//! A *pattern* is the key `also_serve` in a database's configuration. It adds further databases of the same PostgreSQL server
+//! (`discovery`), which are the *matched* databases.
 
 use super::coordinators::keep_running;
 use atone_proxy_config::{Account, Database, Dialect};
@@ -52,11 +53,11 @@ pub(crate) struct WaitingDatabase {
     pub stop: CancellationToken,
 }
 
-/// A waiting database that has been opened.
+/// A waiting database that has been opened, and is offered to the proxy to be served.
 pub(crate) struct Arrival {
     pub database: Arc<WaitingDatabase>,
     pub backend: Arc<Backend>,
-    /// Takes the reason if it cannot be served.
+    /// The proxy sends a reason here if it cannot serve the database. It drops the sender if it can.
     pub refusal: oneshot::Sender<String>,
 }
 

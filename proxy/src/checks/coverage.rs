@@ -32,7 +32,7 @@ const LAST_RESORT: &str =
 pub(crate) enum Verdict {
     /// The table has only features that an undo is known to restore.
     Plain,
-    /// Each write first proves that its undo will be exact.
+    /// The table has a feature that an undo may not restore. So the proxy checks for each write that its undo will be exact.
     Proven,
     /// Some or all writes are refused.
     Refused,
@@ -102,7 +102,8 @@ pub(crate) struct Coverage {
     pub excluded: Vec<String>,
     /// The entries of `exclude_tables` that name no table.
     pub unknown_excluded: Vec<String>,
-    /// The entries of `require_xid` that name no table.
+    /// The entries of `require_xid` that name no table. That setting lists the tables and accounts whose writes fail without an
+    /// xid.
     pub unknown_required: Vec<String>,
     /// The accounts in `require_xid` that the server does not have.
     pub unknown_required_accounts: Vec<String>,
@@ -117,7 +118,7 @@ pub(crate) struct Coverage {
     pub sequence_tables: Vec<String>,
     /// PostgreSQL: protected tables that have the form of a sequence table.
     pub possible_sequence_tables: Vec<String>,
-    /// The declared version columns that cannot be used.
+    /// The declared *version columns* that cannot be used. Such a column is the one that an ORM's optimistic lock compares.
     pub invalid_version_columns: Vec<InvalidCounter>,
     /// The columns that optimistic locks probably compare, and that are not declared.
     pub suggested_version_columns: Vec<SuggestedColumn>,
@@ -290,7 +291,8 @@ impl Gap {
     }
 }
 
-/// Examines every table that the service account can see, for the account of an `application` if one is named.
+/// Examines every table of the database `name` that the service account can see, for the account of an `application` if one is
+/// named.
 pub(crate) async fn report(
     name: &str,
     account: &Account,
@@ -589,6 +591,8 @@ impl Catalog<'_> {
 
     /// Why the cascades of a DELETE, or of an UPDATE of referenced columns, cannot be captured.
     fn cascade(&self, entry: &Entry, deletes: bool) -> Option<String> {
+        // Walk down the foreign keys. `open` has the tables still to visit, each with whether its rows are deleted or only
+        // updated.
         let (mut open, mut seen) = (vec![(entry, deletes)], BTreeSet::new());
         while let Some((parent, deletes)) = open.pop() {
             let acts = |key: &&Reference| if deletes { key.on_delete } else { key.on_update };

@@ -31,7 +31,8 @@ pub(super) struct Principal {
 }
 
 impl Principal {
-    /// The name for the audit log: the token's name, followed by a differing `by` in parentheses.
+    /// The name for the audit log: the token's name, followed by `by` in parentheses if that differs. `by` is the name that the
+    /// request itself gives.
     pub(crate) fn who(&self, by: &str) -> String {
         match &self.holder {
             None => by.to_owned(),
@@ -65,8 +66,8 @@ pub(super) async fn whoami(principal: Principal) -> axum::Json<api::Whoami> {
     axum::Json(api::Whoami { name, role: principal.role.map(|role| role.as_str().to_owned()) })
 }
 
-/// The role a request needs, or `None` if anyone may send it. Changing anything, or reading database rows, needs `operate`. The
-/// record of resolutions has such rows.
+/// The role a request needs, or `None` if anyone may send it. Changing anything, or reading database rows, needs `operate`.
+/// `/v1/resolutions` shows such rows too.
 pub(super) fn needed(method: &Method, path: &str) -> Option<Role> {
     match *method {
         Method::GET | Method::HEAD if matches!(path, "/v1/health" | "/v1/health/alive") => None,

@@ -111,8 +111,11 @@ pub(super) async fn kill(
         return Err(ApiError::new(StatusCode::NOT_FOUND, why));
     }
     let DecideBody { reason, by } = body(&bytes)?;
+
+    // The audit event concerns no transaction, so its xid is empty. `audited` stores it before `act` runs.
     let event = event(&format!("kill session {resource} {id}"), String::new(), (&by, &reason), &principal)?;
     let act = async {
+        // With an argument, `sessions` ends that session, and lists only it. `missing` has the proxies that have not replied.
         let FromProxies { found, missing } = leader.sessions(Some((resource.clone(), id))).await;
         match (found.first(), missing.first()) {
             (Some(killed), _) => {

@@ -103,7 +103,8 @@ pub(crate) async fn serve(routes: Router, forwarded: ApiRequest) -> Result<ApiRe
     if let Some(authorization) = authorization {
         request = request.header(AUTHORIZATION, authorization);
     }
-    // The node that the client has connected to has checked its user.
+    // Without tokens, a *stranger* is a client whose operating-system user is not trusted. The node that the client has connected
+    // to has checked that already.
     let client = HttpClient { address: client, stranger: None };
     let request = request.extension(ConnectInfo(client)).extension(Forwarded).body(Body::from(body));
     let Ok(response) = routes.oneshot(request.map_err(|error| error.to_string())?).await;

@@ -1,4 +1,7 @@
 //! The handlers with which an operator lists the databases, retires one, or names its primary.
+//!
+//! A server's *identity* is the text by which proxies tell servers apart. Each change first stores an `event` in the audit log,
+//! and `audited` then runs it and records its result. These events concern no transaction, so their xid is empty.
 
 use super::access::Principal;
 use super::audit::{audited, event};

@@ -1,4 +1,5 @@
-//! A target as the configuration file describes it.
+//! A target as the configuration file describes it. A *target* is an HTTP service or a message broker that Atone calls, or to
+//! which it delivers messages.
 
 use serde::Deserialize;
 use std::path::PathBuf;
@@ -41,9 +42,9 @@ pub struct TargetConfig {
     pub timeout_ms: Option<u64>,
     /// A file with the key that signs HTTP calls, or with the broker's password.
     pub secret_file: Option<PathBuf>,
-    /// An environment variable that holds it.
+    /// An environment variable that holds that secret.
     pub secret_env: Option<String>,
-    /// The tenant that may use it.
+    /// The tenant that may use this target.
     #[serde(default)]
     pub tenant: String,
 }

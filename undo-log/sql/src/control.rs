@@ -67,31 +67,31 @@ impl Control {
 /// The operation of a [`Control`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Function {
-    /// `atone_begin([name[, timeout_ms[, options]]])`
+    /// `atone_begin([name[, timeout_ms[, options]]])` begins a global transaction, and binds the session to it.
     Begin,
-    /// `atone_create([name[, timeout_ms[, options]]])`
+    /// `atone_create([name[, timeout_ms[, options]]])` begins one, and binds nothing.
     Create,
-    /// `atone_xid()`
+    /// `atone_xid()` returns the session's xid.
     Xid,
-    /// `atone_join(xid)`
+    /// `atone_join(xid)` binds the session to an existing transaction.
     Join,
-    /// `atone_join_local(xid)`
+    /// `atone_join_local(xid)` binds only the open local transaction.
     JoinLocal,
-    /// `atone_leave()`
+    /// `atone_leave()` unbinds the session.
     Leave,
     /// `atone_commit([xid])`
     Commit,
     /// `atone_rollback([xid])`
     Rollback,
-    /// `atone_own(id)`
+    /// `atone_own(id)` announces that the session stands for an owner, the process that will decide a transaction.
     Own,
     /// `atone_status(xid)`
     Status,
-    /// `atone_tcc(target, confirm_path, cancel_path[, payload[, headers]])`
+    /// `atone_tcc(target, confirm_path, cancel_path[, payload[, headers]])` adds a service's try-confirm-cancel branch.
     Tcc,
-    /// `atone_barrier(token)`
+    /// `atone_barrier(token)` makes a service's handler safe against repeated and reordered calls.
     Barrier,
-    /// `atone_publish(target, key, payload[, delay_ms])`
+    /// `atone_publish(target, key, payload[, delay_ms])` stores a message for later delivery.
     Publish,
     /// `SET @atone_xid` or `SET atone.xid`: joins with a value, leaves without one.
     SetXid,
@@ -140,7 +140,7 @@ impl Function {
         matches!(self, Self::Tcc | Self::Barrier | Self::Publish)
     }
 
-    /// Whether the argument at this position may be any bytes. All others are texts.
+    /// Whether the argument at this position may be any bytes. Only the payload of `atone_publish` may. All others are texts.
     pub fn takes_bytes(self, at: usize) -> bool {
         self == Self::Publish && at == 2
     }

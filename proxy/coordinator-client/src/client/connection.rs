@@ -209,8 +209,9 @@ impl Connection {
                 return;
             }
 
-            // A refused name gets a long pause. The proxies that own it may be disconnected briefly, and must find it free when
-            // they return. A proxy that has had a stream before (`known`) is such a proxy, so it does not wait that long.
+            // A refused name gets a long pause. The name's rightful proxies may lose their streams briefly, and a quick retry
+            // could then take it from them. A proxy that has had a stream before (`known`) is a rightful one, so it does not wait
+            // that long.
             let pause = match (taken && !self.known, self.rejected) {
                 (true, _) => NAME_IN_USE_PAUSE,
                 (false, true) => REJECTED_PAUSE,
@@ -281,7 +282,8 @@ impl Connection {
                 }
     }
 
-    /// The resources for a hello. They are current, so this clears any pending request for a new hello.
+    /// The databases for a hello, with their primaries. The list is current, so the `select!` consumes any pending request for a
+    /// new hello.
     async fn current_resources(&self) -> Vec<Resource> {
         tokio::select! {
             biased;
@@ -291,8 +293,9 @@ impl Connection {
         self.shared.primaries.now(tokio::time::Instant::now())
     }
 
-    /// Opens a stream to a remote coordinator. Its first frame has the hello, this proxy's open branches, and the subscription to
-    /// the lock events. The stream is open once the coordinator has admitted the proxy, and its log has passed `verify_log`.
+    /// Opens a stream to a remote coordinator. Its first frame has the hello, this proxy's open branches (local transactions that
+    /// have written under an xid), and the subscription to the lock events. The stream is open once the coordinator has admitted
+    /// the proxy, and its log has passed `verify_log`.
     async fn open_remote(&self, address: &str) -> Result<Stream, End> {
         let hello = hello(&self.options.proxy, self.current_resources().await, &self.options.tenant);
         let open_branches = self.shared.open_branches.list(unanswered_begins(&self.waiting));
@@ -463,8 +466,8 @@ impl Connection {
             return Err(why);
         }
 
-        // Ask the databases once for each leader, and again if `reverify` has cleared `verified`. A `run` is one period of
-        // leadership.
+        // The `verifier` compares the log with the positions that the databases have recorded. It runs once for each leader, and
+        // again if `reverify` has cleared `verified`. A `run` is one period of leadership.
         let same = self.shared.log().as_ref().is_some_and(|before| before.run == now.run);
         if !(self.shared.verified.swap(true, Ordering::AcqRel) && same)
             && let Some(verifier) = self.shared.verifier.get()

@@ -35,12 +35,14 @@ const HOT_FOR: Duration = Duration::from_secs(2);
 const MAX_HOT_KEYS: usize = 10_000;
 const MAX_HOT_REQUEST: usize = 100;
 
-/// What speaks for asking the leader, besides the reservations of this proxy.
+/// The caller's reasons to reserve at the leader. Conflicts among this proxy's own reservations are found in this module.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rivalry {
-    /// The view shows that another transaction has one of the keys, or an election may hide that. This is worth the wait for a leader.
+    /// The view shows that another transaction has one of the keys, or an election may hide that. The request then goes to the
+    /// leader, even if none is connected yet.
     pub may_be_wanted_elsewhere: bool,
-    /// The leader should be asked while there is one. Without one, the work goes on.
+    /// No rival is known, but one may be unseen, as while DDL waits. The request goes to the leader if one is connected, and is
+    /// otherwise a hold.
     pub prefers_leader: bool,
     /// Other proxies serve the database.
     pub has_peers: bool,
@@ -129,7 +131,7 @@ impl Registry {
 
     fn note_hot(&mut self, request: &Reserve) {
         if self.hot.len() >= MAX_HOT_KEYS {
-            // A key that is still hot soon has its next rival.
+            // Forgetting all keys costs little, because one that is still hot soon has its next rival.
             self.hot.clear();
         }
         let now = Instant::now();

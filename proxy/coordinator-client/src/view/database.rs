@@ -44,12 +44,15 @@ const MAX_GAPS: usize = 64;
 /// the history: `undone`, `committed`, and the three fields about gaps.
 #[derive(Default)]
 pub struct Database {
-    /// The leader's counts as of the last event. `None` if the leader keeps none yet.
+    /// The leader's counts of this database's released branches, all and undone, as of the last event. `None` if the leader keeps
+    /// none yet.
     releases: Option<Releases>,
     branches: BTreeMap<BranchKey, Branch>,
     /// The branches that hold each key.
     locks: KeyIndex<BranchKey>,
+    /// By the table's name, as lock keys spell it.
     tables: HashMap<String, TableIndex, RandomState>,
+    /// By their id.
     reservations: BTreeMap<u64, Reservation>,
     /// The reservations of each key, by their id and their global transaction.
     reserved: KeyIndex<(u64, Option<Xid>)>,
@@ -62,7 +65,7 @@ pub struct Database {
     committed: History,
     /// The ends of the gaps between streams in which a branch may have been registered and undone unseen, newest first.
     gaps: VecDeque<Moment>,
-    /// The end of the newest gap that `gaps` has had no room for.
+    /// The end of the newest gap that was dropped from `gaps`, because that was full.
     forgotten_gap: Moment,
     /// The end of the newest gap in which any branch may have ended unseen, if only by a commit.
     unseen_end: Moment,
@@ -298,7 +301,7 @@ impl Database {
     }
 }
 
-/// Answering questions. Only the answers of a current view may decide anything.
+/// Answering questions. An answer may decide something only while the view is *current*, which means that it has every lock.
 impl Database {
     fn branches_of(&self, xid: Xid) -> impl Iterator<Item = &Branch> {
         let all = (xid, BranchId::new(0))..=(xid, BranchId::new(u64::MAX));
@@ -317,6 +320,7 @@ impl Database {
 
     /// Whether a transaction other than `xid` holds one of these keys exclusively.
     pub fn has_writers(&self, keys: &[LockKey], xid: Option<Xid>) -> bool {
+        // A shared request conflicts only with an exclusive lock.
         keys.iter().any(|key| self.is_locked(key, Mode::Shared, xid))
     }
 
@@ -365,13 +369,14 @@ impl Database {
     /// Whether the leader might make a reservation wait, or refuse it. The proxy's own other reservations are not known here.
     pub fn is_contended(&self, request: &Reserve) -> bool {
         let mut wanted = with_modes(&request.keys, &request.shared).chain(with_modes(&[], &request.parents));
-        // The leader never makes one local transaction wait for another.
+        // Sessions outside global transactions all have the xid `None`. The leader never makes one of them wait for another.
         let is_reserved = |key, mode| self.reserved.conflicting(key, mode).any(|(_, xid)| xid != request.xid);
         wanted.any(|(key, mode)| self.is_locked(key, mode, request.xid) || is_reserved(key, mode))
             || request.xid.is_some_and(|xid| self.is_rolled_back(xid))
     }
 
-    /// Whether the view has every undone branch that a snapshot from this window may include, in the tables for which `is_meant` holds.
+    /// Whether the history `undone` is complete for a statement that took its snapshot within `window`. It must have every undone
+    /// branch whose changes that snapshot may show. Only the tables for which `is_meant` holds count.
     fn has_undos_of(&self, window: Window, is_meant: impl Fn(&str) -> bool) -> bool {
         // A gap matters if it has ended within the window. The view was current at `until`, so a gap that has ended later has
         // also begun later, and its branches are too new for the snapshot.
@@ -393,7 +398,8 @@ impl Database {
         transactions.filter(may_be_split).flatten().copied().collect()
     }
 
-    /// Lists the undecided branches of transactions other than `xid`, each with at most `max_keys` of its keys.
+    /// Lists the undecided branches of transactions other than `xid`, each with at most `max_keys` of its keys. `scope` chooses
+    /// the branches: all, or those in some tables, on some keys, or that may have changed some columns.
     pub fn list(&self, xid: Option<Xid>, scope: &Scope, max_keys: u32) -> Vec<UndecidedBranch> {
         // Find the branches in the indexes.
         let mut found = BTreeSet::new();

@@ -43,7 +43,8 @@ impl LeasePolicy {
         self.new_checks == CHECKS_BEFORE_LEASE
     }
 
-    /// Counts a branch that has been registered. Without other proxies there is no need to, since nobody waits for the lease.
+    /// Counts a branch that has been registered. The caller need not count while no other proxy serves the database, since no
+    /// registration then waits for this one.
     pub fn count_branch(&mut self) {
         self.new_branches = self.new_branches.saturating_add(1);
     }

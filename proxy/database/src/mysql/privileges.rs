@@ -5,7 +5,8 @@ use crate::{BackendError, Finding, Grant};
 use atone_sql::mysql::sql::identifier;
 use mysql_async::{Conn, prelude::Queryable};
 
-/// The global privileges that are needed without the key `schemas`.
+/// The global privileges that are needed by default. The configuration key `schemas` can limit the account's writes to some
+/// schemas.
 const NEEDED: [&str; 8] =
     ["SELECT", "INSERT", "UPDATE", "DELETE", "TRIGGER", "PROCESS", "SHOW VIEW", "CREATE"];
 
@@ -37,7 +38,8 @@ pub(super) async fn diagnose_privileges(
     Ok(found)
 }
 
-/// All rights that the service account lacks. No statement says ALL, which includes rights that a hosted administrator lacks.
+/// All rights that the service account lacks. Each is a GRANT statement. None of them grants ALL, because the administrator of a
+/// hosted server lacks some of those rights.
 pub(super) async fn missing_grants(
     conn: &mut Conn,
     name: &str,

@@ -1,4 +1,4 @@
-//! Reads what an application's role may do with each table.
+//! Reads what an application's role may do with each table, for the coverage check (`proxy/src/checks/coverage.rs`).
 
 use super::{BackendError, Connector, Postgres, doctor::TABLES};
 use crate::table_rights::{AccountRights, TableRights, WRITES};
@@ -7,9 +7,9 @@ use atone_sql::postgres::{quote, tables_written_by};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::{Client, Error, types::Type};
 
-/// The query for the rights of the role `$1` to run the statement `$2`, on each of the tables `t`. The policies `p` are those
-/// that apply to the role, where the role 0 is PUBLIC. `s` gives the statement's letter in `pg_policy.polcmd`, and its bit in
-/// `pg_trigger.tgtype`.
+/// The query for the rights of the role `$1` to run the statement `$2`, which is INSERT, UPDATE or DELETE. It has one row for
+/// each of the applications' tables `t`, which `read` puts before it. The policies `p` are those that apply to the role, where
+/// the role 0 is PUBLIC. `s` gives the statement's letter in `pg_policy.polcmd`, and its bit in `pg_trigger.tgtype`.
 ///
 /// `is_beyond_read_policies` means that the role may write a row that it cannot read. Row-level security applies to it, and a
 /// policy allows the statement. But no SELECT policy is `true`, or has the same expression as that policy.
@@ -33,7 +33,7 @@ const RIGHTS: &str = "p AS (SELECT polrelid, polcmd::text, polpermissive, pg_get
     JOIN (VALUES ('INSERT', 'a', 4), ('DELETE', 'd', 8), ('UPDATE', 'w', 16)) s (statement, command, event) ON s.statement = $2";
 
 impl Postgres {
-    /// `None` if there is no such role.
+    /// The rights of `role` in the database `name`, read through the `service` account. `None` if there is no such role.
     pub async fn rights_of(
         name: &str,
         service: &Account,
@@ -70,7 +70,7 @@ async fn read(client: &Client, role: &str) -> Result<Option<AccountRights>, Erro
     Ok(Some(AccountRights { grantee: quote(role), tables }))
 }
 
-/// In a function that cannot be analysed, any word may name a written table.
+/// The names of the tables that a trigger function with this source may write. If it cannot be analysed, every word in it counts.
 fn possibly_written(source: &str) -> BTreeSet<String> {
     tables_written_by(source).unwrap_or_else(|| {
         let words = source.split(|c: char| !c.is_alphanumeric() && c != '_');

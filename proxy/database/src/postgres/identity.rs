@@ -13,8 +13,9 @@ use crate::Finding;
 use std::sync::Arc;
 use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
-/// Identifies the database cluster, its timeline, and the current run of its shared memory. A promotion
-/// starts a new timeline. The WAL file name shows that at once, the control file only later.
+/// The first of three identity queries, which go from the most exact to the least. It identifies the database cluster, its
+/// timeline, and the current run of its shared memory. A promotion starts a new timeline. The WAL file name shows that at once,
+/// the control file only later.
 const WITH_TIMELINE: &str = "SELECT pg_catalog.concat_ws(':', \
     (SELECT system_identifier FROM pg_catalog.pg_control_system()), \
     CASE WHEN pg_catalog.pg_is_in_recovery() THEN 'standby' ELSE \
@@ -104,6 +105,7 @@ impl IdentityQuery {
         Ok(Identity { name: pinned.unwrap_or_else(|| current.clone()), current, unpinned })
     }
 
+    /// The diagnosis for the database `name`: whether this query can detect a crash of one backend.
     pub(super) fn finding(self, name: &str) -> Finding {
         Finding::unless(
             name,
@@ -116,7 +118,8 @@ impl IdentityQuery {
 }
 
 impl Identity {
-    /// Pins it, if that is still to do. The server must have been accepted as the primary.
+    /// Pins the identity, unless this run has a pinned one. `name` is the database's name, for the log. The server must have been
+    /// accepted as the primary.
     pub(super) async fn pin(&self, client: &Client, name: &str) {
         if self.unpinned
             && let Err(error) = client.execute_typed(PIN, &[(&&*self.name, Type::TEXT)]).await

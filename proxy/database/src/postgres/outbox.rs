@@ -2,7 +2,8 @@
 //! enlisted tables, the resolutions and the progress. It has their SQL, and the functions that run a statement given as text.
 //!
 //! The *outbox* holds messages until they are delivered. The *barrier* has the tokens by which a service recognizes repeated
-//! calls.
+//! calls. The *enlisted* tables are those that global transactions have used lately. The *resolutions* record the branches that
+//! were finished despite dirty writes. The *progress* is a time that the proxies keep advancing, so that a restore shows.
 
 use super::{Postgres, Publications};
 use crate::{BackendError, own_tables::Syntax};
@@ -15,7 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The parts of those statements that differ between the servers. `Syntax` explains each field.
 pub(crate) const SYNTAX: Syntax = Syntax {
     now: "(EXTRACT(epoch FROM pg_catalog.statement_timestamp()) * 1000000)::pg_catalog.int8",
-    // Without COLLATE, the text has the collation of the encoding's name, which no index serves.
+    // Without COLLATE, the result would inherit the collation of the argument `'UTF8'`, whose type is `name`. No index serves
+    // that collation.
     hex: ("pg_catalog.convert_from(pg_catalog.decode('", "', 'hex'), 'UTF8') COLLATE pg_catalog.\"default\""),
     insert: ("INSERT INTO", " ON CONFLICT DO NOTHING RETURNING 1"),
     delete_barriers: "DELETE FROM atone.barrier",
@@ -75,8 +77,8 @@ impl Postgres {
         self.change_schema(MIGRATION, allow_publication).await
     }
 
-    /// Runs SQL in the simple protocol, and also returns the server's identity. If `server` is given, the primary must have that
-    /// identity.
+    /// Runs SQL in the simple protocol, and also returns the server's *identity*, a text that changes whenever it may have lost
+    /// commits. If `server` is given, the primary must have that identity.
     async fn simple(
         &self,
         server: Option<&str>,

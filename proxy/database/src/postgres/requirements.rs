@@ -61,8 +61,9 @@ async fn missing_roles(client: &Client, user: &str) -> Result<Vec<Grant>, Error>
     Ok(missing.map(|(_, role)| Grant::required(format!("GRANT {role} TO {user}"))).collect())
 }
 
-/// Tries to set `session_replication_role`. Hosted servers allow that in ways that `has_parameter_privilege` does not know.
-/// The block's subtransaction takes the setting back, and keeps an open transaction from failing.
+/// Whether the service account may set `session_replication_role`, which keeps triggers from firing during an undo. It finds out
+/// by trying. Hosted servers allow the setting in ways that `has_parameter_privilege` does not know. The block's subtransaction
+/// takes the setting back, and keeps an open transaction from failing.
 ///
 /// The block always ends with an error: `AT001` if the SET has worked, or else the server's refusal. A DO block returns nothing,
 /// so the setting `atone.trial` carries the error's code out.
@@ -82,9 +83,10 @@ pub(super) async fn can_suppress_triggers(client: &Client) -> Result<bool, Error
 const UNWRITABLE_SCHEMAS: &str = "SELECT DISTINCT n.nspname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE n.nspname::text = ANY ($1) AND c.relkind IN ('r', 'p') AND NOT (has_table_privilege(c.oid, 'INSERT') \
     AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE')) ORDER BY 1";
-/// The owners of tables in the schemas `$1`, or in any if that is empty, as whom an undo cannot run yet. Before the first migration,
-/// the database's owner stands for them. The second column says that the grant would make the service account a member of `rds_iam`.
-/// On RDS it could then no longer log in with a password.
+/// An undo runs as the owner of its table. This query lists the owners whose role the service account cannot take yet. It
+/// considers the tables in the schemas `$1`, or all if that is empty. Before the first migration, the database's owner stands for
+/// them. The second column says that the grant would make the service account a member of `rds_iam`. On RDS it could then no
+/// longer log in with a password.
 const UNREACHABLE_OWNERS: &str = "WITH owners AS (SELECT c.relowner AS oid FROM pg_class c \
     JOIN pg_namespace n ON n.oid = c.relnamespace WHERE (cardinality($1) = 0 OR n.nspname::text = ANY ($1)) \
     AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'atone') AND c.relkind IN ('r', 'p') AND c.relpersistence = 'p') \
@@ -104,6 +106,8 @@ pub(super) async fn missing_grants(client: &Client, account: &Account) -> Result
     let row = client.query_typed_one(about, &[]).await?;
     let holds = |column: &str| row.try_get::<_, bool>(column);
     let user = quote(row.try_get("user")?);
+
+    // The configuration may limit the service account's rights to these schemas. An empty list stands for all.
     let schemas = &account.schemas.0;
 
     let mut found = missing_roles(client, &user).await?;

@@ -1,4 +1,4 @@
-//! Runs SQL on the proxy's own tables that is nearly the same in both dialects. Results are text.
+//! Runs the SQL for the proxy's own tables, which is nearly the same in both dialects. Results are text.
 //!
 //! `Side` says whether the database is MySQL or PostgreSQL. `Syntax` has the fragments of SQL that differ between the two.
 
@@ -50,7 +50,7 @@ impl Backend {
         Ok((rows.into_iter().filter_map(|row| row.try_into().ok()).collect(), primary))
     }
 
-    /// Returns the number of changed rows.
+    /// Runs a statement, and returns the number of changed rows.
     #[dyn_future]
     pub(super) async fn change(&self, sql: &str) -> Result<u64, BackendError> {
         self.change_on(None, sql).await

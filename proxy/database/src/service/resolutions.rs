@@ -1,7 +1,8 @@
-//! `atone.resolutions`: the lasting record of the branches that were finished although their rows had been changed directly.
+//! `atone.resolutions`: the lasting record of the branches whose rollback was finished despite a *dirty write*. That is a change
+//! of their rows that has bypassed the global locks.
 //!
-//! A row is written in the transaction of its undo, so neither happens without the other. Its texts are JSON in ASCII, which every
-//! encoding of a database can hold.
+//! A record is written in the same transaction as its branch's undo, so neither happens without the other. Its texts are JSON in
+//! ASCII, which every encoding of a database can hold.
 //!
 //! Such a *resolution* has a `Summary`, which says how the branch was finished and who ordered that, and an `Inspection`, which
 //! has the images and the current state of its rows.

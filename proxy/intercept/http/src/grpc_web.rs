@@ -1,4 +1,7 @@
 //! The status of a gRPC-Web call. Browsers cannot read HTTP trailers, so the protocol puts them in the body's last frame.
+//!
+//! A failed gRPC call usually has the HTTP status 200. Only its `grpc-status` tells the HTTP gateway whether the call has
+//! succeeded.
 
 use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD};
 use hyper::{
@@ -54,7 +57,7 @@ fn status_in_frames(mut frames: &[u8]) -> Option<HeaderValue> {
         frames = rest;
     };
     let mut plain = Vec::new();
-    // A server may answer a compressed request in the same way.
+    // A server may compress its answer to a compressed request, despite `request_uncompressed`.
     if flags & COMPRESSED != 0 {
         flate2::read::GzDecoder::new(trailers).take(MAX_TRAILERS).read_to_end(&mut plain).ok()?;
         trailers = &plain;

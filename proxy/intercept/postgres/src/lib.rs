@@ -1,11 +1,12 @@
 //! Client sessions in the PostgreSQL protocol.
 //!
-//! Messages are relayed as bytes in both directions until one needs the proxy: a control statement, a write, or anything in a global
-//! transaction. Those are intercepted and handled one by one. In a global transaction every statement is a read, as the server's row
-//! counters prove, is protected, or is refused.
+//! Messages are relayed as bytes in both directions until one needs the proxy: a control statement, a write, or anything in a
+//! global transaction. Those are intercepted and handled one by one. In a global transaction, a statement either only reads, or
+//! runs so that its writes can be rolled back, or is refused. The server's row counters prove that a read has not written.
 //!
-//! A stage borrows the session's `Link` and `Transaction`, queues messages on the link, and returns what later stages need. The queue
-//! runs in one round trip when the client waits for replies, or earlier if a stage needs a result.
+//! A *stage* is a function that does one step of a statement. It borrows the session's `Link` and `Transaction`, queues messages
+//! on the link, and returns what later stages need. The queue runs in one round trip when the client waits for replies, or
+//! earlier if a stage needs a result.
 //!
 //! # Floors
 //!

@@ -50,6 +50,7 @@ pub enum RetryReason {
     Busy,
 }
 
+/// The label values. They are in the order of the variants, because a variant's number is the index of its counter.
 const OUTCOMES: [(BranchOutcome, &str); 10] = [
     (BranchOutcome::Committed, "committed"),
     (BranchOutcome::LockWait, "lock wait"),
@@ -63,6 +64,7 @@ const OUTCOMES: [(BranchOutcome, &str); 10] = [
     (BranchOutcome::InDoubt, "in doubt"),
 ];
 
+/// The label values, also in the order of the variants.
 const RETRY_REASONS: [(RetryReason, &str); 4] = [
     (RetryReason::Database, "database"),
     (RetryReason::NoConnection, "no connection"),
@@ -70,7 +72,7 @@ const RETRY_REASONS: [(RetryReason, &str); 4] = [
     (RetryReason::Busy, "busy"),
 ];
 
-/// Label values for the task kinds.
+/// The label values for the kinds of phase-two task. Related kinds share one.
 const KINDS: [&str; 8] = ["resolve", "roll back", "restore", "keep", "forget", "look", "messages", "xa"];
 
 /// The index of a task's label in `KINDS`.
@@ -110,14 +112,15 @@ pub struct DatabaseMetrics {
     pub commit: Latency,
     /// Time for the whole local commit.
     pub whole: Latency,
-    /// Writes that ran as local ones, because their trace named a committed transaction.
+    /// Writes that ran as local ones. Their xid came only with a trace context, as in background work, and its transaction had
+    /// already committed.
     pub late_writes: Counter,
     /// Writes outside global transactions to *enlisted* tables, which a global transaction has used lately.
     pub untagged_writes: Counter,
     pub refused_statements: Counter,
     /// Reads at `read_committed` that no undecided change has concerned.
     pub relayed_reads: Counter,
-    /// Reads at `read_committed` whose result has stood after a wait for a commit.
+    /// Reads at `read_committed` that have waited for a writer, and kept their result because it committed.
     pub waited_reads: Counter,
     /// Reads at `read_committed` that have run again with the undecided rows replaced by their before images.
     pub reads_from_images: Counter,
@@ -136,7 +139,7 @@ pub struct DatabaseMetrics {
     /// The phase-two tasks that must be retried, by `RetryReason`.
     again: [Counter; RETRY_REASONS.len()],
     undo: Mutex<Option<UndoTableStats>>,
-    /// The undelivered messages in the outbox, by target and state.
+    /// The undelivered messages in the *outbox*, the table that `atone_publish` writes, by target and state.
     backlog: Mutex<Vec<Backlog>>,
     /// The service account's last probe of the database has failed.
     unreachable: AtomicBool,
@@ -147,7 +150,7 @@ impl DatabaseMetrics {
         *self.backlog.lock().unwrap_or_else(PoisonError::into_inner) = backlog;
     }
 
-    /// Records the result of a probe.
+    /// Records whether the service account's probe has reached the database.
     pub fn reached(&self, reached: bool) {
         self.unreachable.store(!reached, Relaxed);
     }

@@ -1,4 +1,4 @@
-//! Forms a cluster from the key `members`, without an operator.
+//! Forms a cluster without an operator, from the configuration key `members`, which lists the addresses of all nodes.
 //!
 //! The first listed node creates the cluster, and the leader adds each listed node that is no voter yet. A node that has lost its disk
 //! must not create a second cluster, so the first node waits until every other one answers that it belongs to none.
@@ -21,8 +21,11 @@ impl Cluster {
         loop {
             let members = listed.borrow().clone();
             let Some((first, others)) = members.split_first() else { return };
+
+            // `leader()` is set only while this node leads.
             let obstacles = match self.leader() {
                 Some(leader) => add_missing(&leader, &members).await,
+                // This node belongs to no cluster yet, and is the first in the list.
                 None if self.identity().is_none() && *first == self.addresses.grpc => {
                     Vec::from_iter(self.found_if_first(others).await.err())
                 }

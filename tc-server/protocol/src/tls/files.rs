@@ -36,7 +36,7 @@ pub enum TlsError {
         /// The key.
         key: PathBuf,
     },
-    /// The certificate has the wrong role.
+    /// The certificate has the wrong role: a coordinator node was given a proxy's certificate, or the reverse.
     #[error("certificate = \"{}\" is {whose}; create one for this program with `{remedy}`", path.display())]
     Role {
         /// The certificate.

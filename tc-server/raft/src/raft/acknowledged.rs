@@ -1,8 +1,9 @@
 //! The log index that each node has acknowledged, used to detect a node restored from an old backup.
 //!
-//! Such a node lacks entries it acknowledged, so a majority that includes it could lose committed decisions.
-//! Only committed entries count, because others may be truncated. The leader sends the indexes every second,
-//! and each node keeps them in `data_dir/reached`, so that they survive a restart of all nodes.
+//! For example, node 2 has acknowledged entry 900, but starts with a log that ends at 700. Such a node lacks entries it
+//! acknowledged, so a majority that includes it could lose committed decisions. Only committed entries count, because others may
+//! be truncated. The leader sends the indexes every second, and each node keeps them in `data_dir/reached`, so that they survive
+//! a restart of all nodes.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -53,7 +54,7 @@ impl Acknowledged {
         self.memory().known.clone()
     }
 
-    /// Merges the indexes that the leader sent.
+    /// Like `learn`, for indexes that come from the leader. A starting node then need not ask a majority of the others.
     pub fn hear(&self, acknowledged: &BTreeMap<u64, u64>) {
         self.learn(acknowledged);
         self.heard.store(true, Ordering::Release);
@@ -64,7 +65,7 @@ impl Acknowledged {
         self.heard.load(Ordering::Acquire)
     }
 
-    /// Merges indexes, and returns whether any increased.
+    /// Keeps the higher of the known and the given index for each node. Returns whether any increased.
     pub fn learn(&self, acknowledged: &BTreeMap<u64, u64>) -> bool {
         let mut memory = self.memory();
         let mut news = false;

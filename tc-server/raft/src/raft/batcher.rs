@@ -84,7 +84,7 @@ impl Proposer {
         self.term
     }
 
-    /// The highest log index for which it has received replies.
+    /// The highest log index for which it has received replies. That index is applied, even if Raft's metrics do not show it yet.
     pub fn answered(&self) -> u64 {
         self.answered.load(Ordering::Relaxed)
     }
@@ -106,11 +106,13 @@ impl Proposer {
         Ok(replies)
     }
 
-    /// Proposes entries that no client waits for. They share the next write, and so do not delay it by one of their own.
+    /// Proposes entries that no client waits for. They wait up to `MAX_DELAY` to join the next command. A command of their own
+    /// would delay that one.
     pub async fn propose_deferred(&self, entries: Vec<Entry>) -> Result<Vec<Reply>, ProposeError> {
         self.submit(entries, Some(Instant::now() + MAX_DELAY)).await
     }
 
+    /// Queues one proposal, and waits for its replies. `due` is set for a deferred one.
     async fn submit(&self, entries: Vec<Entry>, due: Option<Instant>) -> Result<Vec<Reply>, ProposeError> {
         let (replies, answer) = oneshot::channel();
         let (term, leadership) = (self.term, self.leadership.clone());
@@ -286,11 +288,11 @@ impl Batcher {
         InFlight { term, written, callers, _permit: permit }
     }
 
-    /// Returns once the command has its place in the log.
+    /// Hands a command to Raft, and returns once the command has its place in the log.
     ///
     /// openraft refuses writes while it has not lately heard from a majority, which a busy follower can cause. The command is
-    /// then offered again for as long as its leader stays, and no later one may pass it. The returned future ends when the
-    /// command is applied.
+    /// then offered again for as long as this node leads. No later command is offered meanwhile, so the order holds. The returned
+    /// future ends when the command is applied.
     async fn append(
         &self,
         command: Command,

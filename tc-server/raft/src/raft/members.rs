@@ -247,8 +247,8 @@ impl Node {
         };
 
         // `former` are the other members whose addresses lead to this node. Two voters at one address would fail together, so
-        // those are removed first. That is refused if `node` is a member that has moved there, because the other member may only
-        // have moved too.
+        // those are removed first. The call is refused instead if `node` is already a member under another address. The two nodes
+        // may then have swapped addresses, and the other may still be alive.
         let former = self.displaced_by(node, address).await;
         let has_moved = self.member(node).is_some_and(|member| member.address != address);
         if let Some(other) = former.first().filter(|_| has_moved) {
@@ -287,7 +287,8 @@ impl Node {
         Ok(node)
     }
 
-    /// The other members at whose addresses `node` answers. An address may be spelled in several ways, so each one is asked.
+    /// The other members at whose addresses `node` answers. An address may be spelled in several ways, so a `Describe` goes to
+    /// each member's address.
     async fn displaced_by(&self, node: u64, address: &str) -> Vec<Member> {
         let is_other = |member: &Member| ![node, self.identity.node].contains(&member.node);
         let if_displaced = async |member: Member| {
@@ -325,7 +326,7 @@ impl Node {
         reached.get(&node).copied().ok_or(ChangeError::Unknown(node))
     }
 
-    /// Assigns an id in this cluster to a node without an identity.
+    /// Assigns an id in this cluster to a node that belongs to no cluster yet.
     async fn assign_id(&self, proposer: &Proposer, address: &str) -> Result<u64, ChangeError> {
         // The replicated state hands out the id, which must be above those of all members.
         let above = self.members().last().map_or(0, |member| member.node);
@@ -431,7 +432,8 @@ impl Node {
             Some(winner) if winner == to => Ok(()),
             Some(winner) => Err(ChangeError::OtherNodeElected { to, winner }),
             None => {
-                // Once a transfer has begun, this node can write no more in this term. So it starts an election itself.
+                // Once a transfer has begun, this node can write no more in this term. So it starts an election itself. `false`
+                // skips the pre-vote.
                 if self.leads(term) {
                     self.raft.trigger().elect(false).await.map_err(stopped)?;
                 }
@@ -447,7 +449,7 @@ impl Node {
         elected.ok()?.current_leader
     }
 
-    /// The last committed index that each node has acknowledged; `None` unless this node is the leader.
+    /// The last committed index that each node has acknowledged, by node id; `None` unless this node is the leader.
     pub fn reached(&self) -> Option<BTreeMap<u64, u64>> {
         let metrics = self.metrics();
         let metrics = metrics.borrow_watched();

@@ -1,8 +1,8 @@
 //! Messages between the nodes of a cluster, encoded as a version byte and postcard. The order of fields and
 //! variants must not change.
 //!
-//! Raft's requests and replies have types of their own here, because openraft's change between its releases. `peers` transports
-//! them, and `Node::answer` and `cluster` handle them.
+//! Raft's requests and replies have types of their own here, because the types of the library openraft change between its
+//! releases. `peers` transports them, and `Node::answer` and `cluster` handle them.
 //!
 //! A `Vote` is a term with the node that was voted for in it. A leader sends its own to prove its term.
 
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 /// The format version. A later release must keep writing this one until all nodes are upgraded.
 pub(crate) const VERSION: u8 = 1;
-/// No encoded heartbeat has more bytes.
+/// The most bytes that an encoded heartbeat can have.
 const MAX_HEARTBEAT: usize = 64;
 
 /// An addressed request. The address lets a wiped node, or another node at the same network address, reject
@@ -42,13 +42,14 @@ pub enum PeerRequest {
     Snapshot(SnapshotChunk),
     /// Asks a node to describe itself. `cluster`, `from` and `to` are ignored.
     Describe,
-    /// Tells a node without an identity to become node `to` of `cluster`.
+    /// Tells a node that belongs to no cluster yet to become node `to` of `cluster`.
     Join,
     /// Tells a node that it was removed.
     Leave,
     /// No node sends this. It keeps the numbers of the later variants.
     Unused,
-    /// The last committed index that each node has acknowledged.
+    /// The last committed index that each node has acknowledged, by node id. It exposes a node that was restored from an old
+    /// backup.
     Acknowledged(BTreeMap<u64, u64>),
     /// A client's request to the HTTP API.
     Api(ApiRequest),
@@ -56,7 +57,7 @@ pub enum PeerRequest {
     Seata(Vec<u8>),
     /// The leader with this vote is alive. See `heartbeats`.
     Heartbeat(Vote),
-    /// The leader ends its followers' leases, and names its successor.
+    /// The leader names its successor, and ends its followers' leases. During a *lease*, a follower refuses other candidates.
     Transfer(TransferRequest),
     /// The RequestVote of such a successor, with the vote of the leader that has named it.
     TransferVote(VoteRequest, Vote),
@@ -123,7 +124,8 @@ pub enum TransferRejection {
     LogNotFlushed { expected: Option<LogId>, actual: Option<LogId> },
 }
 
-/// A part of a snapshot's file.
+/// A part of a snapshot's file: the bytes `data`, which begin at `offset`. `vote` is the leader's. `last_log_id` and
+/// `last_membership` describe the whole snapshot.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SnapshotChunk {
     pub vote: Vote,
@@ -206,7 +208,7 @@ pub struct Description {
     pub release: String,
     /// The last entry it has applied.
     pub applied: u64,
-    /// The last committed index that it knows each node to have acknowledged.
+    /// Its copy of the indexes in `PeerRequest::Acknowledged`.
     pub reached: BTreeMap<u64, u64>,
 }
 

@@ -15,6 +15,9 @@
 //!
 //! A server's identity starts with its *machine*, the part that a restart does not change. A database is named by its resource
 //! name and its *lineage*, a random id that its replicas share.
+//!
+//! The state *retains* a finished transaction's branches only for a limited time, mostly in an encoded *archive* (`retention`). A
+//! loss can name only the transactions that are still retained.
 
 use super::archive::CommittedRows;
 use super::{BranchStatus, Decision, Effects, EventKind, Key, Kind, Millis, Reply, State, Transaction};
@@ -143,7 +146,7 @@ impl State {
     }
 
     /// Whether changes that came back are being undone in this database. Their keys are not known, so all writers must wait. A
-    /// blocked repair does not count.
+    /// repair whose undo is blocked, as by a dirty write, does not count.
     pub fn is_repairing(&self, resource: &str) -> bool {
         let repairs = self.losses.repairs.iter().filter_map(|xid| self.transaction(*xid));
         repairs

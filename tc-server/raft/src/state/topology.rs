@@ -1,7 +1,9 @@
 //! What a new leader must know of proxies and database servers before they connect to it.
 //!
 //! An *open branch* is a local transaction that has written for a global one, and is not registered yet. A *reporter* is a proxy
-//! that tells the leader of its open branches. A *lineage* tells apart databases that have the same resource name.
+//! that tells the leader of its open branches. A commit must wait for open branches, so a new leader must know which reporters it
+//! has yet to hear from. A *lineage* is a random id that a database shares with its replicas. It tells apart databases that have
+//! the same resource name.
 
 use super::{Reply, State};
 use atone_protocol::Lineage;
@@ -22,14 +24,14 @@ pub struct Topology {
 pub struct Reporter {
     /// Its name, for messages.
     pub name: String,
-    /// The tenant of its stream.
+    /// The tenant under which it has connected. A tenant is a group of proxies or databases that sees only its own transactions.
     pub tenant: String,
 }
 
-/// The server that acts for a database.
+/// The server that counts as a database's primary.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Primary {
-    /// Its identity; empty before the first one is known.
+    /// Its *identity*, the text by which proxies tell servers apart. It is empty until a primary is known.
     pub server: String,
     /// Where proxies have reached it.
     pub addresses: Vec<String>,

@@ -5,7 +5,8 @@
 use super::token_list;
 use crate::token::{Cursor, Kind};
 
-/// A literal means the same as a parameter of one of these types as it does untyped.
+/// The declared parameter types that the proxy may ignore, because a literal keeps its meaning when it is converted to one of
+/// them.
 const PLAIN_TYPES: &str = "SMALLINT INT INTEGER BIGINT INT2 INT4 INT8 UUID TEXT VARCHAR";
 
 /// The values of a statement's parameters in text format. `None` is NULL.

@@ -1,7 +1,10 @@
-//! Makes queries from a write or locking read that find its rows in advance, and wait for no row lock.
+//! Turns a write or locking read into a query that finds its rows in advance, and waits for no row lock.
 //!
 //! For example, `UPDATE t SET n = 0 WHERE a = 1` becomes `SELECT <keys> FROM t WHERE a = 1`. The proxy waits for the global locks
 //! of those keys before the statement takes its row locks.
+//!
+//! An `Outline` is the structure of a statement's text. Each of its *blocks* is one SELECT, INSERT, UPDATE or DELETE with its
+//! clauses.
 
 use super::{constants::is_constant, functions::may_run_twice};
 use crate::{
@@ -9,7 +12,8 @@ use crate::{
     token::Span,
 };
 
-/// Whether all of a statement but its SET and RETURNING lists can be evaluated twice.
+/// Whether all of a statement but its SET and RETURNING lists can be evaluated twice: once by such a query, and once by the
+/// statement itself.
 pub fn is_repeatable(outline: &Outline<'_>) -> bool {
     let Ok(Some(block)) = outline.main_block() else { return false };
     let all = outline.cursor().before(block.start_of(&[ClauseKind::Returning]));

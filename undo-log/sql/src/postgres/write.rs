@@ -24,10 +24,10 @@ pub(super) fn write(outline: &Outline<'_>) -> Option<Write> {
         outline::Verb::Delete => Verb::Delete,
         _ => return None,
     };
-    // The proxy's own queries repeat the text from the table on, which `ONLY (table)` would leave unbalanced.
+    // The proxy's own queries repeat the text from the table on, which would have an unmatched `)` after `ONLY (table)`.
     let (table, reference) = block.target().filter(|(table, _)| !all.is_punct(table.end, b')'))?;
 
-    // The table's name may precede its column list, and CONFLICT its target.
+    // Two names look like calls, because a parenthesis follows: the table in `INSERT INTO t (a)`, and `ON CONFLICT (a)`.
     let is_no_call = |at: usize| table.contains(&at) || all.is(at, "CONFLICT") && all.follows(at, "ON");
     let calls = all.indexes().any(|at| is_unknown_call(all, at) && !is_no_call(at));
     // A write is *contained* if it reaches only its own table (`super::contained`). One with a WITH clause or an unknown function

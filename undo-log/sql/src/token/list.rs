@@ -5,7 +5,8 @@
 //! literals. Every name, keyword and parameter of the statement still appears, and so do both ends of the list.
 //! Code that needs every literal reads the lexer's stream instead.
 //!
-//! The *shape* of an element is its text without its literals.
+//! The *shape* of an element is its text without its literals. For example, the rows `(1, 'a')` and `(2, 'b')` have one shape,
+//! and `(3, NOW())` has another.
 
 use super::{Kind, LexError, Token};
 use std::collections::HashSet;

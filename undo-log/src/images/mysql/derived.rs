@@ -1,9 +1,10 @@
-//! Lock keys for unique indexes and foreign keys on generated columns or expressions. Images omit these
-//! values, so they are selected next to the image.
+//! Lock keys for unique indexes and foreign keys on generated columns or expressions. Images omit these values, so the image
+//! query selects them as extra columns.
 //!
 //! A string's *weight* is its `WEIGHT_STRING`. Two strings have the same weight if their collation considers them equal.
 //!
-//! A `Derived` describes such a key. `links()` says that it belongs to a foreign key, and is no unique index.
+//! A `Derived` describes such a key. `links()` says that it belongs to a foreign key, and is no unique index. Each of its `parts`
+//! is one column or expression. A part has a `prefix` if the index covers only its beginning.
 
 use super::column::MySqlColumn;
 use super::key_parts::push_part;
@@ -62,7 +63,8 @@ pub(super) fn canonical<'w>(
             continue;
         };
         match &part.kind {
-            // The other side of the foreign key may be a stored column.
+            // The other side of the foreign key may be a stored column, and both sides must give the same lock key. `true`
+            // chooses the encoding that they share.
             Some(kind) if index.links() => push_part(&mut bytes, kind, value, true),
             _ => bytes.push_value(value),
         }

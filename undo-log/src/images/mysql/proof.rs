@@ -100,7 +100,8 @@ pub fn is_provable(table: &Table, column: usize) -> bool {
         && !matches!(table.storage(column), Storage::Year | Storage::Padded)
 }
 
-/// Whether the column stores this SQL as it is evaluated. The result must also pass [`is_stored_unchanged`].
+/// Whether the form of the value `sql` proves that an INSERT stores what the CAST gives. The CAST's result must also pass
+/// [`is_stored_unchanged`].
 pub fn literal_proves(table: &Table, column: usize, sql: &str, mode: SqlMode) -> bool {
     let storage = table.storage(column);
     let kind = &table.columns[column].kind;
@@ -154,8 +155,8 @@ pub fn default_proves(table: &Table, column: usize, sql: &str, mode: SqlMode) ->
         (_, Form::Null) => true,
         // The catalog reports a TIMESTAMP in the service account's time zone, and may cut bytes off at a zero.
         (ColumnKind::Timestamp, _) | (ColumnKind::Binary, Form::Bits) => false,
-        // The catalog has a question mark or a hexadecimal number for what utf8mb3 lacks, and the session may use another
-        // character set.
+        // The catalog keeps defaults in utf8mb3, and shows other characters as a question mark or a hexadecimal number. The
+        // session may also use another character set.
         (_, Form::String(content)) => {
             content.is_ascii() && !content.contains(&b'?') && !content.starts_with(b"0x")
         }
@@ -194,7 +195,7 @@ fn is_iso_time(kind: &ColumnKind, storage: Storage, text: &[u8]) -> bool {
     if fraction.len() > MAX_FRACTION_DIGITS || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
         return false;
     }
-    // Rounding may carry into a minute in which the clocks change.
+    // Rounding `01:59:59.9` up gives the next hour, at which the clocks may change.
     let is_rounded = fraction.trim_end_matches('0').len() > digits.into();
     if *kind == ColumnKind::Timestamp && is_rounded && whole.ends_with("59:59") {
         return false;

@@ -51,8 +51,8 @@ impl<'r> History<'r> {
         Some(all)
     }
 
-    /// The literals of each value that has appeared in these columns or disappeared from them. A value with a NULL does not
-    /// count. None if the images lack a column.
+    /// The literals of each value that has appeared in these columns or disappeared from them. For a row whose `code` went from 1
+    /// to 2, that is `[[1], [2]]`. A value with a NULL does not count. None if the images lack a column.
     pub fn changed_values(&self, columns: &[&str]) -> Option<Vec<Vec<String>>> {
         let places = self.places(columns)?;
         let value = |row: &Row| -> Option<Vec<String>> {
@@ -111,7 +111,8 @@ pub fn key_values(table: &Table, mut canonical: &[u8], shown: &str) -> Option<Ve
 }
 
 /// Rewrites a write that has a subquery with SKIP LOCKED, so that the subquery also skips the rows with these keys. Its
-/// parameters become literals. None unless that subquery reads just this table. `schema` is the session's default.
+/// parameters become literals, from `params`. `write` is its analysis. None unless that subquery reads just this table. `schema`
+/// is the session's default.
 pub fn excluding(
     sql: &str,
     mode: SqlMode,
@@ -141,7 +142,7 @@ pub fn excluding(
         read.filter.as_ref().map_or((read.condition, read.condition), |filter| (filter.start, filter.end));
     let (start, end) = (block.start + start, block.start + end);
     let before = read.filter.map_or("WHERE".to_owned(), |_| format!("({}\n) AND", part(start..end)));
-    // With NOT IN the server might choose another index, and lock every row that it scans.
+    // The exclusion uses IS NOT TRUE. With NOT IN the server might choose another index, and lock every row that it scans.
     Some(format!("{} {before} ({rows}) IS NOT TRUE {}", part(0..start), part(end..sql.len())))
 }
 
@@ -153,7 +154,8 @@ pub fn rows_with(table: &Table, columns: &[&str], values: &[Vec<String>]) -> Vec
 }
 
 /// Returns the queries that lock these `rows` through this key with SKIP LOCKED, and so select those that can be locked without a
-/// wait. The second result has the rows that the queries try, which are those without a NULL in the key.
+/// wait. The second result has the rows that the queries try, which are those without a NULL in the key. A tried row that no
+/// query returns is locked by another transaction, or has gone.
 pub fn lockable<'r>(
     table: &Table,
     key: &Key,

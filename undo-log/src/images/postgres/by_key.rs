@@ -1,4 +1,7 @@
 //! The queries that read or lock rows by their keys.
+//!
+//! For two keys of the column `id`, the condition is either `t.id = ANY ($1)` with one array, or `(t.id = $1) OR (t.id = $2)`.
+//! The examples leave out the casts.
 
 use super::{
     arrays::{array_parameter, key_array_types, key_columns, rows_of_arrays},
@@ -17,12 +20,14 @@ pub fn before_images(table: &Table, keys: usize) -> String {
     images_after(0, table, keys)
 }
 
-/// Like [`before_images`], in a statement in which this many parameters precede it.
+/// The same query as [`before_images`], for use inside a larger statement. Its own parameters are numbered after that statement's
+/// first `params`. The name has nothing to do with after images.
 pub fn images_after(params: usize, table: &Table, keys: usize) -> String {
     format!("SELECT t.tableoid, pg_catalog.record_send(t.*) {}", rows_by_key(params, table, keys))
 }
 
-/// The query that locks the rows with these keys with SKIP LOCKED, and reads no data. `strength` follows FOR.
+/// The query that locks the rows with these keys with SKIP LOCKED, and reads no data. `strength` is a lock strength such as
+/// `UPDATE` or `SHARE`.
 pub fn hold_rows(table: &Table, keys: usize, strength: &str) -> String {
     format!("SELECT {} FOR {strength} SKIP LOCKED", rows_by_key(0, table, keys))
 }

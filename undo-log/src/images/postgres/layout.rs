@@ -37,7 +37,8 @@ pub struct Field {
 }
 
 impl Field {
-    /// What an image has for this value.
+    /// What an image has for this value: its bytes, with the has-nulls flag of each array normalized. An undo would not restore
+    /// that flag.
     #[inline(always)]
     fn image_of(&self, value: &[u8]) -> Datum {
         if self.nesting == Nesting::None {
@@ -104,7 +105,7 @@ impl Layout {
         has_types.is_some() && fields.next().is_none()
     }
 
-    /// The key columns that only the server can fold.
+    /// The indexes of the key columns that only the server can fold.
     fn folds(&self, table: &Table) -> Vec<usize> {
         let folded = |column: &usize| self.forms.get(*column) == Some(&Form::Folded);
         self.key_columns(table).into_iter().filter(folded).collect()
@@ -159,8 +160,9 @@ impl Layout {
 
     /// Adds all lock keys to an image. `others` are the row's generated columns and index expressions.
     fn captured(&self, table: &Table, row: Row, others: &Others<'_>, folds: &Folds) -> Option<Captured> {
-        // A key with a NULL usually has no value. Any other key that cannot be computed is an error, or its
-        // lock would be missed.
+        // `whole` skips a key with a NULL, which needs no lock unless it is NULLS NOT DISTINCT. Any other key that cannot be
+        // computed is an error, or its lock would be missed. The flag `across` is true for both sides of a foreign key: see
+        // `canonical`.
         let whole = |key: &&Key| {
             key.parts.iter().all(|part| row.0[part.column].is_some()) || self.nulls_equal.contains(&key.name)
         };
@@ -371,7 +373,7 @@ impl Layout {
     }
 }
 
-/// The key of a row in a table without one.
+/// The lock key of a row in a table that has no key. It is made from all of the row's values.
 fn whole_row(table: &Table, row: &Row) -> Canonical {
     let values = table.columns.iter().zip(&row.0).map(|(column, value)| match (&column.kind, value) {
         (ColumnKind::Postgres(kind), Some(value)) => shown(kind, value),

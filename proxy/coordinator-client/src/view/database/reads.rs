@@ -30,7 +30,7 @@ pub const ANY_TABLE: &str = "";
 pub enum Changes {
     /// Those that have deleted or overwritten a row, and so may hide it from a write or locking read.
     Hiding,
-    /// Those whose values a reader may store. Counter updates are left out, because their readers expect the value to move.
+    /// All changes except counter updates. A reader may store the values of those changes, but expects a counter's value to move.
     Storable,
     /// The storable ones, and [split commits](BranchState::SplitCommit).
     Visible,
@@ -193,8 +193,9 @@ impl Database {
         ends.into_iter().flatten().any(|((holder, _), _)| Some(*holder) != xid)
     }
 
-    /// Whether a read that began at `since` may have seen any change of a transaction other than `xid` that has not committed.
-    /// `names` gives its tables, in lower case and without their schemas. It is called only if there is such a change at all.
+    /// Whether a read that began at `since` may have seen a change that is undecided or has been undone, of a transaction other
+    /// than `xid`. `names` gives its tables, in lower case and without their schemas. It is called only if there is such a change
+    /// at all.
     pub fn may_have_shown<'n>(
         &self,
         since: Moment,
@@ -255,7 +256,7 @@ impl Database {
     /// The branches of transactions other than `xid` that may have made such changes to these rows, and that a snapshot from this
     /// window may include.
     ///
-    /// This is the only question about what has been undone.
+    /// It is the only query that returns the undone branches of given rows. Each item of `rows` is some rows of one table.
     pub fn seen_in<'r, R: Into<RowSet<'r>>>(
         &self,
         window: Window,

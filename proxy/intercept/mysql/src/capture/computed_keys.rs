@@ -41,7 +41,8 @@ pub(crate) struct Moving {
     occupied: bool,
 }
 
-/// Computes the new keys. `None` if every row keeps its key.
+/// Computes the new keys of an UPDATE before it runs. `captured` has the rows' before images, and `computed` the new values of
+/// each. `None` if every row keeps its key.
 pub(crate) async fn plan_move(
     server: &mut ServerConnection,
     table: &Table,
@@ -100,8 +101,8 @@ pub(crate) async fn keys_are_taken(
     Ok(!there?.is_empty())
 }
 
-/// Reads the rows at their new keys and pairs them with their before images. Any mismatch aborts the
-/// local transaction.
+/// After the UPDATE, reads the rows at their new keys and pairs them with their before images. Any mismatch aborts the local
+/// transaction.
 pub(crate) async fn read_moved(
     server: &mut ServerConnection,
     table: &Table,
@@ -189,6 +190,7 @@ pub(crate) async fn with_generated_keys(
 
 /// Saves a statement's diagnostics before the proxy's next query clears them.
 pub(crate) async fn save_diagnostics(server: &mut ServerConnection, ran: &Ran) -> io::Result<Diagnostics> {
+    // This is the statement's ROW_COUNT(), which is -1 after a result set such as that of RETURNING.
     let rows = if ran.returned.is_some() { NO_ROWS } else { ran.ok.affected.cast_signed() };
     Diagnostics::keep(server, rows, ran.ok.warnings > 0).await
 }

@@ -51,7 +51,8 @@ pub(crate) struct Ran {
     pub step: Option<u64>,
 }
 
-/// A write that has run, with an error if its rows could not all be found.
+/// A write that has run, and whose rows were sought by comparing reads from before and after it. The error says that they could
+/// not all be found.
 pub(crate) type Compared = (Ran, Result<(), WriteError>);
 
 /// How one run of a write ended.

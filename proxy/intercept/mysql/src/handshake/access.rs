@@ -51,7 +51,8 @@ enum Reason {
 }
 
 impl AccountCheck<'_> {
-    /// Decides from the user name, if all accounts of that name agree.
+    /// The check before the server sees the credentials. It decides only if the client may use all accounts of its user name, or
+    /// none.
     pub(crate) async fn before(&self) -> Precheck {
         // The server unquotes and transcodes other names, so it may choose an account that a lookup would miss.
         let plain = |name: &&str| name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.$".contains(&b));
@@ -78,7 +79,7 @@ impl AccountCheck<'_> {
         }
     }
 
-    /// Decides on the account that the server chose, given as `user@host`.
+    /// The check after the login, of the account that the server chose, given as `user@host`.
     pub(crate) async fn after(&self, account: &str) -> Result<Login, ClientError> {
         let (user, host) = account.rsplit_once('@').unwrap_or_default();
         let chosen = |login: &Login| login.user == user && login.host.eq_ignore_ascii_case(host);

@@ -4,7 +4,8 @@
 //! then does the client get the rows, so what it reads under a lock is never undone.
 //!
 //! A read that names its row by key runs once, with added columns that identify the row, and its reply is held back. For any
-//! other read a key query takes the same row locks first. The rows that the read then returns are counted against it.
+//! other read, a *key query* first takes the same row locks, and selects the rows' keys. The number of rows that the read then
+//! returns is compared with that of the key query.
 //!
 //! A read that could find other rows a moment later is restricted to the keys of its key query. It uses their index, so
 //! that the server does not lock every row.
@@ -136,7 +137,8 @@ pub(crate) async fn analyze_read<'a>(
 }
 
 impl Read<'_> {
-    /// The read's tables with their keys. Empty if one of them cannot be protected.
+    /// The read's tables, each as its catalog entry and a definition that has only its key columns. Empty if one of them cannot
+    /// be protected.
     pub(crate) fn tables(&self) -> &[Keyed] {
         self.plan.reservation.as_ref().map_or(&[], |reservation| &reservation.tables)
     }
@@ -170,14 +172,15 @@ impl Read<'_> {
         locking.drifts && !locking.skips && locking.limit.is_none()
     }
 
-    /// Whether the read is an unordered join with LIMIT. The key query may have chosen other rows than the read
-    /// would.
+    /// Whether the read is an unordered join with LIMIT, so that the server is free to choose its rows. The rows that the key
+    /// query has `taken` then do not tell which the read will return.
     pub(crate) fn is_left_to_the_server(&self, taken: &LockedRows) -> bool {
         let locking = &self.plan.locking;
         !locking.single && !locking.skips && locking.order.is_none() && self.may_find_others(taken)
     }
 
-    /// Whether the unchanged read may return the same number of rows, but different ones.
+    /// Whether the unchanged read may return as many rows as the key query has `taken`, but different ones. A comparison of the
+    /// counts would not notice that.
     pub(crate) fn may_find_others(&self, taken: &LockedRows) -> bool {
         let locking = &self.plan.locking;
 
@@ -204,7 +207,8 @@ impl Read<'_> {
         self.queries().filter(|_| taken.whole.is_empty())?.on_rows(&found)
     }
 
-    /// The query for the read's keys, excluding the rows in `passed`.
+    /// The query for the read's keys, excluding the rows in `passed`. Those are the rows that a read with SKIP LOCKED must skip,
+    /// because they have global locks.
     pub(crate) fn keys(&self, passed: &[(Arc<Entry>, Captured)]) -> Option<KeyQuery> {
         if passed.is_empty() {
             return Some(self.with_values(self.plan.key_query.as_ref()?));
@@ -242,7 +246,8 @@ impl Read<'_> {
 #[derive(Default)]
 pub(crate) struct LockedRows {
     pub rows: Vec<(Arc<Entry>, Captured)>,
-    /// For each result row and each table, an index into `rows`.
+    /// For each result row and each table, an index into `rows`. It is `None` where an outer join has found no row, or the key
+    /// cannot be read.
     pub matches: Vec<Vec<Option<usize>>>,
     /// The number of result rows.
     pub count: u64,

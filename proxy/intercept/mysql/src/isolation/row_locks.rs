@@ -68,6 +68,7 @@ pub(crate) async fn lock_rows(
     LockOptions { autocommit, max_rows }: LockOptions,
     passed: &[(Arc<Entry>, Captured)],
 ) -> Result<LockedRows, LockFailure> {
+    // The client's read sets FOUND_ROWS() anew, so the old value need not be saved before the proxy's queries.
     link.server.found.will_be_replaced();
 
     // Only one BEGIN is sent, even if the read with added columns fails and the key query follows it.
@@ -100,6 +101,8 @@ async fn read_once(
         _ => (&added.key, keys),
     };
     let Statement { command, sql, .. } = read.statement;
+
+    // `count` is the number of added columns.
     let count = mysql_images::widths_of_keys(table);
     let (reply, rows) =
         match read_with_added_columns(link, command, sql.text(), at, columns, count, autocommit).await? {
@@ -142,7 +145,7 @@ pub(crate) async fn try_lock_rows(
     }
 }
 
-/// Adds the rows in the result of a key query.
+/// Decodes `keys`, the result of a key query, and adds its rows to `taken`.
 fn identify(
     link: &Link,
     read: &Read<'_>,

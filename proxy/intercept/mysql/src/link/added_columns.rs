@@ -31,7 +31,9 @@ use atone_proxy_io::{
 pub(crate) struct HeldReply {
     /// All of it but the final packet.
     pub frames: Vec<u8>,
+    /// A summary of the reply.
     pub relayed: Relayed,
+    /// The final packet.
     pub end: Packet,
 }
 
@@ -84,14 +86,16 @@ pub(crate) async fn read_with_added_columns(
     Ok(ExtendedRead::Rows(HeldReply { frames, relayed, end }, added))
 }
 
-/// The client's execution, for the statement with the added columns. `None` if the server does not prepare that.
+/// Builds a COM_STMT_EXECUTE with the client's parameters, for the statement with the added columns. That statement is prepared
+/// at its first use. `None` if the server rejects it, or if the parameter types are not known.
 async fn extended_execution(
     link: &mut Link,
     command: &Command,
     columns: &str,
     extended_text: impl FnOnce() -> Vec<u8>,
 ) -> Result<Option<Command>, End> {
-    // The server knows the types of an earlier execution only for the statement that had it.
+    // A client may leave out the parameter types that it has sent before. The longer statement may never have got them, so they
+    // are added.
     let Some(mut payload) = link.statements.with_types(&command.payload, link.server.has_attributes()) else {
         return Ok(None);
     };

@@ -1,10 +1,11 @@
 //! The statement with which a session waits on the server while it waits for a global lock.
 //!
-//! The session blocks in `GET_LOCK` on a lock that the service account releases when the wait is over. So KILL QUERY and
+//! The session blocks in `GET_LOCK` on a named lock that the service account releases when the wait is over. So KILL QUERY and
 //! statement timeouts reach it as they reach any statement that waits. See `atone_proxy_isolation::server_wait`.
 //!
-//! The statement names no table, so it takes no snapshot and begins no transaction. But it overwrites the diagnostics of a
-//! client's statement that has already run. Those are read first, and stand in for the server's until the next command is sent.
+//! The statement names no table, so it takes no snapshot and begins no transaction. But it overwrites the *diagnostics*, the
+//! warnings and ROW_COUNT(), of a client's statement that has already run. The proxy reads those first, and uses its copy until
+//! the next command is sent.
 
 use super::{diagnostics::Diagnostics, result_set::QueryResult, server::ServerConnection};
 use crate::error::{INTERRUPTED, MARIADB_STATEMENT_TIMEOUT, MYSQL_STATEMENT_TIMEOUT};

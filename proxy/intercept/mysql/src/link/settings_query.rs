@@ -1,7 +1,8 @@
-//! Confirms predicted settings in the round trip of a local write, so that they cost no round trip of their own.
+//! Reads the session's settings, such as `sql_mode`, in the round trip of a client's command, so that they cost no round trip of
+//! their own.
 //!
-//! The message starts with a query that fails on a mismatch, so the write never runs under settings that the proxy has
-//! not expected.
+//! For a local write, the query can also confirm predicted settings. The message then starts with a query that fails on a
+//! mismatch, so the write never runs under settings that the proxy has not expected.
 //!
 //! Settings are *predicted* if the proxy takes them from a cache, by the statements that the session has run (`crate::settings`).
 
@@ -23,8 +24,8 @@ const FINGERPRINT_SQL: &str = concat!(
     ", @@max_allowed_packet, @@sql_select_limit, CURRENT_USER(), IFNULL(DATABASE(), '')) AS BINARY)"
 );
 
-/// The settings query, with the server's identity if that is unknown. With `predicted`, it fails unless
-/// the prediction is right.
+/// The settings query. If the connection does not know yet which server it has reached, a further column reads that server's
+/// *identity*. With `predicted`, it fails unless the prediction is right.
 pub(crate) fn settings_query(link: &Link, predicted: Option<&Settings>) -> String {
     let mut query = SETTINGS_QUERY.to_owned();
     if link.server.identity().is_none() {
@@ -60,6 +61,8 @@ pub(crate) async fn send_between(
     link.server.restore_multi_statements(&command.payload).await?;
     let query = reads_settings.then(|| settings_query(link, None));
     let mut all: Vec<&str> = query.as_deref().into_iter().chain(before.iter().copied()).collect();
+
+    // The proxy's SELECTs overwrite the client's FOUND_ROWS(), so a query saves that value first. `found` is its position.
     let mut found = link.server.found.add_query(&mut all);
 
     // The queries behind the command overwrite FOUND_ROWS() too, so it must be saved even if no SELECT comes before.

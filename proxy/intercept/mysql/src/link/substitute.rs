@@ -1,6 +1,8 @@
 //! Statements that the proxy prepares on the client's connection, to check a text without running it or to get binary rows.
 //!
-//! Text that the proxy cannot parse is prepared but never run, so that a syntax error is the server's own.
+//! Text that the proxy cannot parse is prepared but never run, so that the client gets the server's own syntax error. A
+//! *substitute* is a changed text that runs in place of the client's prepared statement. It must be prepared too, because the
+//! client expects rows in the binary format.
 
 use super::{Link, QueryResult};
 use super::{
@@ -22,6 +24,8 @@ pub(super) async fn prepare(
 ) -> io::Result<(Vec<u8>, Option<[u8; 4]>)> {
     server.packets.send(&[&[command::STMT_PREPARE], text].concat(), 0).await?;
     let reply = buffer_reply(server, Expect::Prepared).await?;
+
+    // A successful reply has a zero byte after the packet's header, and then the id.
     let id = reply.get(HEADER..).and_then(|payload| payload.strip_prefix(&[0])?.first_chunk().copied());
     Ok((reply, id))
 }
@@ -58,7 +62,8 @@ pub(crate) async fn prepare_in_place(
     command: &Command,
     text: &[u8],
 ) -> Result<Option<Command>, End> {
-    // The server knows the types of an earlier execution only for the statement that had it.
+    // A client may leave out the parameter types that it has sent before. The new statement has never got them, so they are
+    // added.
     let Some(mut payload) = link.statements.with_types(&command.payload, link.server.has_attributes()) else {
         return Ok(None);
     };
@@ -68,8 +73,8 @@ pub(crate) async fn prepare_in_place(
     }))
 }
 
-/// Runs one of the proxy's queries, whose columns are all strings, with these parameters of the client's `command`. `None` if one of
-/// them came as long data.
+/// Runs one of the proxy's queries, whose columns are all strings, with these parameters of the client's `command`. `parameters`
+/// has their indexes. `None` if one of them came separately, by COM_STMT_SEND_LONG_DATA.
 pub(crate) async fn query_with_parameters(
     link: &mut Link,
     command: &Command,

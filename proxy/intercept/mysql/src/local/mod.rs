@@ -3,13 +3,14 @@
 //! Before a local transaction commits, the coordinator is asked whether one of its rows has a global lock. The session holds
 //! the row locks during the check, so no global transaction can lock the rows afterwards.
 //!
-//! Nothing is registered, and no write is refused. There are two ways to its keys:
+//! Nothing is registered, and no write is refused. The proxy finds the rows of a write in one of two ways:
 //!
-//! * A plain write to one table gives them, or they are read with it (`write`).
+//! * A plain write to one table has their keys in its text, or queries beside it read them (`write`).
 //! * Any other write is relayed (`unparsed`), and the undecided rows of the tables that it may reach are inspected
 //!   afterwards (`touched`).
 //!
-//! A statement that commits by itself cannot be checked afterwards, and runs behind a fence (`fenced`, `ddl`).
+//! A statement that commits by itself cannot be checked afterwards. It runs behind a *fence*, which keeps global transactions out
+//! of its tables meanwhile (`fenced`, `ddl`).
 
 mod check;
 mod commit;

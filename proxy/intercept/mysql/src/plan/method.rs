@@ -3,6 +3,9 @@
 //! A *table plan* is what the proxy has worked out once for a statement's template and its tables (`super::write`). The *image
 //! query* locks and reads the rows of an UPDATE or DELETE before it runs. Where that cannot name the written rows exactly, they
 //! are found *by comparison*: a wider set of rows is read before and after the write.
+//!
+//! A *run* is one execution of the statement, with its values. The proxy's queries contain those values as SQL literals. The
+//! *children* of a row are the rows that reference it by foreign keys.
 
 use super::{
     given::GivenValues,
@@ -21,8 +24,9 @@ use std::sync::Arc;
 /// How to capture one run of a write. It is the write's table plan, with the run's values filled in.
 #[derive(Debug)]
 pub(crate) struct RunPlan {
-    /// The table written. In a join, the first target.
+    /// The catalog's description of the written table. In a join, it is the first such table.
     pub(crate) entry: Arc<Entry>,
+    /// The analysis of the statement's text.
     pub(crate) write: Arc<Write>,
     pub(crate) method: Method,
     /// UPDATE, DELETE: the query that locks and reads the rows.
@@ -48,7 +52,8 @@ pub(crate) struct RunPlan {
     pub(crate) params: Arc<[Literal]>,
     /// The write only adds to declared counter columns.
     pub(crate) is_counter_update: bool,
-    /// The form of the values proves that their literals find the rows which the write finds or stores.
+    /// The form of the values rules out that the server converts them. So a query with their literals finds the same rows that
+    /// the write finds or stores.
     pub(crate) has_proven_values: bool,
 }
 
@@ -125,7 +130,8 @@ impl RunPlan {
         }
     }
 
-    /// Whether the write may generate several keys, which are found by the distance between them.
+    /// Whether the write may generate several AUTO_INCREMENT keys. The server reports only the first, so the proxy then needs the
+    /// step between them, `auto_increment_increment`.
     pub(crate) fn needs_step(&self) -> bool {
         let may_be_generated = |part: &KeyGiven| match part {
             KeyGiven::Literal(_) => false,

@@ -41,6 +41,9 @@ impl Session {
                 let value = result.as_deref();
                 let column = control.column_name();
                 let binary = !command.is_query();
+
+                // The last argument makes the reply to `atone_join_local` say that a transaction is open, even if the server has
+                // none yet. A driver might otherwise skip its ROLLBACK.
                 send_control_result(
                     &mut self.link,
                     &mut self.control_results,
@@ -104,6 +107,9 @@ impl ControlSession for Session {
     async fn insert(&mut self, table: &'static str, sql: &str) -> Result<bool, Stop> {
         let account = self.account().await?;
         self.link.mysql.allow_insert(&account, table).await.map_err(|error| ClientError::backend(&error))?;
+
+        // After this INSERT, the proxy can no longer roll the transaction back and begin it again unnoticed. A global commit must
+        // also wait for its end.
         self.link.transaction_start.forget();
         self.tx.open_branch(&mut self.link);
         match self.link.server.query_one(sql).await.map_err(End::Broken)? {

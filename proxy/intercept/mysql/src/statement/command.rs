@@ -19,7 +19,7 @@ pub(crate) enum Body {
     Missing,
 }
 
-/// A command and its SQL. This is the value that the stages get.
+/// A command and its SQL. The *stages*, which are the functions that run each kind of statement, get this value.
 #[derive(Clone)]
 pub(crate) struct Statement {
     pub command: Command,
@@ -38,8 +38,8 @@ impl Statement {
         &self.sql.plan
     }
 
-    /// The command without a semicolon after its one statement. Followed by a comment or by one of the proxy's queries, that
-    /// would make the server send a further result. `None` if it has none.
+    /// The command without a semicolon after its one statement. If a comment or one of the proxy's queries followed that
+    /// semicolon, the server would send a further result. `None` if there is no such semicolon.
     pub(crate) fn unterminated(&self) -> Option<Command> {
         let text = self.sql.text();
         let (statement, rest) = text.split_at(self.sql.body().end);

@@ -1,7 +1,8 @@
-//! The one decision: which stage runs a statement.
+//! Chooses a statement's *route*, which says how the proxy runs it. The driver then calls the *stage* for that route, which is
+//! the function that does the work.
 //!
-//! In a global transaction a statement is a read, is protected, or is refused. Outside one nothing is refused: what cannot
-//! be analysed is checked by table, or runs behind a fence.
+//! In a global transaction a statement either only reads, or runs so that its writes can be rolled back, or is refused. Outside
+//! one nothing is refused: what cannot be analysed is checked by table, or runs behind a fence.
 //!
 //! To check *by table* is to look afterwards which undecided rows of the statement's tables it has touched. A *fence* keeps
 //! global transactions out of whole tables while a statement runs.
@@ -37,8 +38,10 @@ pub(crate) const PREPARED_BEFORE: &str =
 /// What the route depends on, besides the statement.
 #[derive(Clone, Copy)]
 pub(crate) struct RouteState<'a> {
+    /// Whether the statement runs in a global transaction.
     pub scope: Scope,
-    /// The database's `mode`.
+    /// The database's `mode`. A branch commits with an undo record (`At`), is prepared (`Xa`), or is prepared only if one of its
+    /// writes was not captured (`Auto`).
     pub mode: Mode,
     pub is_mariadb: bool,
     /// The database has local writes checked for global locks.
@@ -51,7 +54,8 @@ pub(crate) struct RouteState<'a> {
     pub tables_locked: bool,
     /// The local transaction has writes or savepoints.
     pub has_writes: bool,
-    /// The error of an aborted transaction.
+    /// Set if the transaction is *aborted*: it was rolled back without the client's request, and the client has not ended it yet.
+    /// Its statements get this error.
     pub aborted: Option<&'a ClientError>,
     /// The session's character set, if that may hide quotes in this text from the lexer.
     pub unreadable: Option<&'a str>,
@@ -74,8 +78,9 @@ pub(crate) enum Route {
     Write,
     Rollback,
     Savepoint(Savepoint),
+    /// The proxy executes the statement itself, as it does `SELECT atone_commit(…)`.
     Control(Control),
-    /// Each of its statements is routed separately.
+    /// The text has several statements, and each is routed separately.
     Split(Parts),
     Refuse(ClientError),
 
@@ -106,7 +111,8 @@ pub(crate) enum Route {
     Ddl(Taken),
     /// No query can run after XA END, so keys are read before it.
     XaEnd,
-    /// The first route if the catalog shows no function or view in it that writes or locks, else the second.
+    /// The catalog chooses between two routes. The second applies if the statement uses a function or view that writes or locks,
+    /// and otherwise the first.
     BySideEffect(Box<[Self; 2]>),
 }
 
@@ -209,7 +215,8 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
     let locks_rows = plan.facts().locks_rows;
     let mentions = statement.mentions();
 
-    // An aborted transaction, a misuse of Atone's names and a multi-statement come before the statement's class.
+    // Three cases are decided before the class: an aborted transaction, a misuse of Atone's variables or schema, and a
+    // multi-statement. `mentions` describes how the text uses Atone's names.
     if let Some(why) = state.aborted {
         return when_aborted(class, why, |control| call(statement, control));
     } else if let Some(why) = mentions.and_then(|mentions| mentions.invalid_value.as_ref()) {
@@ -292,7 +299,7 @@ fn when_aborted(class: &Class, why: &ClientError, call: impl Fn(&Control) -> Rou
     }
 }
 
-/// The route of SQL outside a global transaction, if its first word does not decide. `may_split`: it came as text, and has a
+/// The route of SQL outside a global transaction, if it needs `Inspection::Full`. `may_split`: it came as text, and has a
 /// semicolon before its end.
 fn in_local(statement: &Statement, state: RouteState<'_>, may_split: bool) -> Route {
     let plan = statement.plan();

@@ -70,7 +70,8 @@ impl RowsRead {
         if settings.unreadable.is_some() || !sql.plan.calls_no_stored_function(link.mysql.is_mariadb()) {
             return Ok(None);
         }
-        // Without its values or conditions, the caller waits for the writers of any row.
+        // Without its values or conditions, the caller waits for the writers of any row. `0..0` says that no value is treated as
+        // that of a LIMIT.
         let Some(Ok(values)) = params.map(|params| Values::of(&sql, params, 0..0, settings)) else {
             return Ok(None);
         };
@@ -78,7 +79,8 @@ impl RowsRead {
             return Ok(None);
         };
 
-        // A client can time a wait, so the proof may use only the values of columns that it may read.
+        // A client could time a wait, and so learn values that it may not read. Each table has a query that selects its compared
+        // columns. If the session may not run that, the table's condition is dropped, and any of its rows counts.
         let mut rows = tables.uses.clone();
         for (at, query) in tables.compared_queries.iter().enumerate() {
             if let Some(query) = query
@@ -109,7 +111,8 @@ impl RowsRead {
             return Ok(Self::whole(reach));
         };
 
-        // Turn each search of the stored code into a condition on its table.
+        // Turn each search of the stored code into a condition on its table. Despite its name, `written` has the tables that the
+        // statement reaches.
         let mut rows = TableUses::default();
         for table in &reached.written {
             // A schema or a table may have a dot in its name.
@@ -148,8 +151,9 @@ impl RowsRead {
         &self.reach
     }
 
-    /// Waits until the writers of these rows are decided, and reports whether one was undone since the `window` of the snapshot began.
-    /// An undo may need the session's row `locks`, so those limit its wait for one.
+    /// Waits until the writers of these rows are decided, and reports whether one was undone since the `window` of the snapshot
+    /// began. `locks` says whether the session holds row locks. An undo may need those, so the session then waits for an undo
+    /// only briefly, or not at all.
     pub(crate) async fn await_writers(
         &self,
         link: &mut Link,
@@ -244,7 +248,7 @@ pub(crate) fn read_failure(xid: Option<Xid>, error: &CheckError) -> ClientError 
     }
 }
 
-/// A read to check.
+/// A read that must be checked for undecided changes.
 pub(crate) struct Reading {
     /// The reader's global transaction, whose own undecided changes it may see.
     pub xid: Option<Xid>,

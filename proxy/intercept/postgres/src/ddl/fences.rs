@@ -62,7 +62,7 @@ impl Fences {
         !self.standing.is_empty() || self.turns.any()
     }
 
-    /// Whether a fence covers all that a procedure or function can reach.
+    /// Whether a fence is up. It covers all that the procedure or function for which it was raised can reach.
     pub(crate) fn guard_a_call(&self) -> bool {
         !self.standing.is_empty()
     }
@@ -105,6 +105,8 @@ impl Fences {
             };
             self.raised_after = link.block.ends();
             let text = backend_of(&link.resource).call_of(oid).await?;
+
+            // `text` is a call of that function in SQL. `true` says that it runs now.
             return Box::pin(self.raise_one(link, txn, Need::Call, &text, true, begins_batch)).await;
         }
         let needs = fences_needed(link, statements);
@@ -152,7 +154,8 @@ impl Fences {
             Need::Call | Need::Cursor => Follow::Writes,
             Need::Turn => Follow::Parts,
         };
-        // An index that is built CONCURRENTLY, and that takes every old row, blocks nobody and changes nothing that a proxy knows.
+        // An index that is built CONCURRENTLY needs no turn if it is *additive*: every row that an undo may restore fits into it.
+        // Its build blocks nobody, and changes nothing that a proxy knows.
         if need == Need::Turn
             && let Some(ddl) = Ddl::read(text)
             && is_additive(&resource, ddl.altered.as_deref(), ddl.extension.as_ref()).await
@@ -274,8 +277,9 @@ fn first_value(results: &[Rows]) -> Option<String> {
     text_at(results.first()?.first()?, 0).map(str::to_owned)
 }
 
-/// The search path within a pipeline. From PostgreSQL 18 on, a query would prevent the commit, but the server reports the value at
-/// each Sync.
+/// The search path, found without a Sync of its own. From PostgreSQL 18 on, a query earlier in the pipeline would keep a
+/// procedure from committing. That release reports the path at each Sync, so the reported value is used, unless the open
+/// transaction may have changed it.
 async fn path_within(link: &mut Link, txn: &mut Transaction) -> Result<Option<String>, End> {
     if link.settings.major() >= 18 {
         return Ok(link.settings.get("search_path").filter(|_| !txn.targets.have_moved()).map(str::to_owned));

@@ -23,6 +23,7 @@ use crate::{
 
 /// Queues the client's BEGIN, whose Execute message is `frame`.
 pub(crate) fn begin_block(link: &mut Link, frame: &[u8]) -> Result<(), Stop> {
+    // A BEGIN that is the first statement of an implicit transaction replaces that transaction by the block.
     if link.batch.is_first() {
         link.batch.implicit_ended();
     }
@@ -53,6 +54,7 @@ pub(crate) async fn run_commit(
     // the *proof* instead, a query that fails if it has written and that goes out with the `COMMIT`.
     count_what_is_deferred(link, txn).await;
     if !queue_proof(link, txn) {
+        // `true` fires them even if the catalog shows none.
         fire_deferred(link, txn, true).await;
 
         // Both arms compare the row counters with the captured rows. `check_before` leaves the Parse and Bind of the `COMMIT`
@@ -94,11 +96,14 @@ async fn commit_unwritten(
     link.pipeline.pass_with(frame, Expected::Execute, commit_action(link));
     send(link, txn).await?;
     txn.writes.counters.forget();
+
+    // `named` has the local writes that name their rows by key, but cannot return them.
     txn.writes.named = Default::default();
     if !link.skips() {
         match link.block.has_failed() {
             true => txn.binding.open_branch.roll_back(&mut link.client),
             false => {
+                // `None` says that the transaction has committed without a branch.
                 txn.binding.write_log.note_commit(None);
                 txn.binding.open_branch.complete();
             }
@@ -122,7 +127,8 @@ async fn commit_written(
         Committed::Yes { reply, prepared_at } => {
             link.reply.bytes.extend(reply);
 
-            // `PREPARE TRANSACTION` has no `AND CHAIN`, so the proxy begins the next transaction.
+            // `prepared_at` is an isolation level, and is set if the branch was prepared for XA. `PREPARE TRANSACTION` has no
+            // `AND CHAIN`, so the proxy begins the next transaction.
             if let Some(level) = prepared_at.filter(|_| chain) {
                 link.query_with_sync(&format!("BEGIN ISOLATION LEVEL {level}")).await?;
             }
@@ -132,6 +138,8 @@ async fn commit_written(
         }
         Committed::No(FailedCommit { response, lost, .. }) => {
             link.fail(&response);
+
+            // If the database connection is `lost`, the session ends.
             if lost { Err(End::Done.into()) } else { end_refused(link, txn).await }
         }
     }
@@ -139,6 +147,7 @@ async fn commit_written(
 
 /// A refused COMMIT ends the local transaction, as a failed one does.
 async fn end_refused(link: &mut Link, txn: &mut Transaction) -> Result<(), Stop> {
+    // `None` says that the client's Sync must still be sent to the server.
     link.batch.sync_answered(None);
     link.roll_back_failed().await?;
     link.block.ended(false);
@@ -162,6 +171,8 @@ pub(crate) async fn run_rollback(
     txn.discard(link);
     txn.targets.reverted();
     link.pipeline.pass(frame, Expected::Execute);
+
+    // If the proxy had aborted the block, the client need not get the reason, because it rolls back anyway.
     link.block.abort_acknowledged();
     link.block.ended(chain);
     Ok(send_last(link, txn).await?)

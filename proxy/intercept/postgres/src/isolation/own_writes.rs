@@ -1,4 +1,6 @@
-//! Keeps a global transaction from silently missing its own writes in XA mode, where a prepared branch is invisible until the commit.
+//! Keeps a global transaction from silently missing its own writes in XA mode, where a prepared branch is invisible until the
+//! commit. For example, one local transaction inserts an order and is prepared. The next one under the same xid would not find
+//! that order, so its read fails instead.
 //!
 //! [`note_self_contained_statement`] records a write or locking read that can reach only the tables that it names. Any other statement's
 //! tables are found by the *row counters*, the server's counts of changed rows. [`check_read`] then fails a read that may concern the
@@ -25,8 +27,8 @@ const UUID_TYPE: u32 = 2950;
 const UNSPECIFIED_TYPE: u32 = 0;
 
 /// In `mode = "xa"`, makes the local transaction a branch for a write or locking read whose tables are known from its text.
-/// Returns the versions of their definitions, or `None` if the statement may have other effects, which the row counters must then
-/// show.
+/// Returns the versions of those tables' definitions, or `None` if the statement may have other effects, which the row counters
+/// must then show.
 pub(crate) async fn note_self_contained_statement(
     link: &Link,
     txn: &mut Transaction,
@@ -84,7 +86,8 @@ fn table_names(link: &Link, statement: &Statement) -> Vec<String> {
         // `locks_beside_write` means that the write contains a locking read of another table. `plain_target` is the written
         // table, without its schema.
         Class::Write(_) if !traits.locks_beside_write => Vec::from_iter(traits.plain_target.clone()),
-        // In autocommit it takes global locks, so that a later local transaction can still write its rows.
+        // A locking read counts only inside BEGIN. In autocommit it takes global locks instead of being prepared, so that a later
+        // local transaction can still write its rows.
         Class::Locking(Some(_)) if link.block.is_explicit() => {
             let uses = statement.plan.conditions().into_iter().flat_map(|conditions| conditions.uses());
             uses.filter_map(|place| place.path().pop()).collect()
@@ -117,6 +120,9 @@ pub(crate) async fn check_read(
         return Ok(());
     }
     let Some(written) = txn.binding.prepared_writes().await? else { return Ok(()) };
+
+    // `written` has the rows of the prepared branches. Find the read's text, without strings and comments. If that or the written
+    // tables are unknown, the read fails.
     let text = match statement.class() {
         Class::Counted(Counted::Execute(name)) => {
             link.statements.get(name.as_bytes()).map(|prepared| prepared.plan.code().to_owned())

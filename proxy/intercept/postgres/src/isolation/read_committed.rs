@@ -1,4 +1,5 @@
-//! Follows whether the session's `atone.isolation` is `read_committed`.
+//! Follows whether the session's `atone.isolation` is `read_committed`. At that level, the proxy checks each read for undecided
+//! changes.
 //!
 //! Once a session has mentioned the setting, its value is queried before each read, since SET LOCAL, a rollback or RESET may change it.
 
@@ -21,7 +22,7 @@ use atone_proxy_io::wire::{
 const READING: &str = "SELECT pg_catalog.current_setting('atone.isolation', true), \
     pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation')";
 
-/// Like [`READING`], where the default is `read_committed`.
+/// Like [`READING`], for a database whose configured level is `read_committed`. An unset `atone.isolation` reads as that level.
 const READING_WITH_DEFAULT: &str = "SELECT coalesce(nullif(pg_catalog.current_setting('atone.isolation', true), ''), 'read_committed'), \
     pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation')";
 
@@ -66,7 +67,9 @@ impl Reads {
         self.between_batches
     }
 
-    /// Follows the `atone` settings in a message.
+    /// Looks at a client's message before it runs. It notes a mention of `atone.isolation` and a new `atone.lock_wait`, refuses
+    /// an insert into the undo table, and waits if the proxy's copy of the global locks is not ready. `about` has the message's
+    /// statements.
     pub(crate) async fn inspect(
         &mut self,
         link: &mut Link,
@@ -82,7 +85,8 @@ impl Reads {
             self.mentioned |= mentions_isolation();
             let inserts_undo_row = statements.iter().any(|statement| statement.plan.traits.inserts_undo_row);
             let lock_wait = statements.first().and_then(|first| first.plan.session.lock_wait.as_ref());
-            // Where writes are captured, the counters reveal one to the undo table.
+            // A client must not insert into the undo table. Where writes are captured, the row counters reveal such a write, so
+            // it need not be refused here.
             if !link.block.has_failed() && !txn.captures(link) && inserts_undo_row {
                 return Err(error::undo_table());
             } else if let Some(wait) = lock_wait.filter(|_| !link.block.has_failed()) {
@@ -120,7 +124,8 @@ impl Reads {
         Ok(!held.passed && !link.skips())
     }
 
-    /// Whether a fast-path call may return undecided rows. Only the server's own immutable functions are known to read no table.
+    /// Whether a FunctionCall message may return undecided rows. Only the server's own immutable functions are known to read no
+    /// table.
     pub(crate) async fn may_leak_by_call(
         &self,
         link: &mut Link,

@@ -36,9 +36,10 @@ use std::{
     },
 };
 
-/// A captured row of this size is charged by its header, before it is read.
+/// For a captured row of this size in bytes, the length in its header is checked against the memory budget before the row is
+/// read.
 const LARGE_ROW: usize = 1 << 20;
-/// query_canceled
+/// The SQLSTATE `query_canceled`.
 const CANCELLED: &str = "57014";
 
 /// Replies are forwarded when this much is buffered.
@@ -47,7 +48,8 @@ const PASS_ON: usize = 32 << 10;
 /// The buffer limit for a local write's reply, which only a failed commit would retract.
 const HOLD: usize = 1 << 20;
 
-/// A new name for one of the proxy's statements or portals. After an error its Close is skipped, so no name is used twice.
+/// A new name for one of the proxy's statements or portals. No name is used twice, because an error makes the server skip the
+/// Close, and the old object then stays.
 pub(crate) fn own_name() -> String {
     static USED: AtomicU64 = AtomicU64::new(1);
     format!("atone {}", USED.fetch_add(1, Relaxed))
@@ -72,7 +74,7 @@ pub(crate) struct Pipeline {
     /// Set while the deadlock monitor may cancel the running statement. The `WriteLog` is the session's record of its writes,
     /// which is told of the resulting error.
     gate: Option<(Arc<InterruptGate>, Arc<WriteLog>)>,
-    /// Watches the running statement for a wait on a prepared branch.
+    /// Ends the running statement's wait for a row lock of a prepared XA branch, which may be a deadlock that nobody else sees.
     prepared_wait: Option<Arc<PreparedWait>>,
     /// Lets the reply that the next run holds back pass in parts.
     pub stream_check: Option<Box<StreamCheck>>,
@@ -104,6 +106,7 @@ impl Pipeline {
         self.unsynced
     }
 
+    /// Notes that a Sync has ended the batch.
     pub(crate) fn synchronized(&mut self) {
         self.unsynced = false;
     }
@@ -267,8 +270,8 @@ impl Pipeline {
         self.awaited.push_back((Expected::Sync, ReplyAction::Drop));
     }
 
-    /// An empty simple Query. PostgreSQL 18 treats a Sync after a Query differently from one after an
-    /// Execute.
+    /// Queues an empty simple Query. PostgreSQL 18 treats a Sync after a Query differently from one after an Execute. If the
+    /// client's last message was a Query, this restores that order after the proxy's own statements.
     pub(crate) fn query_nothing(&mut self) {
         build::empty_query(&mut self.out);
         self.awaited.push_back((Expected::Nothing, ReplyAction::Drop));
@@ -305,8 +308,8 @@ impl Pipeline {
             drop(out);
         }
 
-        // Decide how much of the client's reply may be buffered before it is forwarded. `captures(0)` finds any captured
-        // statement, and `captures(1)` a locking read.
+        // Decide how much of the client's reply may be buffered before it is forwarded. `reads` is the number of a locking read's
+        // tables, and 0 for a write. So `captures(0)` finds any captured statement, and `captures(1)` a locking read.
         let captures = |tables| {
             self.awaited
                 .iter()
@@ -349,7 +352,8 @@ impl Pipeline {
                 );
             }
 
-            // Handle it: a notice, an error, the end of the expected reply, or a part of that.
+            // Handle it: a notice, an error, the end of the expected reply, or a part of that. `gated` adapts the action if an
+            // earlier query in the queue has read `atone.isolation`.
             let expected = self.awaited[0].0;
             let action = replies.gated(self.awaited[0].1);
             let mut is_urgent = false;
@@ -369,7 +373,8 @@ impl Pipeline {
                         Some(frame) => Message { tag: b'E', frame },
                         None => self.translate_error(message).await,
                     };
-                    // The client gets the rows before the error, as it would directly.
+                    // The client gets the rows before the error, as it would without a proxy. `false` lets only the rows so far
+                    // pass.
                     if let Some(check) = stream_check.as_ref().filter(|_| action == ReplyAction::Hold)
                         && replies.held_bytes() > 0
                         && Box::pin(check.lets_rows_pass()).await

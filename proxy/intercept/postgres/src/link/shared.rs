@@ -28,7 +28,8 @@ type Id = u64;
 /// A statement on the server.
 struct Shared {
     name: Arc<str>,
-    /// A new object may hide one that it names. The next statement with its text takes over all its handles.
+    /// DDL has run since it was prepared, so one of its names may mean a new object. The next statement with the same identity
+    /// replaces it for all its handles.
     is_outdated: bool,
     /// The number of handles that use it.
     handles: usize,
@@ -50,7 +51,8 @@ struct Newcomer {
     handle: Box<[u8]>,
     id: Id,
     identity: Identity,
-    /// The handle's text has a string, which may be `'now'`. An older statement would keep the older value.
+    /// The handle's text may have a string literal. The server turns `'now'` into a time when it parses a text, so an older
+    /// statement would have an older time.
     needs_own_statement: bool,
 }
 
@@ -126,8 +128,9 @@ impl Handles {
         }
     }
 
-    /// At the end of a batch, moves each new handle to the statement with the same identity. Returns the names of the statements to
-    /// close. One that `has_portal` must stay, since the proxy may bind it again, so its handle waits for a later batch.
+    /// At the end of a batch, which is the client's messages up to a Sync, moves each new handle to the statement with the same
+    /// identity. Returns the names of the statements to close. One that `has_portal` must stay, since the proxy may bind it
+    /// again, so its handle waits for a later batch.
     pub(crate) fn merge(&mut self, has_portal: impl Fn(&[u8]) -> bool) -> Vec<Arc<str>> {
         self.undescribed.clear();
         let mut closed = Vec::new();

@@ -19,7 +19,7 @@ pub(crate) struct StreamCheck {
     pub resource: Arc<Resource>,
     pub execution: Execution,
     pub xid: Option<Xid>,
-    /// The moment before its snapshot.
+    /// A moment before its snapshot, on the clock of the proxy's copy of the global locks.
     pub since: Moment,
     /// The names of its tables, in lower case and without their schemas.
     pub names: Vec<String>,
@@ -42,7 +42,8 @@ impl StreamCheck {
             return true;
         }
 
-        // Otherwise check the rows that it reads. `restricted` has each table of the read, with the read's conditions on it.
+        // Otherwise check the rows that it reads. `restricted` has each table of the read, with the read's conditions on it. The
+        // `Finding` has the undecided branches that may have affected those rows.
         let Some(uses) = &self.uses else { return false };
         let is_known = |table: &str| uses.restricted().any(|rows| rows.entry.name == table);
         let finding = Finding::of_read(

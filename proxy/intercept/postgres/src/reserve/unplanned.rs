@@ -46,8 +46,9 @@ pub(super) enum TableCode {
     Possible,
 }
 
-/// Whether the searches in the statement's own text need this wait (`Wanted`), or only those of the code that it reaches, since
-/// the reservation has waited for its own (`Awaited`). `None` if neither needs it.
+/// Decides which of a statement's searches need this wait. `Wanted`: those in its own text do, as well as those of the code that
+/// it reaches. `Awaited`: only those of that code do, because the ordinary reservation has waited for its own rows. `None`: it
+/// needs no wait.
 ///
 /// `is_prepared`: EXECUTE runs the statement, so no reservation has waited for its rows.
 pub(super) fn own_searches(
@@ -113,6 +114,9 @@ pub(super) async fn wait(
         let place = Place::before_statement(link);
         txn.reservations.request_again(&locks);
         await_keys(link, txn, xid, locks, begun, |timeout| Wait::Hidden.limit(timeout), place).await?;
+
+        // The undo that may have ended the wait must not fail the statement, so its check starts anew. At the start of a
+        // transaction, the snapshot is renewed too, so that it shows the restored rows.
         check.restart(&resource.undecided, execution).await;
         if txn.is_at_start(link) {
             renew_snapshot(link, txn).await?;
@@ -130,6 +134,8 @@ pub(crate) async fn rows_read(
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
     let plan = &execution.statement.plan;
+
+    // The catalog's snapshot may lack a new function or trigger. If that cannot be ruled out, the statement may read any table.
     if !plan.confirm_code(backend).await {
         return Ok(TableUses::whole(&Reach::Everything));
     }
@@ -148,7 +154,8 @@ async fn uses_in_session(
     found: &FoundSearches,
     on_path: &(dyn Fn(&[String]) -> Searches + Sync),
 ) -> Result<TableUses, Stop> {
-    // If only the code of one schema was followed, try without the path first.
+    // `found` has the searches under any path, and `may_narrow` says that the session's path could rule some out. If only the
+    // code of one schema was followed, try without the path first.
     let may_narrow = found.depends_on_path && !found.searches.is_empty();
     if !may_narrow || !found.spans_schemas {
         let uses = uses_of(link, txn, searcher, &found.searches).await?;
@@ -295,8 +302,9 @@ async fn add_search(
     };
     let mut rows = Restricted::new(&entry, restriction);
 
-    // A client can time a wait, so the condition is used only if the client may read its columns. It is also dropped for an
-    // insert whose trigger may store other values. Without a condition, any undecided row of the table counts.
+    // A client could time a wait, and so learn the values of columns that it may not read. If its own text compares such a
+    // column, the server will refuse it, so the search is left out. In stored code, the search loses its condition instead. So
+    // does that of an insert whose trigger may store other values. Without a condition, any undecided row of the table counts.
     let has_column_grants =
         entry.as_postgres().layout.as_ref().is_some_and(|layout| txn.targets.has_column_grants(layout.oid));
     if search.origin == Origin::Statement && compares_unreadable_column(link, txn, execution, &entry).await? {

@@ -1,8 +1,10 @@
-//! Decodes the rows that a rewritten statement returns. Outside a global transaction they have only their key columns, if the table
-//! was known when the statement was rewritten.
+//! Decodes the rows that a *rewritten* statement returns: a write or locking read to which the proxy has added columns with its
+//! rows. Outside a global transaction they have only their key columns, if the table was known when the statement was rewritten.
 //!
 //! *Folds* are the normalised forms of key values that only the server can compute, such as those under a case-insensitive
 //! collation. Equal values must give the same lock key.
+//!
+//! In the functions below, `entry` is the catalog's description of the rows' table, and `requested` is as in `Returned`.
 
 use crate::{catalog::backend_of, link::CapturedRow};
 use atone_proxy_branch::resource::Resource;
@@ -16,14 +18,13 @@ pub(crate) struct Returned {
     pub rows: Vec<CapturedRow>,
     /// The row count in its command tag.
     pub count: u64,
-    /// Per table: the number of rows that were not kept.
+    /// The number of rows that were not kept, by their table's OID.
     pub overflow: BTreeMap<u32, u64>,
     /// The tables of which only the keys were requested.
     pub requested: Vec<Arc<Entry>>,
 }
 
-/// What is needed to compute these rows' lock keys. Expression index values are included only if the rows
-/// were `written`.
+/// The folds that these rows' lock keys need. Expression index values are included only if the rows were `written`.
 pub(crate) async fn folds_of<'r>(
     resource: &Resource,
     requested: &[Arc<Entry>],

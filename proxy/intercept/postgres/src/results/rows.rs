@@ -27,14 +27,16 @@ pub(crate) async fn record_rows(
     write: &Write,
     rows: &[CapturedRow],
 ) -> Result<(), ClientError> {
-    // Find the table's definition, which must fit the rows that the server has sent.
+    // Find the table's definition, which must fit the rows that the server has sent. A row's `target` is the OID of the table
+    // that the statement names, and `found` that of the table or partition which has the row.
     let Some(target) = rows.first().map(|row| row.target) else { return Ok(()) };
     let resource = &link.resource;
     let backend = backend_of(resource);
     let sample = rows.iter().find(|row| row.found == target).unwrap_or(&rows[0]);
     let entry = backend.entry_fitting(target, &sample.row).await.map_err(|e| ClientError::backend(&e))?;
     let Some(entry) = entry else {
-        // The table is temporary, or new in this transaction. The row counters tell which, by its schema.
+        // The table is temporary, or new in this transaction. The row counters tell which, by its schema. `rely` notes that only
+        // they can reveal this write.
         txn.writes.counters.rely();
         return Ok(());
     };
@@ -75,6 +77,9 @@ pub(crate) async fn record_rows(
     for row in rows.iter().filter(is_own) {
         branch.specific.written.entry(row.found).or_insert_with(|| entry.name.clone());
     }
+
+    // A row whose key may have changed can be undone only if its old version is known. `moved` lists the tables in which a key is
+    // known to have changed.
     let lacks_old_keys = may_change_keys(&entry, table, write) && rows.iter().any(|row| !row.old.is_known());
     let has_new_key = |row: &RowImages| row.old.row().is_some_and(|old| old.key.bytes != row.now.key.bytes);
     if lacks_old_keys || has_other_definition(branch, &entry) {
@@ -133,8 +138,8 @@ fn decode(
     Some(RowImages { now, old })
 }
 
-/// Adds the rows of a table without a key, where an update removes one row (`Deleted`) and adds another (`Resolved`). If the old
-/// rows are unknown, the commit's search replaces these changes.
+/// Adds the rows of a table without a key, where an update removes one row (`Deleted`) and inserts another (`Resolved`). If the
+/// old rows are unknown, the commit's search replaces these changes.
 fn add_keyless_rows(branch: &mut Branch, table_index: usize, rows: Vec<RowImages>, verb: Verb) {
     for RowImages { now, mut old } in rows {
         branch.changes.extend(old.take_row().map(|old| Change::Deleted(table_index, old)));

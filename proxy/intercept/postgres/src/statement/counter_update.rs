@@ -18,7 +18,8 @@ const INTEGERS: [u32; 3] = [20, 21, 23];
 /// The OID of `numeric`.
 const NUMERIC: u32 = 1700;
 
-/// Whether this run is a counter update of the table `entry`. That may depend on the signs of its values.
+/// Whether this execution of a statement is a counter update of the table `entry`. A counter may be declared for one direction
+/// only, so the sign of `$1` in `sold = sold + $1` can decide.
 pub(crate) fn is_counter_update(backend: &Backend, entry: &Entry, execution: &Execution) -> bool {
     let sign_at = |marker| sign(execution.argument(marker)?);
     let assignments = || {
@@ -28,12 +29,13 @@ pub(crate) fn is_counter_update(backend: &Backend, entry: &Entry, execution: &Ex
     backend.counters().is_counter_update(entry, assignments)
 }
 
-/// Whether a value is positive or negative. In binary format, an integer shows that in its first bit, and a `numeric` in its
-/// fifth byte.
+/// Whether a parameter is positive (`Greater`) or negative (`Less`). `None` if that cannot be told. `kind` is the OID of its
+/// type. In binary format, an integer shows that in its first bit, and a `numeric` in its fifth byte.
 fn sign(Argument { kind, binary, value }: Argument<'_>) -> Option<Ordering> {
     match value[..] {
         _ if !binary => sign_of(&value),
-        // A numeric without digits is as long as a bigint. These are NaN and the infinities.
+        // These bytes are a `numeric` NaN or infinity, which has no digits and so is 8 bytes long. Without a declared type they
+        // could also be a `bigint`.
         [0, 0, 0, 0, 0xc0..=0xff, 0, _, _] if kind == INFERRED => None,
         // A binary integer has at most 8 bytes.
         [first, ..] if value.len() <= 8 && (kind == INFERRED || INTEGERS.contains(&kind)) => {

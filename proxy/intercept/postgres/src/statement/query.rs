@@ -1,8 +1,8 @@
 //! Splits a simple Query into statements, as the server would.
 //!
-//! A multi-statement text is split only if each part reads as it did in the whole. The server parses all of it under
-//! the initial `standard_conforming_strings` and `client_encoding`. Where a statement cares about the implicit block,
-//! the proxy adds its own `BEGIN`.
+//! A multi-statement text is split only if each part reads as it did in the whole. The server parses all of it under the initial
+//! `standard_conforming_strings` and `client_encoding`. It also runs the statements in one implicit transaction block. Where a
+//! statement depends on that block, the proxy adds its own `BEGIN`.
 //!
 //! A *tag* is the comment that carries an xid. A part of the xid is *secret*, and is masked in the text that the server gets.
 
@@ -48,7 +48,7 @@ struct Whole {
     raw: Vec<u8>,
     /// Where each statement lies in them.
     parts: Vec<Range<usize>>,
-    /// A comment anywhere in the text tags all statements.
+    /// The xids in the text's comments, and its assignments to `atone.xid`. A comment anywhere in the text tags all statements.
     carried: Carried,
 }
 
@@ -56,6 +56,7 @@ impl Query {
     /// Reads the text of a Query. One pass of the lexer finds its tags, where its statements end and, if there is only one, that
     /// statement's template. Each of several statements is then read by itself.
     pub(crate) fn read(raw: &[u8], syntax: Syntax, plans: &Plans) -> Self {
+        // `text` is `raw` with the bytes masked that would mislead the lexer.
         let text = syntax.legible(raw);
         let mut splitter = has_inner_semicolon(&text).then(|| Splitter::new(&text));
         let tokens = stream(&text, syntax.is_standard()).inspect(|token| {
@@ -75,7 +76,7 @@ impl Query {
         if parts.len() < 2 || error.is_some() {
             let statement = match std::str::from_utf8(raw) {
                 Ok(utf8) if *text == *raw => Statement::from_lexed(utf8.into(), lexed, syntax.strings, plans),
-                // Its offsets change when it is converted.
+                // The text must be converted, which changes its offsets, so it is lexed again. A Query has no parameter types.
                 Ok(_) | Err(_) => Statement::read(raw, Vec::new(), syntax, plans),
             };
             return Self { syntax, statements: vec![Arc::new(statement)], whole: None, error };

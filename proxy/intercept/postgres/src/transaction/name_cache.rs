@@ -94,7 +94,8 @@ impl State {
         let before = *self;
         self.current = number();
         if lifetime == Lifetime::Connection {
-            // An unknown value gets a second number, because it may end with the transaction after all.
+            // For an unknown value, this gives another number than `current` has. The assignment may have been local after all,
+            // so the value may change at the commit.
             self.after_commit = number();
         }
 

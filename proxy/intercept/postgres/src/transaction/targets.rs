@@ -41,7 +41,7 @@ const NAMES: usize = 1000;
 /// After a misprediction, a session does this many real lookups.
 const LOOKUPS_AFTER_MISS: u8 = 8;
 
-/// How long "not a plain table" is cached. A stale entry is harmless, because the counters reveal the writes.
+/// How long "not a plain table" is cached. A stale entry is harmless, because the server's row counters reveal the writes.
 const NON_PLAIN_TTL: Duration = Duration::from_secs(600);
 
 /// How long a name without a table gets no reservations.
@@ -82,6 +82,7 @@ pub(crate) enum Target {
 /// A queued write whose table is only predicted.
 pub(crate) struct Prediction {
     pub execution: Execution,
+    /// How to take the write back so that it can run again: to a savepoint, or by a rollback of its implicit transaction.
     pub rewind: Rewind,
     /// The query that confirms it has failed, so the write has not run.
     pub is_wrong: bool,
@@ -89,9 +90,10 @@ pub(crate) struct Prediction {
 
 /// One session's resolved names.
 ///
-/// It has two caches of its own, `known` and `written`. A statement that may change the meaning of names clears them, by `forget` or
-/// `expire`. That change may be local to its transaction, so those methods also set `moved` and `written_expires`. These flags make
-/// `reverted` clear the caches again when the transaction ends. `failed` tells the context that the server may have taken a change back.
+/// It has two caches of its own, `known` and `written`. A statement that may change the meaning of names clears them, by `forget`
+/// or `expire`. That change may end with its transaction, as `SET LOCAL search_path` does. So those methods also set `moved` for
+/// `known`, and `written_expires` for `written`. These flags make `reverted` clear the caches again when the transaction ends.
+/// `failed` tells the context that the server may have taken a change back.
 ///
 /// The last three flags follow the session's DDL. When its transaction has `ended`, the proxy's catalog is stale, and the other
 /// proxies must be told.
@@ -108,7 +110,7 @@ pub(crate) struct Targets {
     pub written: Cache<String, u32>,
     /// The names in `written` may hold only until the transaction ends.
     written_expires: bool,
-    /// The schema versions that the session has read for its tables.
+    /// The schema versions, which are digests of definitions, that the session has read for its tables.
     pub versions: Versions,
     pub search_path: Option<SearchPath>,
     /// The session has set `atone.lock_wait` at some time.
@@ -120,7 +122,8 @@ pub(crate) struct Targets {
     forced_lookups: u8,
     /// The open local transaction may have run DDL.
     ddl: bool,
-    /// A local transaction with DDL has ended, and the side effects have not been read from the catalog since.
+    /// A local transaction with DDL has ended, and the proxy has not read the catalog's *side effects* since. Those list the
+    /// views and routines that do more than a statement's text shows.
     stale_catalog: bool,
     /// Its DDL may have given a name another meaning for other sessions, and the proxies have not been told.
     has_unannounced_ddl: bool,
@@ -237,8 +240,9 @@ impl Targets {
         }
     }
 
-    /// Predicts the plain table of a write from the shared cache; `Some(None)` if it has none. The caller must have the server confirm
-    /// a table before the write runs.
+    /// Predicts the OID of a write's table from the shared cache. `Some(None)`: the name has lately meant no plain table. `None`:
+    /// there is no prediction, so the caller uses the session's own resolution or a lookup. The caller must have the server
+    /// confirm a table before the write runs.
     pub(crate) fn predict(
         &mut self,
         name: &str,
@@ -330,12 +334,12 @@ impl Targets {
         self.change_context(NameContext::may_have_reverted);
     }
 
-    /// See [`NameContext::earlier_transaction_ended`].
+    /// A transaction has ended, but later statements have been sent already. The values of `SET LOCAL` are then unknown.
     pub(crate) fn earlier_transaction_ended(&mut self) {
         self.change_context(NameContext::earlier_transaction_ended);
     }
 
-    /// See [`NameContext::became_idle`].
+    /// The server has answered all statements, and no transaction is open.
     pub(crate) fn became_idle(&mut self) {
         self.change_context(NameContext::became_idle);
         self.reverted();
@@ -376,7 +380,8 @@ impl Targets {
         (self.moved, self.written_expires) = (true, true);
     }
 
-    /// A ROLLBACK has been queued, which reverts the transaction's local settings.
+    /// Clears the names that held only under the transaction's local settings. Call it when a ROLLBACK is queued, or the
+    /// transaction has ended.
     pub(crate) fn reverted(&mut self) {
         if std::mem::take(&mut self.written_expires) {
             self.written.clear();

@@ -1,8 +1,8 @@
 //! The leader's one notion of a healthy proxy. Leases, tasks and the list of problems all use it.
 //!
 //! The leader pings each proxy over its stream, so the round trip includes the network, the stream's queue and the proxy's CPU.
-//! The reply names the databases that do not answer the proxy. Health is only a preference: a proxy is passed over for a
-//! database while a healthier one serves it, and no promise depends on the choice.
+//! The reply names the databases that do not answer the proxy. Health is only a preference: the leader avoids a proxy for a
+//! database while a healthier one serves it. Correctness never depends on the choice.
 //!
 //! Each check of a proxy, `Health::judge`, notes its present `Symptom`s. An `Episode` joins the symptoms that follow each other
 //! closely, and its age gives the `Fitness`. A proxy's *peers* are the other proxies with which its delay is compared.
@@ -19,12 +19,13 @@ const LONE_PING_INTERVAL: Duration = Duration::from_secs(1);
 const SAMPLES: usize = 5;
 /// A proxy is silent with this many unanswered pings. Unlike a time, the count does not grow while the leader itself is paused.
 const SILENT_PINGS: usize = 4;
-/// A proxy is slow if its delay exceeds this multiple of the usual one by [`SLOW_MARGIN`].
+/// A proxy is slow if its delay exceeds this multiple of its peers' delay by [`SLOW_MARGIN`].
 const SLOW_FACTOR: u32 = 3;
 const SLOW_MARGIN: Duration = Duration::from_millis(15);
 /// Operators hear of a symptom once it has lasted this long. A shorter one is a burst of load.
 const SHOWN_AFTER: Duration = Duration::from_millis(1_500);
-/// How long a proxy must be free of symptoms. The time doubles with each relapse, so that it does not flap.
+/// How long a proxy must be free of symptoms before it counts as healthy again. The time doubles with each relapse, so that it
+/// does not flap.
 const RECOVERY: Duration = Duration::from_secs(3);
 /// The longest such time. A proxy that has been healthy for this long starts anew.
 pub(super) const MAX_RECOVERY: Duration = Duration::from_secs(30);

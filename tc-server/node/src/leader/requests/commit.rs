@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The least wait for phase two after the decision.
+/// After the decision, the answer may wait for phase two until `RESOLVE` is over. It gets at least this long for that.
 const PHASE_TWO: Duration = Duration::from_secs(3);
 /// How long to wait for open branches before rolling back, and for unreported ones before answering that the outcome is
 /// unknown.
@@ -57,7 +57,8 @@ impl Drop for Committing {
     }
 }
 
-/// While this guard lives, the transaction is in `proposed_commits`.
+/// While this guard lives, the transaction is in `proposed_commits`. Its locks then cause no early refusal of a Seata branch,
+/// because the commit is ahead of that branch in the log.
 struct Proposed<'a>(&'a Leader, Xid);
 
 impl<'a> Proposed<'a> {
@@ -80,7 +81,7 @@ enum Known {
     All(Vec<BranchId>),
     /// The transaction has not begun, or only its outcome is retained.
     Absent,
-    /// A branch is open, or may be. Holds the reason for a rollback.
+    /// A branch is open, or may be. The text is the reason for the rollback that follows if it stays open.
     Open(String),
     /// A live session is about to commit a registered branch.
     InPhaseOne,
@@ -89,7 +90,7 @@ enum Known {
 }
 
 impl Leader {
-    /// Commits, or returns the actual outcome.
+    /// Commits a transaction, or answers why it cannot commit. `by` names the caller, and is logged with the decision.
     pub async fn commit(self: &Arc<Self>, xid: Xid, by: &str) -> Answer {
         // Only an operator decides a transaction in doubt. If it has committed, its undo records may be deleted, and the guard
         // insert would take that for a failed branch.
@@ -147,7 +148,8 @@ impl Leader {
         })
     }
 
-    /// Waits until the local outcome of every branch is known, and then proposes the commit.
+    /// Waits until the local outcome of every branch is known, and then proposes the commit. `watch` wakes it at each change of
+    /// the transaction.
     async fn decide_commit(
         self: &Arc<Self>,
         xid: Xid,
@@ -188,7 +190,8 @@ impl Leader {
                         Err(error) => return unavailable(error),
                     }
                 }
-                // A linearizable read decides. If the transaction is active, its begin has arrived meanwhile.
+                // `status_of` makes a linearizable read, so its answer is final. If the transaction is active, its begin has
+                // arrived meanwhile.
                 Known::Absent => match self.status_of(xid).await {
                     Answer::Status(TxStatus::Active, _) => continue,
                     Answer::Status(status, reason) if status != TxStatus::Committed => {
@@ -264,8 +267,9 @@ impl Leader {
                 return Known::InPhaseOne;
             }
 
-            // Find the AT and XA branches whose local commit or prepare is not known on the current primary. The other kinds need
-            // no such report. The reason is that no proxy can run the task, or else why its last attempt was postponed.
+            // Find the branches whose local commit (AT, with an undo record) or prepare (XA) is not known on the current primary.
+            // The other kinds need no such report. Each gets a reason for the delay: why no proxy can run its Resolve task, or
+            // else why the last attempt was postponed.
             let is_committed = |id, resource: &str| memory.proxies.is_committed(xid, id, resource);
             let unknown: Vec<_> = tx
                 .registered()

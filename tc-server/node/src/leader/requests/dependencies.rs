@@ -31,6 +31,7 @@ const DEADLINE_MARGIN_MS: u64 = 500;
 
 /// A wait for other transactions.
 struct Wait {
+    /// The waiter: a global transaction, or a session outside one.
     who: Party,
     /// The session's connection. A global commit has none.
     connection: Option<Connection>,
@@ -84,7 +85,8 @@ impl Wait {
         decisions
     }
 
-    /// A key that the writer holds, by which operators see the wait. It is one of the waiter's database if possible.
+    /// A key that the writer holds, by which operators see the wait. If the waiter is a session, only keys in its own database
+    /// count.
     fn key_of(&self, state: &State, writer: Xid) -> Option<LockRequest> {
         let is_near = |resource: &str| self.connection.as_ref().is_none_or(|own| *own.resource == *resource);
         let mut branches =
@@ -213,7 +215,8 @@ impl Leader {
 
     /// Waits until each writer has finished, or is in a cycle with the waiter, or until the deadline.
     async fn wait_for_writers(&self, wait: &Wait) -> Decisions {
-        // Enter the wait-for graph.
+        // Enter the wait-for graph, in which deadlocks are found. It is listed as `yielding`, so the deadlock detection breaks a
+        // cycle by dropping a writer from this wait. `memory.readers` wakes the wait when a writer changes.
         let wakeup = Arc::new(Wakeup::default());
         let (id, shown_key) = self.with(|state, memory| {
             let behind: BTreeSet<Xid> =

@@ -1,8 +1,9 @@
 //! Claims a branch's tables for the time of its registration, or refuses the branch with a lock conflict.
 //! `memory/table_claims.rs` has the rule.
 //!
-//! Seata's client and the proxies write their lock keys differently, so they must not hold rows of one table at the same time. A
-//! *claim* stands for a branch's locks in that comparison until its log entry is applied.
+//! Seata is another transaction system, whose client library can use this coordinator directly. That client and the proxies write
+//! their lock keys differently, so they must not hold rows of one table at the same time. A branch has its locks only once its
+//! log entry is applied. Until then, a *claim* on its tables keeps the other kind of writer out.
 
 use super::Watch;
 use crate::leader::Leader;
@@ -40,7 +41,8 @@ pub(super) struct TableConflict {
 }
 
 impl TableConflict {
-    /// `is_of_seata` is true if Seata's client is the refused writer.
+    /// A `Clash` names the holder, and the table as each kind of writer spells it. `is_of_seata` is true if Seata's client is the
+    /// refused writer.
     fn new(clash: &Clash, is_of_seata: bool, state: &State) -> Self {
         let holder = clash.holder;
         let holder_status = state.transaction(holder).map_or(TxStatus::Active, Transaction::status);

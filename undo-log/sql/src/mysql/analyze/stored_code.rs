@@ -1,4 +1,5 @@
-//! What the body of a trigger or stored function does, from its tokens. The result over-approximates.
+//! What the body of a trigger or stored function does, from its tokens. The result has every effect that the body may have, and
+//! perhaps more.
 
 use super::{Names, TableName, names_in, sole_target::written_table};
 use crate::{
@@ -26,8 +27,8 @@ pub struct CodeEffects {
 }
 
 impl CodeEffects {
-    /// Reads a body as it was written, under the `sql_mode` of its creation. The error says why its writes cannot be known, and can
-    /// follow "it".
+    /// Reads a body as it was written, under the `sql_mode` of its creation. The error says why its writes cannot be known. It is
+    /// a phrase without a subject, such as "calls a procedure".
     pub fn under(body: &str, mode: SqlMode) -> Result<Self, &'static str> {
         let list = token_list(body, mode).ok().filter(|_| !body.is_empty()).ok_or(UNREADABLE)?;
         Ok(Self { names: names_in(body.as_bytes(), mode).ok_or(UNREADABLE)?, ..effects(list.cursor())? })
@@ -47,7 +48,8 @@ pub fn body_of_definition(definition: &str, mode: SqlMode) -> Option<&str> {
         let after_name = all.end_of_name(kind + 1 + usize::from(all.is_phrase(kind, "PACKAGE BODY"))) + 1;
         if all.is_punct(after_name, b'(') { all.next(after_name) } else { after_name }
     };
-    // It may begin inside a version comment, so it is cut after the token before it.
+    // The body's first token may be inside a version comment, `/*!50003 … */`. The text starts right after the previous token, so
+    // that it keeps the comment's opening.
     definition.get(all.before(first).bytes().end..)
 }
 

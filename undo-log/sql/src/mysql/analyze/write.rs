@@ -1,7 +1,7 @@
 //! Analysis of an INSERT, REPLACE, UPDATE or DELETE: its names, and the byte ranges for image queries.
 //!
-//! [`super::cross_check`] confirms the names of the basic forms. For the others, which sqlparser knows only in part,
-//! the server's count of written rows is the only confirmation.
+//! [`super::cross_check`] has the third-party parser sqlparser confirm the names in a write of a basic form (`is_basic`). For the
+//! other forms, which sqlparser knows only in part, the server's count of written rows is the only confirmation.
 //!
 //! An *image query* selects the rows of a write before or after it. It is put together from parts of the write's own text. The
 //! *outline* is the structure of a statement: its query blocks, with their tables, conditions and clauses (`crate::outline`).
@@ -77,7 +77,7 @@ pub struct Write {
     /// The `tail` selects the same rows twice in a row: it has no LIMIT, subquery, variable or volatile function. Otherwise the
     /// statement must be run on the keys of the captured rows.
     pub stable: bool,
-    /// UPDATE, DELETE: columns that have this value in every matching row.
+    /// UPDATE, DELETE: the columns for which WHERE demands one value, each with that value, as in `WHERE id = 7`.
     pub pinned: Vec<(String, Value)>,
     /// INSERT: the rows.
     pub rows: Rows,

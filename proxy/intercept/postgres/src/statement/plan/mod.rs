@@ -93,7 +93,7 @@ impl Plans {
         Self { cache: PlanCache::new(metrics.clone()), metrics }
     }
 
-    /// The plan for a text that has been lexed. If the text has no template, the plan is its own.
+    /// The plan for a text that has been lexed. If the text has no template, it gets a plan that no other statement shares.
     pub(super) fn plan_of(&self, text: &Arc<str>, lexed: &Lexed, strings: Strings) -> Arc<Plan> {
         let template = lexed.template.as_deref();
         self.cache.get_or_build(&strings, template, || {
@@ -124,8 +124,11 @@ pub(crate) struct Plan {
     pub(crate) class: Class,
     /// The names of the table that it writes or of those that it locks, as written.
     pub tables: Vec<String>,
+    /// Further facts about its text, such as whether it is a plain read.
     pub(crate) traits: Traits,
+    /// What it changes in its session.
     pub(crate) session: SessionChanges,
+    /// What it does to the definitions of tables.
     pub(crate) definition: Definition,
     /// The cursor of a DECLARE or FETCH.
     pub(crate) cursor: Option<Cursor>,
@@ -259,8 +262,9 @@ impl Plan {
         self.outline.as_deref()
     }
 
-    /// Whether the statement writes or locks one table, and has no name that only a new Parse looks at. The server checks the right
-    /// to use a name's schema, and sends a notice for a name that it truncates, only when it parses a text.
+    /// Whether the statement writes or locks one table, and has no name with a schema and no overlong name. Those would need a
+    /// new Parse. The server checks the right to use a name's schema, and sends a notice for a name that it truncates, only when
+    /// it parses a text.
     pub(crate) fn has_only_plain_names(&self) -> bool {
         *self.on_demand.has_only_plain_names.get_or_init(|| {
             let reference = match &self.class {
@@ -305,7 +309,7 @@ impl Plan {
         })
     }
 
-    /// Whether the statement is a write that reads other rows than it writes.
+    /// Whether the statement is a write that reads other rows than it writes, as `INSERT … SELECT` does.
     pub(crate) fn has_sources(&self) -> bool {
         let traits = &self.traits;
         *self.on_demand.has_sources.get_or_init(|| {
@@ -332,7 +336,7 @@ impl Plan {
         self.on_demand.set_list.get_or_init(read).as_deref()
     }
 
-    /// The statement's inserts that may skip rows. `None` if it may have some that cannot be read.
+    /// The statement's inserts that may skip rows, by `ON CONFLICT`. `None` if it may have some that cannot be read.
     pub(crate) fn skipping_inserts(&self) -> Option<&[SkippingInsert]> {
         let find = || {
             if !mentions(self.sql.as_bytes(), b"CONFLICT") {
@@ -387,7 +391,8 @@ impl Plan {
         made.get_or_init(|| self.make_rewrite(columns, &[])).as_ref()
     }
 
-    /// `keys` limits the rows of each table to these parts.
+    /// Builds such a rewrite. For a table that has an entry in `keys`, the added columns have only those key values, and not its
+    /// whole row.
     fn make_rewrite(&self, columns: Columns, keys: &[Option<KeyParts<'_>>]) -> Option<Arc<Rewrite>> {
         let rewrite = match &self.class {
             Class::Write(write) => {

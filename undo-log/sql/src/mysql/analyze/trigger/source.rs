@@ -30,7 +30,7 @@ pub struct TriggerSource {
     pub body: String,
     /// What the body does. `None` if its statements are not understood.
     pub form: Option<TriggerForm>,
-    /// What the writes of that form do to rows.
+    /// What the body's writes do to rows. It is empty if `form` is `None`.
     pub row_changes: Vec<RowChange>,
 }
 
