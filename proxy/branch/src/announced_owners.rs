@@ -25,7 +25,8 @@ impl AnnouncedOwners {
         Self { coordinator, ids: VecDeque::new() }
     }
 
-    /// Succeeds once the leader knows of the owner. Otherwise the session no longer stands for it, and its end says nothing of the owner.
+    /// Makes this session stand for an owner, and waits until the leader knows that. After an error the session no longer stands
+    /// for it, so the session's end says nothing of the owner.
     pub(crate) async fn announce(&mut self, id: &str) -> Result<(), CallError> {
         self.add(id);
         let confirmed = self.coordinator.confirm_owner(id).await;

@@ -10,11 +10,13 @@ use atone_proxy_isolation::locks::Locks;
 use atone_sql::table::Captured;
 use std::collections::BTreeSet;
 
-/// The index name of the key that marks a table with counter locks.
+/// A lock key consists of a table, an index name and a value. The keys that `mark_counter_tables` invents have this as their
+/// index name.
 pub(crate) const COUNTER_MARK: &str = "counter update";
 
 impl Change {
-    /// The change's row, if it may be an update that keeps the key.
+    /// The change's row, if it may be an update that keeps the key. A row from PostgreSQL's RETURNING counts unless it was
+    /// deleted (`gone`) or may have been inserted (`new`).
     pub(crate) fn updated_row(&self) -> Option<&Captured> {
         match self {
             Self::Updated(_, row) | Self::Returned { row, gone: false, new: false, .. } => Some(row),
@@ -24,7 +26,7 @@ impl Change {
 }
 
 impl<D: DialectBranch> Branch<D> {
-    /// Marks the changes from this index on as those of a counter update.
+    /// Records that the entries of `changes` from the index `first` on come from a counter update.
     pub fn note_counter_update(&mut self, first: usize) {
         self.counter_changes.extend(first..self.changes.len());
     }
@@ -40,7 +42,8 @@ impl<D: DialectBranch> Branch<D> {
             return;
         }
 
-        // Another update disqualifies its own row. Any other kind of change, such as an insert, disqualifies its whole table.
+        // Another update disqualifies its own row. Any other kind of change, such as an insert, disqualifies its whole table. So
+        // does being *uncertain*, which means that the branch's changes may not tell all that has happened to the table's rows.
         let mut exclusive: BTreeSet<&String> = self.specific.uncertain_tables().collect();
         for (_, change) in self.changes.iter().enumerate().filter(|(at, _)| !marked.contains(at)) {
             match id(change) {
@@ -57,8 +60,9 @@ impl<D: DialectBranch> Branch<D> {
     }
 }
 
-/// Adds a key of the branch's own to each table with counter locks. The coordinator, and so a `read_committed` read,
-/// knows a table's writers by their exclusive keys.
+/// Adds an invented exclusive key to each table with counter locks. The coordinator, and so a `read_committed` read, finds a
+/// table's writers by their exclusive keys, and would miss a branch that has only counter locks there. The key's value is the
+/// branch's id, so it conflicts with no other branch.
 pub(crate) fn mark_counter_tables(locks: &mut Locks, branch: BranchId) {
     let value = branch.as_u64().to_be_bytes();
     let mark = |key: &LockKey| LockKey::new(key.table(), COUNTER_MARK, &value, &format!("branch {branch}"));

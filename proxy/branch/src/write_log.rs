@@ -1,17 +1,20 @@
 //! Reports a session's failed and committed writes to the coordinator, so that an application cannot swallow one of Atone's errors
 //! and commit without that write.
 //!
-//! A strict transaction cannot commit after Atone has failed one of its writes, until the application has *repeated* that write and
-//! committed it. That *withdraws* the failure. A repetition is recognized by its *shape*, which is the statement without its values.
-//! After a refusal it must have the same *exact id*, a hash of the shape and the values.
+//! A strict transaction cannot commit after Atone has failed one of its writes, until the application has *repeated* that write
+//! and committed it. That *withdraws* the failure. A repetition is recognized by its *shape*, which is the statement without its
+//! values. A *refusal* is an error that the same statement would get again, such as unsupported SQL. After one, the repetition
+//! must have the same *exact id*, a hash of the shape and the values.
+//!
+//! For example, `UPDATE stock SET n = 4 WHERE id = 7` times out on a global lock. A committed `UPDATE stock SET n = 3 WHERE id =
+//! 7` withdraws that failure. It would not withdraw a refusal, because its values differ.
 //!
 //! An error may cost the local transaction its earlier writes too, so they are reported with it. If they survive, their
 //! commit withdraws them again.
 //!
 //! A plain read with a lock error is reported too, because an application may take that error for an empty result.
 //!
-//! A *refusal* is an error that the same statement would get again, such as unsupported SQL. A session calls the log in this
-//! order:
+//! A session calls the log in this order:
 //!
 //! 1. `statement_begun` and `before_run` for each statement, and `note_write` if the statement will write or lock rows.
 //! 2. `note_error` if Atone fails the statement. That only prepares the report. The client's socket sends it through `WriteHook`,
@@ -242,7 +245,8 @@ impl WriteLog {
         }
     }
 
-    /// This statement has changed a row in the local transaction.
+    /// PostgreSQL: this statement has changed a row in the local transaction. Such statements are *effective*, and
+    /// `commit_became_rollback` reports only those.
     pub fn changed_rows(&self, statement: &dyn HasShape) {
         self.state().writes.add_effective(statement.shape());
     }
@@ -322,12 +326,14 @@ impl WriteLog {
         let is_refusal = cause == Cause::Refused;
         let own = shape.map(|shape| {
             let key = error.key().filter(|key| is_own_row(key, &shape)).cloned();
-            // Nothing repeats a refused statement whose values are not known. It gets the bitwise complement of its shape's id.
+            // A refused statement whose values are not known must never count as repeated. So it gets an id that no write
+            // reports: the bitwise complement of its shape's id.
             let id = if is_refusal { state.exact_id.unwrap_or(!shape.id) } else { shape.id };
             FailedWrite { key, ..self.failed_write(&Write { shape, id }, cause) }
         });
 
-        // The earlier writes of the local transaction may be lost with it, so they are reported too.
+        // The earlier writes of the local transaction may be lost with it, so they are reported too: by their exact ids after a
+        // refusal, and otherwise by their shapes.
         let earlier = if is_refusal { &state.writes.exact } else { &state.writes.shapes };
         let earlier = earlier.iter().map(|write| self.failed_write(write, cause));
         let writes = Vec::from_iter(own.into_iter().chain(earlier));
@@ -351,7 +357,8 @@ impl WriteLog {
         state.add_running();
     }
 
-    /// Reports a registered branch that will never commit. If the report is lost, the guard insert resolves the branch.
+    /// Reports a registered branch that will never commit. If the report is lost, the insert of a guard row into the undo table
+    /// later shows that the branch has not committed.
     pub(crate) async fn branch_failed(&self, xid: Xid, branch: BranchId) {
         let writes = {
             let mut state = self.state();

@@ -33,10 +33,11 @@ pub struct ServerTls {
     pub mode: SslMode,
     /// The trusted certificates. Empty unless the mode verifies.
     pub roots: Vec<CertificateDer<'static>>,
-    /// Only the intended server can pass the handshake, so it may get a token in clear text. That needs `VerifyFull`, or
-    /// `VerifyCa` with a CA file. The system's CAs do not suffice for `VerifyCa`, because anybody can get a certificate from
-    /// them.
+    /// Only the intended server can pass the handshake, so MySQL's cleartext authentication may send it a password or token. That
+    /// needs `VerifyFull`, or `VerifyCa` with a CA file. The system's CAs do not suffice for `VerifyCa`, because anybody can get
+    /// a certificate from them.
     pub authenticates_server: bool,
+    /// The certificate that the proxy presents to the server.
     pub identity: Option<Identity>,
     /// PostgreSQL: the service account requires SCRAM channel binding.
     pub requires_channel_binding: bool,

@@ -1,9 +1,9 @@
-//! Tracks the primary: the server that the latest probe found at the configured address.
+//! Tracks the primary: the server that the latest probe found at the configured address. A *probe* is a new login of the service
+//! account, which asks the server for its identity.
 //!
-//! A branch commits on one server. After a failover the address may lead to another, with or without that
-//! commit. So each server has an identity, each service connection belongs to one server, and a result from
-//! one server is never applied to another. The dialects supply the probe, and callers decide what a change
-//! means.
+//! A branch commits on one server. After a failover the address may lead to another, with or without that commit. So each server
+//! has an *identity*, a text that changes whenever it may have lost commits. Each service connection belongs to one server, and a
+//! result from one server is never applied to another. The dialects supply the probe, and callers decide what a change means.
 
 use crate::BackendError;
 use atone_protocol::{Resource, primaries::Evidence};
@@ -16,7 +16,8 @@ use tokio::sync::Semaphore;
 pub struct PrimaryInfo {
     /// The server's identity.
     pub primary: Arc<str>,
-    /// PostgreSQL: what its sessions now get from the identity query. It differs after a statistics reset.
+    /// PostgreSQL: the identity that the server's sessions compute now. It includes the time of the last statistics reset, so
+    /// after a reset it differs from `primary`, although the server is the same.
     pub alias: Option<Arc<str>>,
     /// Why it cannot be the primary of this resource.
     pub refused: Option<String>,

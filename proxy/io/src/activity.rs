@@ -228,7 +228,7 @@ struct Listed {
     sessions: BTreeMap<u64, Arc<Activity>>,
 }
 
-/// Lists a session until it is dropped.
+/// Keeps a session in the registry until this value is dropped. The number is the session's key there.
 pub struct Listing<'a>(&'a Registry, u64);
 
 impl Drop for Listing<'_> {
@@ -242,7 +242,8 @@ impl Registry {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The number of sessions whose last statement has announced an owner.
+    /// The number of sessions whose last statement was `atone_own`. Such a connection only shows that its process lives, and
+    /// never leaves by itself, so a shutdown does not wait for it.
     pub fn announcing(&self) -> u64 {
         self.listed().sessions.values().filter(|session| session.state().has_announced).count() as u64
     }

@@ -38,11 +38,13 @@ pub struct Fence {
     lifted: oneshot::Receiver<()>,
 }
 
-/// Who fails if the statement waits for the row locks of a transaction that waits at its fence.
+/// Which side fails in a deadlock with the fence: the fenced statement waits for a row lock of a global transaction, and that
+/// transaction waits for the fence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Victim {
     Statement,
-    /// The other transaction fails. DDL has had its turn, and that transaction's wait is short.
+    /// The global transaction fails, and the statement goes on. This is for DDL, which has already waited for its turn. That
+    /// transaction's wait is short.
     Transaction,
 }
 
@@ -128,8 +130,8 @@ impl FenceSite {
                     let stood = self.coordinator.status(former.0).await;
                     self.release(former).await;
                     if !matches!(stood, Ok(Some((TxStatus::Active, _))) | Err(_)) {
-                        // An operator or the timeout ended the fence, so other transactions may hold locks by
-                        // now.
+                        // An operator or the timeout ended the fence, so other transactions may hold locks by now. Interrupt the
+                        // statement whether or not it waits (`async || true`). There is no deadlock cycle to report.
                         let statement =
                             timeout(RENEW, gate.interrupt_if_waiting(Vec::new(), async || true)).await;
                         tracing::warn!(xid = %former.0, ?statement, "a fence was ended while its statement was running");
@@ -153,12 +155,14 @@ impl FenceSite {
         if backend.is_read_only() {
             return Err(read_only(backend));
         }
+
+        // The arguments say that the xid is not backdated, and that its transaction is not strict.
         let xid = coordinator.new_xid(Duration::ZERO, false);
         let branch = ids::branch();
         coordinator.begin(xid, &format!("fence of connection {}", self.session), LEASE).await?;
 
-        // A written table gets the full fence. One that is only referenced gets the weaker kind, which concerns only which rows
-        // exist.
+        // A written table gets the full fence. One that foreign keys only reference gets the weaker kind (`true`), which only
+        // keeps others from changing which rows exist. A fence for the table name `FENCE` covers the whole database.
         let shared = match &self.reach {
             Reach::Tables(Tables { written, referred }) => {
                 let referred = referred.difference(written).map(|table| LockKey::fence(table, true));

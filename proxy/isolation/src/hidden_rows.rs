@@ -6,8 +6,8 @@
 //!
 //! `TableUses` has a statement's tables with its conditions on them. The *searched* ones are those in which it chooses rows. The
 //! methods here put a `Question` about them to `examine`, whose answer `Met` lists the changed rows that the statement may depend
-//! on. The *view* is the proxy's copy of the global locks, and a `Moment` is a time on its clock. What only *seems* so comes from
-//! a view that may be late.
+//! on. The *view* is the proxy's copy of the global locks, and a `Moment` is a time on its clock. Where a comment says *seems*,
+//! the answer comes from the view as it is, which may lag behind the coordinator.
 //!
 //! `planted` is true only in test builds, which plant a bug to show that the tests find it.
 
@@ -68,7 +68,8 @@ impl TableUses {
     ) -> Option<bool> {
         let tables = self.restricted().map(|table| table.entry.name.clone()).collect();
 
-        // An error is dropped, because the answer only decides whether a large write closes its tables first.
+        // List the undecided branches of all transactions, with one key each. An error is dropped, because the answer only
+        // decides whether a large write first closes its tables to new global transactions.
         let listed = undecided.list(None, Scope::Tables(tables), 1).await.ok()?;
         let records = undecided.images(&listed).await;
         let mut matches = Vec::new();

@@ -1,4 +1,17 @@
-//! Isolation between transactions, for both dialects: the global lock check, fences, reservations and the deadlock monitor.
+//! Isolation between transactions, for both dialects. It keeps a statement from overwriting or reading a change that may still be
+//! undone.
+//!
+//! | subject | modules |
+//! |---|---|
+//! | The undecided rows, and those that a statement has met | `undecided`, `outage`, `record_cache`, `table_uses`, `examine` |
+//! | The wait for rows before a statement | `row_wait`, `reservations`, `cascades`, `lock_wait`, `server_wait` |
+//! | The check for global locks | `lock_check`, `locks`, `key_set`, `enlistment` |
+//! | Whether an undecided change affects a result | `proof`, `restricted`, `hidden_rows`, `missed_rows`, `writer_wait` |
+//! | Reads that return the state before such a change | `before_images`, `stale_rows`, `kept_snapshot` |
+//! | Errors that such a change may have caused | `duplicates`, `missing_parents`, `read_errors` |
+//! | Running a statement again | `repeats`, `skip_locked`, `starvation` |
+//! | Keeping global transactions out of whole tables | `fence`, `closure`, `ddl_queue` |
+//! | Deadlocks, and ending a wait | `deadlock`, `interrupt`, `cancels` |
 
 #![allow(missing_docs, reason = "only the proxy's own crates use its items")]
 // The compiler follows nested futures to prove that they are `Send`.
@@ -40,8 +53,8 @@ pub mod table_uses;
 pub mod undecided;
 pub mod writer_wait;
 
-/// A checked read's rows are sent on in parts of this size.
+/// A checked read's rows are sent on in parts of this many bytes.
 pub const STREAMED_PART: usize = 32 << 10;
 
-/// The largest result that is buffered until its check.
+/// The largest result that is buffered until its check, in bytes.
 pub const BUFFER_LIMIT: usize = 64 << 20;

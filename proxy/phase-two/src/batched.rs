@@ -7,7 +7,8 @@
 //! a table's definition in the catalog cache.
 //!
 //! In these functions, `at` is the index of a table in the record. To *rebase* a record is to rewrite its images as if its
-//! counter updates had come last, so that the undo subtracts what the branch has added. `planted` is true only in test builds.
+//! counter updates had come last, so that the undo subtracts what the branch has added. `planted` turns on a deliberate bug, and
+//! is true only in test builds. Of the `Signer`, only the xid and the branch id are used here.
 
 use super::rows::{keeps_columns, keeps_keys, keys_of, place_rows};
 use atone_protocol::planted::{Bug, planted};
@@ -23,6 +24,7 @@ use std::sync::Arc;
 /// The most changes of a branch that is undone here. A larger one gains more from the stepwise undo, which merges similar steps
 /// into one statement.
 const MAX_CHANGES: usize = 32;
+/// The most bytes in all before images of a branch that is undone here.
 const MAX_BYTES: usize = 128 << 10;
 
 /// The entries of the record's tables. `None` if the record needs the stepwise undo.
@@ -87,7 +89,8 @@ fn needs_trigger_checks(record: &UndoRecord, at: usize, entry: &Entry) -> bool {
 }
 
 /// Restores the rows and marks the record undone. After `false`, the transaction must be rolled back, and the undo starts again
-/// step by step. That is also the result of an error of the server, except PostgreSQL's lock timeout.
+/// step by step. An error of the server also gives `false`, except PostgreSQL's lock timeout. `entries` is the result of the
+/// function of that name.
 pub(crate) async fn undo(
     tx: &mut Tx,
     signer: Signer<'_>,
@@ -115,7 +118,8 @@ async fn attempt(
     }));
 
     // Lock the rows. The steps of a counter depend on its current value, so its rows must be read first. Otherwise the backend
-    // may lock only the tables. The plan then assumes that nobody has changed the rows, which is checked below.
+    // may lock only the tables. The plan then assumes that the rows still equal their after images, which is checked below.
+    // `declared` gives a table's counters, ignored columns and version columns.
     let declared = |at: usize| counters.for_undo(&entries[at]);
     let needed = if record.needs_rebase(declared) { Needed::Rows } else { Needed::Tables };
     let (current, is_assumed) = match tx.lock_rows(&wanted, needed).await? {

@@ -34,6 +34,7 @@ pub(crate) struct Coordinators {
     pub tls: Option<Arc<Tls>>,
     /// Tells the sessions of a transaction that it is rolling back.
     pub rollback_signals: Arc<RollbackSignals>,
+    /// The proxy's client sessions, which an operator can list and kill through the coordinator.
     pub sessions: Arc<Registry>,
     /// Closes the connections.
     pub stop: CancellationToken,
@@ -67,7 +68,8 @@ impl Coordinators {
         // The tenant has no connection yet. Create its client, and the handlers for the coordinator's requests.
         let (client, mut phase_two, mut deadlock_requests, mut driver) =
             Client::with_driver(self.options(tenant, announced(&backends)));
-        // `served` publishes the tenant's databases, and the handlers read them through clones of its receiver, `now`.
+        // `served` publishes the tenant's databases, and the handlers read them through clones of its receiver, `now`. `watched`
+        // and `known` are the same pair for the deadlock monitors.
         let ((served, now), (watched, known)) =
             (watch::channel(backends), watch::channel(MonitoredDatabases::new()));
         self.embedded.iter().for_each(|embedded| client.set_embedded(embedded.clone()));
@@ -97,7 +99,7 @@ impl Coordinators {
             }
         }));
 
-        // Start its tasks. These three keep their queues across a restart.
+        // Start its tasks. Each of the three is restarted after a panic, and keeps its queue.
         let drive =
             async move { while tasks::needs_restart("coordinator connection", driver.run()).await {} };
         tasks::spawn("coordinator connection", until(self.stop.clone(), drive));
@@ -127,8 +129,9 @@ impl Coordinators {
         open.unwrap_or_else(|| self.join(tenant, Backends::new()))
     }
 
-    /// Checks that the coordinator would accept these databases, because one refused database makes it refuse
-    /// the whole connection. A name that is already served is not checked: only the switch itself can tell.
+    /// Checks that the coordinator would accept these databases, because one refused database makes it refuse the whole
+    /// connection. A name that is already served is left out, because only replacing that database can show whether the new one
+    /// is accepted.
     pub(crate) async fn accept(&self, tenant: &str, backends: &Backends) -> Result<(), String> {
         let mut resources = announced(backends);
         if let Some(connection) = self.open.get(tenant) {
@@ -185,7 +188,8 @@ fn proxy_name() -> String {
     format!("atone-proxy-{}{}", std::process::id(), host.unwrap_or_default())
 }
 
-/// Checks a coordinator's log position against the one that each database has recorded.
+/// Returns the verifier that the client runs before it uses a stream. It checks the leader's log position against the one that
+/// each database has recorded, and then has the databases trust that leader.
 fn witness(served: watch::Receiver<Backends>) -> LogVerifier {
     Box::new(move |log| {
         let backends = served.borrow().clone();

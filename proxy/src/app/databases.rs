@@ -42,7 +42,7 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Why a database waits that a pattern has just matched.
+/// The reason that is shown for a waiting database which a pattern has just matched.
 const NOT_OPENED: &str = "it is being opened";
 
 /// State shared by all databases. Only a restart changes it.
@@ -287,7 +287,8 @@ impl Databases {
                     return Ok(Opened::Renewed(Box::new(config.clone()), backend));
                 }
                 Ok(backend) => {
-                    // Waiting would not fix this fault of the configuration.
+                    // This fails if the listener would refuse every client on another host. Waiting would not fix that fault of
+                    // the configuration.
                     if let Err(error) = host_rules::check(config, &account).await {
                         backend.close().await;
                         return Err(error);
@@ -533,6 +534,8 @@ impl Databases {
                     .await
             }
         });
+
+        // Keep the lock that `claim` has taken.
         if claims {
             let served = backend.clone();
             keep_running("embedded coordinator claim", &stop, move || keep(served.clone()));
@@ -559,7 +562,8 @@ impl Databases {
         order.iter().map(of).collect()
     }
 
-    /// Waits until the undo records of committed transactions are deleted. Another cluster could not take over otherwise.
+    /// At shutdown, waits until the undo records of committed transactions are deleted. Another cluster of coordinators could not
+    /// take these databases over otherwise.
     pub(crate) async fn flush_deletions(&self) {
         let writable = self
             .databases

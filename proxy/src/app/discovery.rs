@@ -41,7 +41,7 @@ pub(crate) fn expand(configured: &[Database], listings: &Listings) -> Result<Vec
     Ok(all)
 }
 
-/// Like [`expand`], for a command that serves nothing.
+/// Like [`expand`], but it fetches the listings itself, once. It is for commands such as `doctor`, which run no `Discovery`.
 pub(crate) async fn all_sections(config: &Config) -> Result<Vec<Database>, String> {
     let mut listings = Listings::new();
     for section in config.databases.iter().filter(|section| section.also_serve.is_some()) {

@@ -2,6 +2,10 @@
 //!
 //! Shutdown uses three tokens, in this order. `ending` makes the health pages fail, so that load balancers send no more clients.
 //! `accepting` stops the listeners, and ends sessions between their local transactions. `stop` ends all background tasks.
+//!
+//! A *waiting* database is not served yet: it was down at start-up, or `also_serve` has just matched it. Its `Arrival` says that
+//! it has come up. The *embedded* coordinator runs in this process if the configuration names no other. The *gateways* are the
+//! HTTP proxies that run requests in global transactions.
 
 pub(crate) mod check;
 mod coordinators;
@@ -41,8 +45,9 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use waiting::Arrival;
 
-/// The most waiting databases that are added at once, and how long the first one waits for others.
+/// The most waiting databases that are added at once.
 const MAX_ARRIVALS: usize = 64;
+/// How long a database that has come up waits for others, since each addition reopens the stream to the coordinator.
 const ARRIVAL_DELAY: Duration = Duration::from_millis(200);
 
 /// How often the caches are compared with the memory budget. They grow by small entries, which are added without
@@ -154,7 +159,8 @@ pub async fn run(mut config: Config) -> Result<(), String> {
             tokio::time::sleep(Duration::from_secs(config.shutdown_delay_s)).await;
         }
         if failed.is_none() && config.client_wait_s > 0 {
-            // Pools replace their connections by age. Closing one here could race with its next statement.
+            // Wait for the applications' pools to close their connections, which they replace by age. If the proxy closed one,
+            // that could race with its next statement.
             tracing::info!(
                 sessions = metrics.open(),
                 "shutting down: waiting up to {} s for clients to leave",

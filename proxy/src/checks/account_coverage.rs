@@ -15,7 +15,8 @@ pub(crate) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Whether the server lets the account run this statement.
+    /// Whether the server lets the account run this kind of statement on a `schema.table`. Here and below, `statement` is
+    /// `INSERT`, `UPDATE` or `DELETE`.
     pub(crate) fn may_run(&self, statement: &str, table: &str) -> bool {
         self.rights.tables.get(table).is_some_and(|rights| rights.writes.contains(statement))
     }
@@ -92,7 +93,8 @@ impl<'a> Writer<'a> {
                 .filter_map(|(schema, name)| self.table(schema, name)),
         );
 
-        // On PostgreSQL the schema is not known. That of the trigger's table is the most likely.
+        // On PostgreSQL only the name of a written table is known. Prefer the one in the schema of the trigger's table, and
+        // otherwise take all tables of that name.
         let on_postgres =
             self.rights.tables.get(&entry.name).into_iter().flat_map(|rights| &rights.written_by_triggers);
         for (_, name) in on_postgres.filter(|(event, _)| *event == statement) {

@@ -1,4 +1,7 @@
 //! `atone lost`: what a database has lost in a failover or a restore.
+//!
+//! Each such event is a numbered *loss*. A committed transaction is *half-done* if the database lacks one of its branches. A
+//! rolled-back one has *come back* if its undo was lost, so that its changes reappeared.
 
 use super::http::{CallError, Server};
 use super::table::{cell, table};

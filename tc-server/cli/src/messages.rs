@@ -1,4 +1,7 @@
 //! `atone messages`: what waits in the databases' outboxes.
+//!
+//! An *outbox* is the table that holds an application's messages until they are delivered to their *target*, an HTTP service or a
+//! broker.
 
 use super::http::{CallError, Server};
 use super::table::{cell, duration, table};

@@ -40,6 +40,7 @@ pub struct OpenBranches {
     pub stream: u64,
     /// Includes rolled-back and lost ones until a leader has confirmed their end.
     pub branches: Vec<OpenBranch>,
-    /// The transactions whose begin an earlier leader may have accepted without logging it.
+    /// The transactions whose begin an earlier leader may have accepted without logging it. A leader may answer a Begin before
+    /// its log entry is committed.
     pub begins: Vec<Xid>,
 }

@@ -89,7 +89,8 @@ pub const MAX_BRANCHES: usize = 10_000;
 /// Maximum events in a transaction's timeline, its history for operators. Later events are dropped.
 pub const MAX_EVENTS: usize = 1_000;
 
-/// The replicated state. The fields that it does not serialize are derived, or are among the [`stored::Sections`].
+/// The replicated state. A field with `#[serde(skip)]` is either derived from the others, or stored separately in the
+/// [`stored::Sections`], to which each new format appends.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct State {
     /// The format of the last [`Entry::Upgrade`], or 0.
@@ -119,7 +120,7 @@ pub struct State {
     /// Sagas by tenant and id. Derived from the transactions.
     #[serde(skip)]
     sagas: BTreeMap<(String, String), Xid>,
-    /// The tables of each database that can have global locks.
+    /// The enlisted tables of each database, which are those that can have global locks.
     #[serde(skip)]
     enlistments: Enlistments,
     /// Each database's primary, and the proxies that may have open branches.
@@ -146,7 +147,8 @@ pub struct State {
     /// The archive of older finished transactions, and its memory budget.
     #[serde(skip)]
     retention: retention::Retention,
-    /// Each database's newest known progress, which reveals a restore from a dump, and the rows of lost commits.
+    /// The newest time that each database is known to have in its table `atone.progress`. An older one there reveals a restore
+    /// from a dump. This field also has the rows of lost commits.
     #[serde(skip)]
     restores: losses::Restores,
     /// The undecided transactions that only one account may commit, each with that account.

@@ -144,8 +144,8 @@ pub fn in_postgres(sql: &[u8], standard: bool) -> Carried {
     carried
 }
 
-/// The tags in the comments of a text that has been lexed already. What concerns its tokens is left to the caller's plan:
-/// [`Carried::settings`] stays empty, and [`Carried::names_atone`] is set only if the lexer has failed.
+/// The tags in the comments of a text that has been lexed already. It does not look outside the comments, because the statement's
+/// plan has those facts. So [`Carried::settings`] stays empty, and [`Carried::names_atone`] is set only if the lexer has failed.
 pub fn tags_of(sql: &[u8], lexed: &Lexed) -> Carried {
     let mut carried = Carried::default();
     for comment in &lexed.comments {
@@ -235,8 +235,9 @@ fn in_comments(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>
     carried
 }
 
-/// Reads sqlcommenter's `key='value'` pairs, wherever they stand in a comment. A carrier that cannot be read yields its
-/// name, which is no valid xid. Ignoring it would let the write escape its transaction.
+/// Reads sqlcommenter's `key='value'` pairs, wherever they stand in a comment. If a key should carry an xid and none can be read,
+/// the key's own name is recorded as a tag. That is no valid xid, so the statement fails. Ignoring the key would let the write
+/// escape its transaction.
 fn read_pairs(comments: &[u8], carried: &mut Carried) {
     if find(comments, b"atone").is_none() {
         return;
@@ -410,7 +411,8 @@ fn set_config(tokens: Cursor<'_>) -> Option<Setting> {
     Some(Setting { name: next().filter(may_name_xid)?, value: next(), local: next() })
 }
 
-/// The bytes of each string that one PostgreSQL statement certainly assigns to `atone.xid`, with its quotes.
+/// The bytes of each string that one PostgreSQL statement certainly assigns to `atone.xid`, with its quotes. The caller masks the
+/// secret part of the xid there.
 pub(crate) fn assigned_literals(sql: &[u8], standard: bool) -> Vec<Range<usize>> {
     // The server rejects a text that cannot be lexed, and nothing is assigned.
     let Ok(list) = postgres::token_list(sql, standard) else { return Vec::new() };

@@ -17,7 +17,8 @@ pub const LONGEST_POSTGRES_NAME: usize = 63;
 
 static LEXER_PASSES: AtomicU64 = AtomicU64::new(0);
 
-/// How often a lexer of either dialect has started on a text, in this process. A statement whose plan is cached adds one.
+/// How often a lexer of either dialect has started on a text, in this process. A statement whose plan is cached needs only one
+/// pass.
 pub fn lexer_passes() -> u64 {
     LEXER_PASSES.load(Relaxed)
 }
@@ -105,7 +106,8 @@ impl Dialect {
         self == Self::Postgres
     }
 
-    /// Whether a constant compares in the same way after a derived table has listed it. On MySQL it then has a collation of its own.
+    /// Whether a constant still compares in the same way when it comes from a derived table, as in `(SELECT 'a' AS id) s`. On
+    /// MySQL it then has a collation of its own.
     pub(crate) fn keeps_listed_constants(self) -> bool {
         self == Self::Postgres
     }

@@ -1,10 +1,11 @@
-//! Finds the keys that lock a row's existence, given only its row key.
+//! Computes the *existence keys* of a row from its *row key*, without reading the row.
 //!
-//! A branch that adds or removes a child holds such a key of the parent. Its bytes differ from the row key's, because the two sides
-//! of a foreign key may have different types.
+//! The row key is the lock key of the row itself, usually made of its primary key. An existence key locks the fact that a row
+//! with a referenced value exists, and has an index name such as `exists (id)`. A branch that adds or removes a child row holds
+//! that key of the parent.
 //!
-//! A *row key* is the lock key of the row itself, usually made of its primary key. A foreign key locks the referenced value under
-//! another key, which has a name such as `exists (id)`.
+//! For example, inserting an order of customer 7 locks `exists (id)` with the value 7 in `customers`. Its bytes differ from those
+//! of the customer's row key, because the two sides of a foreign key may have different types.
 
 use super::{mysql, postgres};
 use atone_sql::table::{ColumnKind, Key, KeyBytes, KeyPart, Table};

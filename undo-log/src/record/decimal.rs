@@ -13,7 +13,9 @@ use bigdecimal::{
 const BASE: u16 = 10_000;
 const NEGATIVE: u16 = 0x4000;
 
-/// `now - (after - before)`. NULL counts as 0. `None` if one is no finite number, or the result does not fit its type.
+/// Takes one change out of a column's current value: `now - (after - before)`. If a branch has changed 50 to 49 and the column
+/// has 47 now, the result is 48. NULL counts as 0. `None` if one of the three is no finite number, or the result does not fit its
+/// type.
 pub(super) fn without_change(
     kind: &ColumnKind,
     [now, before]: [Option<&[u8]>; 2],

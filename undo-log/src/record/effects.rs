@@ -35,7 +35,8 @@ impl<'r> Effect<'r> {
 }
 
 impl Shape {
-    /// Where its images have a column of the table as it is now. `None` if that was added or has changed its type.
+    /// Translates a `column` index of the table as it is `now` into an index in the recorded images. DDL may have changed the
+    /// table in between. `None` if the column was added or has changed its type.
     pub fn place_of(&self, now: &Table, column: usize) -> Option<usize> {
         let column = &now.columns[column];
         let is_same = |then: &Column| then.name == column.name && then.kind.means_the_same_as(&column.kind);
@@ -54,7 +55,7 @@ impl UndoRecord {
     /// exist.
     pub fn first_images(&self) -> Vec<Option<&Row>> {
         // The changes are walked backwards, so the earliest wins. The outer `None` is a row without a change, and `Some(None)` is
-        // a key that was free, such as the target of a move.
+        // a key that was free, such as the new key of a row whose key an UPDATE has changed (`moved_to`).
         let mut first = vec![None; self.rows.len()];
         for change in self.changes.iter().rev() {
             first[change.row as usize] = Some(change.before.as_ref());

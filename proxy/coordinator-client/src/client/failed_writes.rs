@@ -1,7 +1,8 @@
 //! The client's calls for failed writes and their repetitions.
 //!
-//! A strict transaction cannot commit after Atone has failed one of its writes, until the application has repeated that write.
-//! See `atone_protocol::failed_writes`.
+//! An application may swallow an error of Atone, such as a lock timeout, and commit without that write. So a *strict* transaction
+//! cannot commit after Atone has failed one of its writes, until the application has repeated that write. See
+//! `atone_protocol::failed_writes`.
 
 use super::{CallError, Client, TIMEOUT, open_branches::CLOSE_TIMEOUT};
 use atone_protocol::Xid;
@@ -10,7 +11,8 @@ use atone_protocol::failed_writes::{WritesCommitted, WritesFailed};
 use atone_protocol::messages::{Answer, FromProxy, Request};
 
 impl Client {
-    /// Returns once these writes can no longer be left out of a commit. During an outage that may take minutes.
+    /// Has the coordinator record these failed writes, and waits for that. During an outage it may take minutes. An error is only
+    /// logged: no transaction stays undecided for longer than the timeout.
     pub async fn writes_failed(&self, failed: WritesFailed) {
         let xid = failed.xid;
         if let Err(error) = self.call(Request::WritesFailed(failed), CLOSE_TIMEOUT).await {
@@ -18,12 +20,14 @@ impl Client {
         }
     }
 
-    /// Reports writes that may be repetitions. It is not awaited.
+    /// Reports committed writes, which may be repetitions of failed ones. The report gets no answer. If it is lost, they do not
+    /// count as repetitions.
     pub fn report_writes(&self, committed: WritesCommitted) {
         self.send_or_drop(FromProxy::WritesCommitted(committed));
     }
 
-    /// The active transaction of this tenant whose xid has this prefix.
+    /// The active transaction of this tenant whose xid has this prefix. The proxy asks this about a write whose trace context has
+    /// the prefix, to find out whether the write has lost its tag.
     pub async fn find_active(&self, prefix: XidPrefix) -> Result<Option<Xid>, CallError> {
         match self.call(Request::FindActive { prefix }, TIMEOUT).await? {
             Answer::Active(xid) => Ok(xid),
@@ -39,7 +43,8 @@ impl Client {
         }
     }
 
-    /// Whether a transaction is wholly undone, and had writes that failed only because of other transactions.
+    /// Whether a transaction is wholly undone, and had writes that failed only because of other transactions. The HTTP gateway
+    /// may then run its request again.
     pub async fn is_retryable(&self, xid: Xid) -> Result<bool, CallError> {
         match self.call(Request::IsRetryable { xid }, TIMEOUT).await? {
             Answer::Retryable(is_retryable) => Ok(is_retryable),

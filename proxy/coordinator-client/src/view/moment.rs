@@ -5,8 +5,9 @@
 
 use atone_protocol::Xid;
 
-/// A point in the order in which one proxy has learned of registrations and undos. It stays valid from one stream to the next. The
-/// default precedes everything, so it is safe for a statement whose start is not known.
+/// A point in the order in which one proxy has learned of registrations and undos. It is a count, not a time. It stays valid when
+/// the proxy opens a new stream to the coordinator. The default precedes everything, so it is safe for a statement whose start is
+/// not known.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Moment(pub(crate) u64);
 
@@ -21,7 +22,8 @@ impl Moment {
     }
 }
 
-/// When a read has taken its snapshot. It can have seen a branch that was registered by `until`, and was not undone by `since`.
+/// Two moments between which a read has taken its snapshot. The read can have seen a branch that was registered by `until`, and
+/// was not undone by `since`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Window {
     /// A moment before the snapshot. The view need not have been current then.

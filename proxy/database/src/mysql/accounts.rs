@@ -1,4 +1,7 @@
 //! The host and TLS rules of MySQL and MariaDB accounts, from the grant tables.
+//!
+//! The server sees only the proxy's address and connection, so the proxy must apply these rules to each client itself. A `Login`
+//! is one account with its rules. An `Account` is how the proxy itself connects to the server.
 
 use super::{BackendError, Connector, MySql, close_quietly};
 use atone_protocol::dyn_future;
@@ -29,7 +32,7 @@ pub struct Login {
     pub requires_tls: bool,
     /// REQUIRE X509, ISSUER or SUBJECT.
     pub requires_certificate: bool,
-    /// The operating system user of a socket is enough.
+    /// The account can authenticate by the operating system user of a Unix socket, without a password.
     pub by_socket: bool,
     /// The stored form of its password. Empty if it has none.
     pub password_hash: Vec<u8>,
@@ -47,7 +50,8 @@ impl MySql {
         {
             return Ok(found);
         }
-        // The pools may lead to a former primary, and are closed to a read-only server. Clients can still log in.
+        // The pools may lead to a former primary, and are closed to a read-only server. Clients must still be able to log in, so
+        // read the rules on an extra connection, one login at a time.
         let connector = self.connector.get();
         let _turn = connector.unpooled_lookups.acquire().await;
         let mut conn = self.connector.get().connect().await?;

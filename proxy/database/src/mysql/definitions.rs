@@ -42,7 +42,8 @@ pub(super) struct Body {
 pub(super) struct Definitions(Mutex<HashMap<Listed, Body>>);
 
 impl Definitions {
-    /// `None` if the server does not show it. Such a body may do anything.
+    /// The body of a listed routine or trigger, as it was written. `None` if the server does not show it. Such a body may do
+    /// anything.
     pub(super) async fn body(
         &self,
         conn: &mut Conn,

@@ -92,7 +92,7 @@ pub struct MySql {
     user: Reloadable<String>,
     connector: Reloadable<Connector>,
     limits: Reloadable<PoolLimits>,
-    /// Any server is accepted, and nothing is written to it.
+    /// The section has `read_only`: a replica is accepted too, and nothing is written to the server.
     read_only: bool,
     mariadb: bool,
     pub catalog: Catalog,
@@ -104,7 +104,8 @@ pub struct MySql {
     primary: Primary<Pools>,
     /// The database's random identity, which its replicas and backups inherit.
     lineage: Lineage,
-    /// When the server's cached lock tables were last read.
+    /// When this proxy last read the server's tables of lock waits. The server refreshes those only after they have been left
+    /// unread for a while.
     waits_read: tokio::sync::Mutex<Option<tokio::time::Instant>>,
 }
 
@@ -296,6 +297,8 @@ impl MySql {
         self.catalog.writers.get(now, |known| known.missing(names, schema), read).await
     }
 
+    /// Reads the names for `writers` from the server. Reading the views can be slow, so it is skipped unless there are stored
+    /// functions, or `may_lock` says that a view may lock rows.
     #[dyn_future]
     async fn read_writers(&self, may_lock: bool) -> Result<writers::Writers, BackendError> {
         self.in_time(async {
@@ -349,7 +352,7 @@ impl MySql {
     }
 
     /// The *searches* of a statement, and of the routines and triggers that it may reach. Those are the conditions by which they
-    /// choose rows to write or lock.
+    /// choose rows to write or lock. `own` says whether those in the statement's own text are wanted too.
     pub async fn searches_reached(
         &self,
         names: &Names,
@@ -402,7 +405,8 @@ impl MySql {
     /// The name of a table whose definition, triggers or foreign keys have changed since its entry was read, if any.
     ///
     /// The caller has held the tables' locks since `locked`. `opened` is the server's count of opened tables, read under those
-    /// locks. The tests go from cheap to costly: that count, the schema version (see `version`), and then the whole definition.
+    /// locks. Each entry remembers in `confirmed` at which count and version it was last found unchanged. The tests go from cheap
+    /// to costly: that count, the schema version (see `version`), and then the whole definition.
     pub async fn changed(
         &self,
         tables: &[Arc<Entry>],

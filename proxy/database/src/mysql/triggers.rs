@@ -30,9 +30,9 @@ const UNREADABLE: [u16; 3] = [1142, 1227, 1360];
 pub(super) struct Definition {
     name: String,
     events: String,
-    /// A text that differs whenever the trigger's effect does.
+    /// A text that differs whenever the trigger's effect does. The catalog compares it to notice that a cached entry is outdated.
     fingerprint: String,
-    /// The user name of the connection, which a trigger that skips the undo must test for.
+    /// The service account's user name. Triggers fire for an undo too, and a trigger skips the undo by testing for this name.
     service_user: String,
 }
 
@@ -95,7 +95,8 @@ impl Definition {
     }
 }
 
-/// Adds the stored function that a trigger of this table uses, if there is one.
+/// If the trigger uses a stored function, records that in `functions`, under the trigger's schema and name. A function that may
+/// write is preferred. `writers` knows the names of the stored functions, and which of them may write.
 pub(super) fn note_function(
     functions: &mut UsedFunctions,
     writers: &Writers,
@@ -132,6 +133,7 @@ impl MySql {
                     .extend(self.table(schema, name).await?.map(|entry| (format!("{schema}.{name}"), entry)));
             }
             if let Ok(CodeEffects { names, .. }) = &trigger.effects {
+                // `false` accepts the cached list of functions, if it knows these names.
                 let writers = self.writers(names, Some(&table.schema.to_lowercase()), false).await?;
                 note_function(&mut functions, &writers, table, trigger);
             }

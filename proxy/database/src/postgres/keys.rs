@@ -183,8 +183,9 @@ pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[De
             let other = || Form::of_base(part.kind.0, part.image && part.kind.0 != 0);
             let form = column.map_or_else(other, |column| forms[column].clone());
 
-            // Equal values of this part may differ in their bytes, or it is computed and has no known form or belongs to an
-            // exclusion constraint. Text in a unique index is then locked by its hash, and anything else is left out.
+            // The value itself cannot be locked in two cases. One is that equal values may differ in their bytes. The other is a
+            // computed part that has no known form, or that belongs to an exclusion constraint. Text in a unique index is then
+            // locked by its hash, and anything else is left out.
             if !compares(part, form.as_ref()) || column.is_none() && (form.is_none() || index.excludes) {
                 stored = false;
                 let kind = Some(ColumnKind::Postgres("pg_catalog.int8".into()));
@@ -218,7 +219,8 @@ pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[De
     indexes.iter().filter_map(derived).collect()
 }
 
-/// The names of those of the table's derived keys that have every part of their index, and no hash in place of one.
+/// The names of those of the table's derived keys that have every part of their index, and no hash in place of one. Two rows
+/// share such a lock key only if the index itself takes their values for equal.
 pub(super) fn exact(indexes: &[Index], table: &Table) -> Vec<String> {
     let is_exact = |key: &&Derived| {
         let index = indexes.iter().find(|index| index.name == key.name && !index.excludes);
@@ -230,9 +232,9 @@ pub(super) fn exact(indexes: &[Index], table: &Table) -> Vec<String> {
     table.derived.iter().filter(is_exact).map(|key| key.name.clone()).collect()
 }
 
-/// Whether the forms must be read from the catalog. `forms` are those that are known without a query. They do not suffice if an
-/// index has a stored column whose equal values they would not give equal bytes. The catalog can help only if that column's `=`
-/// is built in or belongs to its type.
+/// Whether the columns' forms must be read from the catalog, or the `forms` that are known without a query suffice. The catalog
+/// is needed if an index has a stored column for which `compares` is false. It can help only if that column's `=` is built in or
+/// belongs to its type.
 pub(super) fn unclear(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> bool {
     indexes.iter().flat_map(|index| &index.parts).any(|part| {
         let found = described.iter().find(|d| Some(&d.name) == part.column.as_ref());

@@ -1,12 +1,20 @@
-//! Proves before a local commit that the undo of a table which is not plain will work. `super::plain` says what each table needs.
+//! Proves before a local commit that the undo of an unusual table will work, by trying parts of that undo.
 //!
-//! All of it runs with the role and the settings that the undo would have, in a transaction that is rolled back.
+//! A table is *plain* if all its types and properties are on a list of safe ones (`super::plain`). It needs no proof. For any
+//! other table, the field `unlisted` of its catalog entry says which *rehearsals* it needs:
 //!
-//! A table is *plain* if all its types and properties are on a list of safe ones. For any other, the proxy *rehearses* parts of
-//! the undo: it plans the statements, inserts the old rows into a temporary copy, or has the server send the old values back.
+//! | part of `Unlisted` | what is not on the list | rehearsal |
+//! |---|---|---|
+//! | `statements` | a reason why the server may reject a kind of statement | plan the undo's statements |
+//! | `storage` | an index or a property | insert the old rows into a temporary copy |
+//! | `columns` | the types of these columns | have the server send the old values back |
 //!
-//! A `Runner` is that role with those settings, which come from the undo record's `Environment`. The entry's `Unlisted` says
-//! which of the three rehearsals a table needs: `statements`, `storage` or `columns`.
+//! All of it runs in a transaction that is rolled back, with the role and the settings that the undo would have. A `Runner` holds
+//! both. Its role is the table's `owner` if that is set, and otherwise the service account. Its settings come from the undo
+//! record's `Environment`.
+//!
+//! `TREE` is a WITH clause that lists the table and its partitions. `Session::finish` marks the connection as idle, and converts
+//! the driver's error.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -72,7 +80,8 @@ impl Postgres {
         let unlisted = &entry.as_postgres().unlisted;
         let (mut session, runner) = self.reader(entry, (&table.schema, &table.name)).await?;
 
-        // The undo of an INSERT deletes, which makes the server follow each foreign key with the rights of the child's owner.
+        // The undo of an INSERT deletes, which makes the server follow each foreign key with the rights of the child's owner. The
+        // query finds the child tables whose owner lacks those rights.
         if unlisted.statements.is_some() && statements.contains(&UndoStatement::Delete) {
             let query = format!("{TREE}{}", super::plain::POWERLESS_CHILDREN);
             let found = session.recurring_query(&query, &[(&layout.oid, Type::OID)]).await?;
@@ -197,7 +206,8 @@ impl Rehearsal<'_> {
         let create = format!(
             "CREATE TEMPORARY TABLE atone_copy (LIKE {name} INCLUDING INDEXES INCLUDING GENERATED INCLUDING CONSTRAINTS)"
         );
-        // In a call as the owner, the texts of the three statements are parameters too. The `+ 2` leaves room for them.
+        // Statements that run as the table's owner go through a function, which takes their three texts as parameters too. The `+
+        // 2` leaves room for them.
         for rows in rows.chunks(rows_per_query(self.table.columns.len() + 2)) {
             let source = images(self.table, self.layout, rows.len());
             let insert = format!("INSERT INTO pg_temp.atone_copy ({columns}) SELECT {columns} FROM {source}");

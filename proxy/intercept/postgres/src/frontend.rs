@@ -2,7 +2,7 @@
 //!
 //! A connection passes two steps. `request` reads its startup packet or cancel request. `accept` then connects it to the database
 //! that it names, which may be that of another listener. An `Applicant` is a client between those steps, and a `Ticket` is its
-//! place in the listener's connection limits.
+//! place in the listener's connection limits. `Origin` says where the client comes from.
 
 use super::{
     error::too_many_connections,

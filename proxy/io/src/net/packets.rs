@@ -54,7 +54,8 @@ pub struct Packets {
     pub(super) buffer: BytesMut,
     /// The stream has unflushed bytes.
     pub(super) unflushed: bool,
-    /// The number of bytes needed to make progress. `duplex` buffers this many even if that exceeds its own limit.
+    /// The number of bytes needed to make progress. `duplex`, which relays bytes between two streams, buffers this many even if
+    /// that exceeds its own limit.
     pub(super) wanted: usize,
     /// The open holds, the innermost last. If there is one, writes go to the innermost instead of the stream.
     held: Vec<Held>,
@@ -63,7 +64,8 @@ pub struct Packets {
     hook: Option<Arc<dyn WriteHook>>,
     /// Incremented whenever the peer is sent something, by any method.
     pub(super) sends: u64,
-    /// The read buffer's allocation is larger than [`KEEP_SIZE`]. Its capacity does not show the part that has been consumed.
+    /// The read buffer's allocation is larger than [`KEEP_SIZE`]. That must be remembered, because `capacity()` leaves out the
+    /// part that has been consumed.
     is_buffer_large: bool,
     /// The charge for what the session buffers of the running command, on its way to or from this peer.
     pub buffered: Charge,
@@ -79,7 +81,7 @@ pub trait WriteHook: Send + Sync {
 
 /// Decides which held writes the peer gets before their hold ends.
 pub trait Filter: Any + Send + Sync {
-    /// Whether [`Self::release`] should be asked about this many held bytes.
+    /// Whether it is time to call [`Self::release`], now that this many bytes are held.
     fn is_due(&self, held: usize) -> bool;
 
     /// Takes some bytes from the start of `held`, and returns what the peer gets for them.
@@ -274,6 +276,8 @@ impl Packets {
     /// in the socket for the TLS layer.
     pub async fn lone_packet(&mut self, limit: usize) -> io::Result<Packet> {
         self.fill_exactly(HEADER).await?;
+
+        // A PROXY protocol header is not expected here, and fails the connection.
         super::proxy_protocol::refuse_header(&self.buffer)?;
         let (length, _) = header(&self.buffer).unwrap_or_default();
         if length > limit.min(MAX_PAYLOAD - 1) {

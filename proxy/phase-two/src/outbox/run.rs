@@ -2,6 +2,10 @@
 //!
 //! A *lane* is the outbox messages of one key, which must be delivered in order. The *claim* keeps other proxies off it for a
 //! limited time. A *run* is the messages that are delivered under one claim. It ends at the first failure.
+//!
+//! The *target* is the HTTP service or broker that gets the messages, and its `Policy` has the timeout and the rules for retries.
+//! Each run takes one *slot* of the target's concurrency limit. A `Due` is a message that may be delivered now, and a `Setback`
+//! is what the outbox stores about a failed one.
 
 use atone_protocol::targets::{Failure, FailureKind, MAX_QUEUE_WAIT, Policy};
 use atone_proxy_coordinator_client::Client;
@@ -53,8 +57,8 @@ impl Claim {
         for due in run {
             let (id, attempts, is_retry) = (due.message.id.clone(), due.attempts, due.message.is_retry);
             if let Err(failure) = self.attempt(due).await {
-                // Only the first real failure of a message frees its slot at once. A failure is no attempt if the target is
-                // still at work or not configured yet, or if nothing was sent.
+                // Keep the slot for a while, unless this was the message's first attempt. A failure does not count as an attempt
+                // if the target is still at work or not configured yet, or if nothing was sent.
                 if is_retry || !failure.is_attempt() {
                     sleep_until(self.since + MIN_FAILED_RETRY).await;
                 }

@@ -37,7 +37,7 @@ pub(crate) struct Connection {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     correlation_id: i32,
     produce_version: i16,
-    /// The broker gives this account producer ids, as far as is known.
+    /// The broker gives this account producer ids, as far as is known. With such an id, it drops a record that is sent twice.
     is_idempotent: bool,
 }
 
@@ -72,6 +72,8 @@ impl Connector {
 }
 
 impl Connection {
+    /// Asks for the brokers and the leaders of the topic's partitions. With `create`, a broker that has
+    /// `auto.create.topics.enable` creates the topic.
     pub(crate) async fn metadata(&mut self, topic: &str, create: bool) -> io::Result<Metadata> {
         Metadata::of(
             self.request((ApiKey::Metadata, METADATA_VERSION), Metadata::request(topic, create)).await?,

@@ -32,7 +32,7 @@ pub struct Record {
     pub branches: Vec<BranchRun>,
     /// The transaction's finished waits for global locks.
     pub waits: Vec<PastWait>,
-    /// The calls to the targets of its branches.
+    /// The coordinator's calls to the services of its TCC branches and saga steps.
     pub calls: BTreeMap<BranchId, Attempts>,
     /// The transaction has been handed to the trace exporter.
     pub(super) exported: bool,
@@ -48,7 +48,7 @@ pub struct BranchRun {
     pub ended_at: Millis,
 }
 
-/// The attempts at the latest operation of a branch.
+/// The attempts at the latest operation of a TCC branch or saga step, such as its Confirm or Compensate.
 #[derive(Debug, Clone)]
 pub struct Attempts {
     pub operation: Operation,

@@ -30,7 +30,8 @@ pub(super) struct Accepted {
     pub stream: ProxyStream,
     /// The messages that the leader initiates.
     pub pushed: mpsc::Receiver<ToProxy>,
-    /// The log position, which the proxy verifies before it uses the stream.
+    /// How far the leader's log has got. Before it uses the stream, the proxy compares this with the position that its databases
+    /// have recorded. That reveals a coordinator which was started empty or restored from an old backup.
     pub log: LogPosition,
 }
 
@@ -51,7 +52,8 @@ pub(super) async fn accept(
         return Err(Status::failed_precondition(why));
     }
 
-    // The Raft log must have the format that new work needs, or be able to change to it now.
+    // The Raft log's *format* says which entries all nodes understand. It must be recent enough for new work, or be able to rise
+    // to that now.
     if let Err(why) = leader.require_working_format().await {
         tracing::warn!(proxy, "proxy refused: {why}");
         return Err(Status::unavailable(why));

@@ -1,7 +1,10 @@
-//! Conversion of the messages about commit dependencies. Their sizes are bounded here, whatever a proxy sends.
+//! Converts the messages about commit dependencies to and from their gRPC form in `wire`. Their sizes are bounded here, whatever
+//! a proxy sends.
 //!
 //! A global transaction *depends* on another if it has read that one's undecided change. `AwaitDecisions` waits until such
-//! writers are decided, and `Decisions` is its answer. The domain types are documented in `crate::dependencies`.
+//! writers are decided, and `Decisions` is its answer. Its field `before` is what the session does after the wait. An absent xid
+//! is an empty text on the wire, and `missing(what)` is the error for a message that lacks `what`. The domain types are
+//! documented in `crate::dependencies`.
 
 use super::{WireError, missing, xid};
 use crate::activity::truncate;

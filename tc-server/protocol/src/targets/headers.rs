@@ -1,4 +1,5 @@
-//! The headers that a configuration or a client adds to the calls of a target.
+//! The headers that a configuration or a client adds to the calls of a target. A *target* is an HTTP service or a broker that
+//! receives the coordinator's TCC calls, saga steps or messages.
 
 use crate::activity::TraceParent;
 use serde::{Deserialize, Serialize};
@@ -68,7 +69,8 @@ impl Headers {
         }
     }
 
-    /// Adds a `traceparent`, if it is valid and there is none.
+    /// Adds the W3C header `traceparent`, which links the call to the application's trace. It does nothing if the value is
+    /// invalid, or if that header is set already.
     pub fn add_trace(&mut self, traceparent: &str) {
         if let Some(parent) = TraceParent::parse(traceparent) {
             self.add(TRACEPARENT, &parent.to_string());

@@ -3,8 +3,8 @@
 //! The identity never changes. A node that lost its directory, or was removed, rejoins with a new id: under
 //! its old one it could vote twice, or forget entries it had acknowledged.
 //!
-//! A node keeps the address that it was added by, unless `advertise` is set, because it does not know how others reach
-//! it.
+//! The address is no part of the identity. A node does not know how others reach it, so it keeps the address that it was added
+//! by, unless `advertise` is set.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -43,7 +43,8 @@ pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long a leader may lack its majority before it counts as deposed.
 const QUORUM_GRACE: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often the only voter looks whether it has got others. Until then it can neither lose a quorum nor need an election.
+/// How often a node that is the only voter checks whether voters have been added. While it is alone, it can neither lose a quorum
+/// nor need an election.
 pub(super) const SOLE_LEADER_PAUSE: Duration = Duration::from_millis(500);
 /// The shortest time between two attempts to confirm the leadership.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -241,8 +242,8 @@ impl Node {
         read(&self.state.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The transactions that this node's proposals have decided or changed since the last call. Inside [`Self::read`], none that
-    /// the state shows is missing.
+    /// The transactions that this node's proposals have decided or changed since the last call. If it is called inside
+    /// [`Self::read`], it misses no change that the state shows there.
     pub fn take_changed(&self) -> Vec<Xid> {
         self.changed.take()
     }

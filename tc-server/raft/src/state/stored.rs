@@ -40,6 +40,7 @@ pub(super) struct Sections<'s> {
     pub format: u8,
     pub undo_keys: Vec<(Xid, BranchId, UndoKey)>,
     pub origins: Vec<(Xid, BranchId, Arc<Origin>)>,
+    /// The kinds of the branches that are not AT, such as XA or TCC, and the ids of sagas.
     pub kinds: StoredKinds,
     pub enlistments: Cow<'s, Enlistments>,
     pub topology: Cow<'s, Topology>,
@@ -47,6 +48,7 @@ pub(super) struct Sections<'s> {
     pub failed_writes: Cow<'s, FailedWrites>,
     pub losses: Cow<'s, Losses>,
     pub view_leases: Cow<'s, ViewLeases>,
+    /// How many branches have released their locks, by resource. This part of the lock table cannot be rebuilt.
     pub releases: Cow<'s, ReleaseCounts>,
     pub dependencies: Cow<'s, AllDependencies>,
     pub retention: Cow<'s, Retention>,
@@ -146,6 +148,7 @@ fn rebuild_locks(transactions: &mut BTreeMap<Xid, Arc<Transaction>>) -> Locks {
             continue;
         }
         for branch in Arc::make_mut(tx).branches.values_mut() {
+            // The `bool` says whether the keys are locked in shared mode.
             locks.take(&branch.resource, &mut branch.keys, false, *xid);
             locks.take(&branch.resource, &mut branch.shared, true, *xid);
         }

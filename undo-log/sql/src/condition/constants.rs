@@ -1,10 +1,10 @@
 //! The constants that a statement gives to columns, read without the definitions of its tables.
 //!
-//! For example, `WHERE id IN (1, 2)` gives `id` the values 1 and 2. A *marker* is a placeholder, such as `?` or `$1`, that stands
-//! for a value.
+//! For example, `WHERE id IN (1, 2)` gives `id` the values 1 and 2. The proxy describes the rows that an XA branch has written in
+//! this way, and compares later reads with them. A *marker* is a placeholder, such as `?` or `$1`, that stands for a value.
 //!
-//! A *conjunct* is one of the parts of a condition that AND joins. Lists of `LISTED` or more items are not read, because the
-//! token list may lack some of their items.
+//! A `TableUse` is one place in which the statement names a table. A *conjunct* is one of the parts of a condition that AND
+//! joins. Lists of `LISTED` or more items are not read, because the token list may lack some of their items.
 
 use super::{Conditions, TableUse};
 use crate::{

@@ -1,10 +1,12 @@
 //! Reads a list of tables: its tables, derived tables and functions, with their aliases, hints and joins.
 //!
-//! Each of them becomes a `Source` of its query block. `is(at, "A B")` on a `Cursor`, which is a run of tokens, tests whether the
-//! token at that index is one of those keywords.
+//! Each of them becomes a `Source` of its query block. A `Cursor` is a run of tokens. Its `is(at, "A B")` tests whether the token
+//! at that index is one of those keywords. `inside(at)` gives the tokens in the parenthesis that opens there, and `next(at)` the
+//! index after that token or parenthesis.
 //!
-//! The result is a flat list. Each source has the join operator before it, and gets that join's condition once it is read. In
-//! `a LEFT JOIN (b JOIN c ON x) ON y`, the first condition `x` goes to `c`, and `y` goes to `b`.
+//! The result is a flat list. Each source has the join operator before it, and gets that join's condition once it is read. In `a
+//! LEFT JOIN (b JOIN c ON x) ON y`, the first condition `x` goes to `c`, and `y` goes to `b`. A source's `joined_end` is the
+//! index after the right side of its join, which is 3 for `b`.
 
 use super::{
     Block, Join, JoinCondition, Source, SourceKind, Unknown,
@@ -135,7 +137,8 @@ fn source<'a>(
     *at += usize::from(is_lateral);
     let kind = kind(reader, list, at)?;
 
-    // `[PARTITION (…)] [[AS] alias [(columns)]] [TABLESAMPLE …] [index hints]`
+    // Read `[PARTITION (…)] [[AS] alias [(columns)]] [TABLESAMPLE …] [index hints]`. With PARTITION or TABLESAMPLE the source is
+    // *partial*: only some rows of its table count.
     let mut is_partial = !is_postgres && list.is(*at, "PARTITION") && list.is_punct(*at + 1, b'(');
     if is_partial {
         *at = list.next(*at + 1);

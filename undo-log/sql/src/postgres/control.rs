@@ -76,7 +76,8 @@ fn literal(tokens: Cursor<'_>) -> Option<Argument> {
     }
 }
 
-/// An argument of a call, which may be cast.
+/// An argument of a call, which may be cast. `takes_bytes` says that the function accepts binary data there, so that a cast to
+/// `bytea` is applied.
 fn argument(item: Cursor<'_>, takes_bytes: bool) -> Option<Argument> {
     // Drivers that interpolate values put them in parentheses.
     let item = item.unwrapped();
@@ -87,7 +88,7 @@ fn argument(item: Cursor<'_>, takes_bytes: bool) -> Option<Argument> {
     if is_bytea { as_bytea(argument) } else { Some(argument) }
 }
 
-/// The call that one statement makes, given the `control` in its template.
+/// Fills the `values` of one statement into the `control` that was parsed from its template.
 ///
 /// `None` if one of its literals is not a plain argument. The analysis of the statement's own text then says what is wrong.
 pub fn control_with_values(control: &Control, values: Values<'_>, standard_strings: bool) -> Option<Control> {

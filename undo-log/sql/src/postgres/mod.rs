@@ -1,4 +1,14 @@
 //! PostgreSQL: lexer and statement analysis.
+//!
+//! | subject | modules |
+//! |---|---|
+//! | Tokens, and the split of a text into statements | `lexer`, `multibyte`, `split` |
+//! | The kind of a statement, and Atone's own control statements | `analyze`, `control` |
+//! | The table and the rows of a write or locking read | `write`, `contained`, `locking`, `derived`, `pinned`, `conditions` |
+//! | The proxy's own SQL, made from a client's statement | `fragment`, `constants`, `unlocked` |
+//! | What functions and triggers may write or lock | `functions`, `side_effects`, `bodies`, `code`, `triggers` |
+//! | DDL and temporary objects | `ddl`, `temporary` |
+//! | The SQL commands PREPARE and EXECUTE | `prepare`, `executed` |
 
 pub mod analyze;
 mod bodies;

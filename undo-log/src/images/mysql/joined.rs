@@ -4,7 +4,8 @@
 //! It can then restrict the statement to those rows, so that it changes no row without a before image.
 //!
 //! `Write` is the analysed statement, and a `Source` is one of its tables. `splice` copies a part of the statement with the
-//! literals in `params` in place of its parameters. The *tail* is its WHERE, ORDER BY and LIMIT.
+//! literals in `params` in place of its parameters. `write.tail` is its WHERE, ORDER BY and LIMIT. `write.target` is not one
+//! target, but the whole list of tables with their joins. A source's `reference` is the name or alias that qualifies its columns.
 
 use super::column::MySqlColumn;
 use super::{
@@ -69,7 +70,8 @@ pub fn keys_of_join(
     format!("{with}SELECT {} FROM {} {tail}\n{limit} {lock}", list.join(", "), part(write.target.clone()))
 }
 
-/// The statement, restricted to these rows of its targets, which must have keys. None if a key value is damaged.
+/// The statement, restricted to these rows of its targets, which must have keys. `None` if a key value is damaged. Each of the
+/// `targets` comes with the rows that `keys_of_join` has found.
 pub fn join_on_rows(
     sql: &str,
     write: &Write,
@@ -84,7 +86,7 @@ pub fn join_on_rows(
     for (source, table, rows) in targets {
         let qualifier = format!("{}.", &sql[source.reference.clone()]);
         let listed = rows_condition(table, &qualifier, rows.iter().map(|row| &row.row))?;
-        // An outer join may have found no row.
+        // An outer join may have found no row in this target. Its key is then NULL, and that row of the join must still match.
         let key = identifier(&table.columns[table.key.parts.first()?.column].name);
         conditions.push(format!("{listed} OR {qualifier}{key} <=> NULL"));
     }

@@ -1,7 +1,7 @@
 //! Keys: their canonical form for locks, and the literals that find an inserted row.
 //!
-//! The *canonical form* of a key has equal bytes exactly when the server considers two values equal. For a string that takes its
-//! collation *weight*, which the image query selects with `WEIGHT_STRING`. So `'a'` and `'A'` can share one lock.
+//! The *canonical form* of a key has equal bytes exactly when the server considers two values equal. For a string, those bytes
+//! are its collation *weight*, which the image query selects with `WEIGHT_STRING`. So `'a'` and `'A'` can share one lock.
 //!
 //! A row has several keys, always in this order: its row key, its other unique keys, the keys that foreign keys reference, its
 //! own foreign keys, and the *derived* keys, which are on generated columns or expressions. The weights are selected and consumed
@@ -59,7 +59,8 @@ pub(super) fn weight_expressions_of(table: &Table, spelled: &dyn Fn(usize) -> St
 /// Adds the canonical keys to a row, given weights in the order of [`weight_expressions`]. A key that
 /// contains a NULL is omitted, because NULLs are never equal.
 ///
-/// Returns `None` if that is so for the row key itself.
+/// Returns `None` if the row key itself contains a NULL. The last argument of each call of `canonical` is true for the two sides
+/// of a foreign key.
 pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Datum>]) -> Option<Captured> {
     let weights = &mut weights.iter();
     let key = match table.is_keyless() {
@@ -243,9 +244,9 @@ pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<
     literal.ok_or_else(|| Unsupported::new(format!("this kind of value for the key column {column}")))
 }
 
-/// A literal that matches at most one row in a unique column, because it is compared as the index compares.
-/// That excludes a number for a string column, and a string that the column's character set may not
-/// represent.
+/// The literal for `value`, if `column = literal` matches at most one row of a unique column. That holds if the server compares
+/// it as the index does. It excludes a number for a string column, since `c = 1` matches both `'1'` and `'01'`. It also excludes
+/// a string that the column's character set may not represent.
 pub fn naming_literal(kind: &ColumnKind, storage: Storage, value: &KeyValue) -> Option<String> {
     /// The digits that stay exact when a string and a number are compared as doubles.
     const EXACT: usize = 15;

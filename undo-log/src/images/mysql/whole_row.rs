@@ -1,7 +1,10 @@
 //! Conditions for the rows of a table without a key.
 //!
-//! Such a row can be found only by all its values. A `Scope` narrows a search to the rows that have certain values in some
-//! columns.
+//! Such a row can be found only by all its values. A `Scope` is a coarser condition, which lets the server use an index and
+//! reject most other rows cheaply. The scope around the rows (1, 'a') and (2, 'b') is `x IN (1, 2) AND y IN ('a', 'b')`, which
+//! also contains (1, 'b').
+//!
+//! A `qualifier` is empty, or a table's name or alias with its dot. `ColumnKind::Name` is UUID, INET4 or INET6.
 
 use super::column::MySqlColumn;
 use super::{
@@ -108,7 +111,8 @@ impl Scope {
 
     /// The condition that a row is in the scope.
     pub(crate) fn condition(&self, table: &Table) -> String {
-        // Each column adds `AND (c IN (…) OR c IS NULL)`, with only the parts that it needs.
+        // Each column adds `AND (c IN (…) OR c IS NULL)`, with only the parts that it needs. `filled` pads or rounds a literal as
+        // the column does when it stores it.
         let mut query = "TRUE".to_owned();
         query.reserve(48 * self.0.len());
         for (column, values) in &self.0 {

@@ -68,7 +68,8 @@ impl MentionedValues {
 
     /// Adds the values of a row. Outside a global transaction it has no image, and only its keys are known.
     pub fn add_row(&mut self, table: &Table, row: &Captured) {
-        // The values of a key are taken from its text for display, such as `7, 'abc'`.
+        // Take the row's key, the values that other rows may reference, and those that it references. Each comes from its text
+        // for display, such as `7, 'abc'`.
         for key in [&row.key].into_iter().chain(&row.references.referenced) {
             key.shown.split(", ").for_each(|part| self.add_value(part.trim_matches('\'')));
         }
@@ -159,8 +160,8 @@ fn type_name(kind: &ColumnKind) -> Option<&str> {
 /// A condition on the table `t`, which has this `oid`, for the rows that a transaction has probably changed. With `newest`, it
 /// also covers the rows that were probably inserted last.
 ///
-/// `removed_parents` gives the values of the rows that it has deleted or updated in the table with a given name. A foreign key
-/// may have cascaded from those.
+/// `removed_parents` takes the name of a parent table, and gives the values of the rows that the transaction has deleted or
+/// updated there. A foreign key may have cascaded from those rows to this table.
 pub fn likely_rows<'v>(
     (table, oid): (&Table, u32),
     mentioned: &MentionedValues,
@@ -205,7 +206,9 @@ pub fn has_ascending_key(table: &Table) -> bool {
     type_name(&table.columns[part.column].kind).is_some_and(|name| ASCENDING.contains(&name))
 }
 
-/// Whether the rows that a condition with these names selects can be found by mentioned values.
+/// Whether the column `names` of a write's condition include a whole primary or unique key that `likely_rows` can search by.
+/// `WHERE id = NEW.buyer` does if `id` is an integer key. The coverage report uses this to list the tables that a commit must
+/// scan.
 pub fn names_guessable_key(table: &Table, names: &BTreeSet<String>) -> bool {
     let is_named = |key: &Key| key.parts.iter().all(|part| names.contains(&table.columns[part.column].name));
     let mut keys = [&table.key].into_iter().chain(&table.uniques);

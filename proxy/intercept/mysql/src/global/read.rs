@@ -53,8 +53,8 @@ pub(crate) async fn read_in_global(
     let mut planner = link.frontend.planner(&settings, Scope::Global);
 
     // A plain read may call routines that write only excluded tables. A locking read may not, because its condition also runs in
-    // the key query. Nor may a read that was prepared under other settings, since it calls the functions of the schema that it
-    // was prepared in.
+    // the key query, which would repeat their writes. Nor may a read that was prepared under other settings (`reads_as` is
+    // false), since it calls the functions of the schema that it was prepared in.
     if !locks && link.reads_as(&statement.command, &settings) {
         planner.accept_routines(&link.resource.rules);
     }
@@ -68,8 +68,8 @@ pub(crate) async fn read_in_global(
             run_in_xa(link, tx, statement).await?;
         }
         Ok(Calls::OnlyRead) if locks => {
-            // Cut off the statement's final semicolon and what follows it. More than a semicolon would make the server send a
-            // second result.
+            // Cut off the statement's final semicolon and what follows it. Even a comment after that semicolon would make the
+            // server send a second result.
             let unterminated = statement.unterminated().filter(|_| statement.plan().may_be_multi_statement());
             let unterminated = unterminated
                 .and_then(|command| Some(Statement::derived(command.clone(), link.sql_of(&command)?)));
@@ -77,6 +77,7 @@ pub(crate) async fn read_in_global(
                 .await;
         }
         Ok(Calls::OnlyRead) => drop(tx.relay(link, &statement.command).await?),
+        // The read is refused, but the database's `mode` lets such a statement run in an XA branch, which needs no undo.
         Err(why) if runs_uncaptured(&link.resource, &why) => run_in_xa(link, tx, statement).await?,
         Err(why) => link.fail(&why).await?,
     }
@@ -128,8 +129,8 @@ async fn lock_and_read(
     Ok(Attempt::Answered)
 }
 
-/// Runs a locking read that names `keyless` tables, which are those that cannot be protected. It is refused if it reaches any
-/// others. Their rows get no global locks.
+/// Runs a locking read that names tables which cannot be protected, for example because they have no key. `keyless` has their
+/// names. Their rows get no global locks. The read is refused if it reaches any other table.
 async fn read_unprotected(
     link: &mut Link,
     tx: &mut Transaction,
@@ -186,9 +187,10 @@ async fn return_rows(
     if relayed.outcome.error.is_none()
         && !matches!(found_others(link, read, &relayed, &taken, run).await?, OtherRows::None)
     {
-        // No other session can have changed the locked rows. So a read that misses some has compared a parameter in another way
-        // than the key query has compared its literal. That does not follow if its rows may change by themselves: with the time
-        // or a subquery (`drifts`), with SKIP LOCKED, or with LIMIT.
+        // Choose the error. The key query has literals where the client's read has parameters, and the server may convert the two
+        // differently. That must be the cause if the read misses rows, since no other session can have changed the locked ones.
+        // The exception is a read whose rows may change by themselves: with the time or a subquery (`drifts`), with SKIP LOCKED,
+        // or with LIMIT.
         let parameters = link.params_of(&read.statement.command).unwrap_or_default();
         let locking = &read.plan.locking;
         let is_converted = !(locking.drifts || locking.skips || locking.limit.is_some())
@@ -208,7 +210,8 @@ async fn return_rows(
         return tx.abort(link, failure, autocommit).await;
     }
 
-    // In an explicit transaction, the last packet completes the reply.
+    // In an explicit transaction, the last packet completes the reply. `tracked` is the transaction state that a client with
+    // `session_track_transaction_info` sees, and it learns here that the client has read a result set.
     if !autocommit {
         relayed.outcome.status.into_iter().for_each(|status| link.state.server_replied(status));
         link.server.tracked.read();

@@ -5,6 +5,9 @@
 //!
 //! An *unstorable* value is one that an ALTER TABLE has left in a column, and that no statement could store there. A table's
 //! *zoned* expressions are those of its generated columns, indexes and CHECKs whose results may depend on the session.
+//!
+//! `after` has the after images of the branch's rows, by table index and key. The branch's *environment* is the session settings
+//! under which its undo must run.
 
 use super::triggers;
 use crate::{
@@ -130,6 +133,8 @@ fn written_tables<'b>(branch: &'b Branch, after: &'b AfterImages) -> Vec<Written
     for change in &branch.changes {
         let table = &mut tables[change.table()];
         table.old.extend(change.before_image().map(|image| &image.row));
+
+        // These are inserted rows that have been read already.
         if let Change::Resolved(_, rows) = change {
             table.new.extend(rows.iter().map(|image| &image.row));
         }

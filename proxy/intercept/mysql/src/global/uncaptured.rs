@@ -1,10 +1,11 @@
-//! Writes in an XA branch that are relayed without capture. The tables that they may reach are checked for global locks
-//! before the branch is prepared.
+//! Runs a write in an XA branch, without capturing images. The server keeps such a branch prepared until the decision, so it
+//! needs no undo.
 //!
-//! In an XA transaction the server refuses whatever would commit, so a procedure needs no fence.
+//! The proxy does not learn which rows the write changes. It records the statement's *reach* instead: the tables that it may
+//! write, directly or through triggers and routines. Those are checked for global locks before the branch is prepared.
 //!
-//! A statement's *reach* is the tables that it may write, directly or through triggers and routines. A *fence* keeps global
-//! transactions out of whole tables while a procedure runs that may commit.
+//! Elsewhere, a procedure that may commit runs behind a *fence*, which keeps global transactions out of whole tables. It needs
+//! none here, because in an XA transaction the server refuses whatever would commit.
 
 use super::own_writes::describe_write;
 use super::{commit::commit_relayed, failure::stop_write, prepared_rows::lock_ahead, xa::start_xa};
@@ -66,7 +67,8 @@ pub(crate) async fn run_uncaptured(
         }
     }
 
-    // Make the local transaction an XA transaction.
+    // Make the local transaction an XA transaction. The `false` is for `has_local_writes`, which are writes outside the global
+    // transaction.
     match start_xa(link, tx, false).await {
         Ok(()) if link.server.xa().is_some() => {}
         Ok(()) => return link.fail(&ClientError::misuse(NOT_XA)).await,
@@ -101,7 +103,8 @@ pub(crate) async fn run_uncaptured(
         return tx.report_server_error(link, error, false).await;
     }
 
-    // Run it. In autocommit, the last packet of the reply waits for phase one.
+    // Run it. In autocommit, the last packet of the reply waits for phase one. The `true` says that the proxy has begun the
+    // transaction, so the client's status flags must not show it.
     if !autocommit {
         tx.branch = Some(branch);
         return tx.relay(link, command).await.map(drop);

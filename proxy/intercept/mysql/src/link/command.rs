@@ -5,7 +5,7 @@ use atone_proxy_io::wire::mysql::{command, packet};
 use bytes::Bytes;
 use std::io;
 
-/// The size limit for a statement in a global transaction.
+/// The size limit for a statement in a global transaction, in bytes.
 pub(crate) const STATEMENT_LIMIT: usize = 64 << 20;
 
 /// The cursor flags of COM_STMT_EXECUTE.
@@ -83,7 +83,8 @@ impl Command {
         self.code() == command::STMT_EXECUTE && self.payload.get(5).is_none_or(|flags| flags & CURSORS != 0)
     }
 
-    /// The same query with `new` in place of its `text`. Its attributes stay.
+    /// The same query with `new` in place of its SQL `text`, which must be the end of the payload. The query attributes before it
+    /// stay.
     pub(crate) fn with_text(&self, text: &[u8], new: &[u8]) -> Self {
         Self::new([&self.payload[..self.payload.len() - text.len()], new].concat())
     }

@@ -1,9 +1,10 @@
-//! Asks a session's own connection how many tables the server has opened, in the round trip of other commands.
+//! Asks a session's own connection for the server's `Opened_tables`, in the round trip of other commands. That count lets a
+//! commit prove cheaply that no DDL has changed its tables.
 //!
-//! DDL closes its table, so the count has changed by the time a transaction uses that table again. COM_STATISTICS
-//! reports it far more cheaply than any query, and leaves the diagnostics alone.
+//! DDL closes its table, so the count has changed by the time a transaction uses that table again. While it stays the same, no
+//! table can have been altered and then used again.
 //!
-//! The count is the server's `Opened_tables`. While it stays the same, no table can have been altered and then used again.
+//! COM_STATISTICS reports the count far more cheaply than any query, and leaves the session's warnings and row count alone.
 
 use super::{
     result_set::QueryResult,

@@ -1,6 +1,7 @@
 //! The lock check of local writes: reads the keys that are still missing, and waits until none has a global lock.
 //!
-//! A local write is one outside any global transaction. The *write set* has *entries* for each of them:
+//! A local write is one outside any global transaction. The local transaction's *write set* describes each such write by one or
+//! more *entries*:
 //!
 //! | `WriteEntry` | holds | the check |
 //! |---|---|---|
@@ -13,8 +14,12 @@
 //! A `Reach` is a set of tables, or all of them. A `Trace` says whether a statement only changes rows, or may also lock rows that
 //! it leaves unchanged. In `Rows`, `linked` says that values of foreign keys may have changed, which have global locks too.
 //!
-//! A parameter `left` holds the diagnostics that the client's statement has left. They are saved before the first query of the
-//! check.
+//! An undecided branch *hides* a row from a condition if the row's before image meets the condition, and its current version does
+//! not.
+//!
+//! A parameter `left` holds the warnings and the row count that the client's statement has left. They are saved before the first
+//! query of the check, which would clear them. `rerun` decides whether a statement may run again after a failed check. The `None`
+//! in `lock_check(None)` is the session's xid: it has none, so every global lock counts.
 
 use super::{
     planted::skips_check,
@@ -44,7 +49,8 @@ use std::{
 /// Errors that prevent reading the keys: the account may write but not read or lock, or a comparison rejects a value.
 const UNREADABLE_KEYS: [u16; 7] = [1142, 1143, 1267, 1270, 1271, 1525, 3988];
 
-/// How long a check waits for the undo of a branch that it may not have touched. Its row locks may be in the way.
+/// How long a check waits for a branch that is being undone, if it is unknown whether the session has touched that branch's rows.
+/// The wait is short, because the undo may itself be waiting for the session's row locks.
 const UNDO_WAIT: Duration = Duration::from_secs(2);
 const UNDO_POLL: Duration = Duration::from_millis(10);
 
@@ -118,7 +124,8 @@ async fn check(
         Box::pin(check_searches(link, entries, wait)).await?;
     }
 
-    // Wait for the branches that the session may or may not have touched. `unclear` has one key of each.
+    // Wait for the branches whose rows could not all be looked up, so that the session may have touched them. `unclear` has one
+    // key of each.
     let mut undo_ends = None;
     loop {
         // The coordinator refuses a wait for an undo, which may need the session's row locks. So the check polls for a short
@@ -226,7 +233,8 @@ async fn known_keys(
         }
     }
 
-    // Run the queries, and add the keys of their rows. A table whose rows cannot be read is checked as a whole.
+    // Run the queries, and add the keys of their rows. `row(…, false)` leaves out the foreign key values, and `changed` adds
+    // those that differ from the before image. A table whose rows cannot be read is checked as a whole.
     let mut results =
         if queries.is_empty() { Vec::new() } else { left.query(server, &queries).await? }.into_iter();
     for (entry, count, (expected, linked, before)) in lookups {

@@ -1,6 +1,8 @@
-//! A deliberate bug, which the history checker must find: the lock check runs before the write has locked its rows.
+//! A deliberate bug: the lock check of a local write runs before the write has locked its rows, and not after it. A global
+//! transaction can then change a row in between, and the write overwrites that undecided change.
 //!
-//! It can be active only in a build with the feature `planted-bugs`.
+//! The bug is a test of the history checker, which must find such an anomaly. It can be active only in a build with the feature
+//! `planted-bugs`.
 
 use crate::{
     link::{End, Link},
@@ -21,6 +23,8 @@ pub(crate) async fn passes_early_check(
         if let Err(failure) = link.await_free(None, wanted).await {
             return tx.fail_local(link, &failure).await.map(|()| false);
         }
+
+        // Give a global transaction time to slip in.
         tokio::time::sleep(WINDOW).await;
     }
     Ok(true)

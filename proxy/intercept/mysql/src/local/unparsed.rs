@@ -1,16 +1,21 @@
-//! Local statements of which only the names are known. They are relayed, and checked against the undecided rows of the
-//! tables that they may reach, or of the whole database if even those are unknown.
+//! Runs a statement outside any global transaction whose rows the proxy cannot determine, such as a CALL. Only the names in it
+//! are known.
 //!
-//! In a transaction the check comes before the commit. A statement whose reply makes the client act on rows is checked at
-//! once: a claim, or a routine that returns the rows of a locking read.
+//! The names give its *reach*: the tables that it may write, through views, routines and triggers too. The statement is relayed,
+//! and then checked against the undecided rows of those tables, or of the whole database if even the reach is unknown.
 //!
-//! A statement's *reach* is the tables that it may write, through views, routines and triggers too. A *claim* takes jobs from a
-//! table, with SKIP LOCKED or LIMIT. A *hold* is the service account's short lock on undecided rows, which makes SKIP LOCKED pass
-//! them.
+//! In a transaction, the statement adds *entries* to the write set, and those are checked before the commit. A statement whose
+//! reply makes the client act on rows is checked at once. That is a routine that returns the rows of a locking read, or a
+//! *claim*, which takes jobs from a table with SKIP LOCKED or LIMIT.
 //!
-//! A `Behavior` sums up what the statement and its routines may do: claim rows, skip locked rows or duplicates, and *search*,
-//! which is to choose rows by a condition. A search may miss a row that an undecided change has hidden, so it is checked too.
-//! `Skipped` has the undecided rows that a statement with SKIP LOCKED must pass.
+//! Two things need more than that check. A `Behavior` says whether the statement or its routines do them:
+//!
+//! * A *search* chooses rows by a condition. It misses a row that met the condition only before an undecided change, so it is
+//!   checked for such hidden rows too.
+//! * SKIP LOCKED must pass the undecided rows (`Skipped`), which have no row lock. The proxy excludes them in the statement's
+//!   text, or takes a *hold*: the service account locks them for a short time.
+//!
+//! A `Behavior` also says whether the statement claims rows or skips duplicates.
 
 use super::{
     check::{LockVerdict, check_so_far, check_statement},
@@ -107,6 +112,9 @@ pub(crate) async fn is_locking_read(link: &mut Link, sql: &Sql) -> Result<bool, 
     if plan.may_be_multi_statement() || !plan.is_plain_read() {
         return Ok(false);
     }
+
+    // `may_lock` is a quick test with false positives, and `is_surely_free` rules some of them out. The lock may also be in a
+    // view or function.
     Ok(plan.may_lock() && !plan.is_surely_free() || side_effect(link, &sql).await? == SideEffect::Locks)
 }
 
@@ -193,7 +201,8 @@ async fn run_reaching(
     );
 
     // With SKIP LOCKED, keep it from the undecided rows. A write that changes all rows that it locks can exclude them in its
-    // text. That is done only under settings that are certain.
+    // text. That is done only under settings that are certain, and only if the client does not use
+    // `session_track_transaction_info` (`is_tracked`).
     let skipped = Box::pin(Skipped::of(link, None, &run.reach, rerun)).await;
     let mut rewritten = None;
     if is_write && run.behavior.writes_what_it_locks && !skipped.is_empty() && !link.state.is_tracked() {
@@ -211,6 +220,8 @@ async fn run_reaching(
     };
 
     let sent = rewritten.as_ref().map_or(command, |query| &query.command);
+
+    // Note the moment before the write, for the check of a duplicate-key error.
     tx.write_mark = link.resource.undecided.mark();
     if link.state.autocommits() {
         run.in_autocommit(link, tx, sent, hold, rerun).await
@@ -302,7 +313,8 @@ impl Run<'_> {
         let held = if buffers { link.client.release_whole() } else { Ok(Vec::new()) };
         run?;
         let first = held.as_ref().ok().and_then(|held| held.get(HEADER..)).unwrap_or_default();
-        // The statement gets entries even if it has failed, because a procedure may have written before the error.
+        // `first` begins with the payload of the buffered reply's first packet. The statement gets entries even if it has failed,
+        // because a procedure may have written before the error.
         let mut entries = self.entries(link, tx, first).await;
 
         // The error number is 0 if there is none. A claim that was a deadlock victim, perhaps of an undo, runs again.

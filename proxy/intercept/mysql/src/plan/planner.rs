@@ -55,7 +55,8 @@ pub(crate) enum NoPlan {
     NonTransactional(String, String),
     /// The catalog has no such table.
     NoTable(TableName),
-    /// The write is a local INSERT into a table that [`Table::takes_any_row`], so no global lock can concern it.
+    /// The write is a local INSERT into a table without a key of any kind ([`Table::takes_any_row`]), so no global lock can
+    /// concern it.
     NeedsNoCheck,
     /// The INSERT has more rows than this limit.
     TooManyRows(usize),
@@ -92,13 +93,14 @@ impl<'a, C: Catalog> Planner<'a, C> {
         Self { catalog, plans, settings, scope, routine_rules: None, used: Mutex::new(Some(Vec::new())) }
     }
 
-    /// Accepts stored routines that write only excluded tables. The proxy must not evaluate their calls a second time.
+    /// Accepts stored routines that write only excluded tables. Call it only if none of the proxy's own queries evaluates those
+    /// calls too, which would repeat their writes.
     pub(crate) fn accept_routines(&mut self, rules: &'a WriteRules) {
         self.routine_rules = Some(rules);
     }
 
-    /// Keeps a table plan that has just been built, with the lookups that it follows from. One that follows from a failed lookup
-    /// is not kept.
+    /// Caches the table plan `built` in its `slot` of the statement's `plan`. It is stored with the entries that `look_up` has
+    /// returned for it, and with the isolation `level` that it assumes. It is not cached if a lookup has failed.
     pub(super) fn keep<T: Clone>(&self, plan: &Plan, slot: &Slot<T>, built: &T, level: IsolationLevel) {
         debug_assert_eq!(plan.context(), Some(self.settings.plan_context()));
         let used = self.used.lock().unwrap_or_else(PoisonError::into_inner).replace(Vec::new());
@@ -108,7 +110,7 @@ impl<'a, C: Catalog> Planner<'a, C> {
         }
     }
 
-    /// Looks a table up, and records that.
+    /// Looks a table up, and records the result for `keep`.
     pub(super) async fn look_up(&self, schema: &str, name: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         let found = self.catalog.table(schema, name).await;
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);

@@ -96,7 +96,8 @@ impl Session {
                 return Ok(());
             }
 
-            // If a rollback has failed this run, count that. A statement that is starved by then gets a turn for its next run.
+            // If this run has failed because another transaction was rolled back, count that. After several such runs in a row,
+            // `take_turn` keeps new global transactions away from the next one.
             if self.link.turn.begin_repeat(&self.link.resource.undecided.streaks)
                 && let Err(stop) = Box::pin(self.take_turn()).await
             {
@@ -118,6 +119,8 @@ impl Session {
     /// Decides the route. That may query the session's settings, and the statement then gets its plan under them.
     async fn route(&mut self, statement: &mut Statement, role: Role) -> Result<Route, End> {
         let route = decide(&mut self.link, &mut self.tx, statement, role).await?;
+
+        // A statement that names the session's isolation variable may set it. `statement_ran` then has it queried again.
         if statement.command.runs_sql() {
             self.reads.note_mention(statement.plan());
         }
@@ -177,8 +180,8 @@ impl Session {
         let command = &statement.command;
         let is_global = tx.scope() == Scope::Global;
 
-        // A local statement that may write in ways that the proxy does not analyse is counted as a write without an xid, on its
-        // first run only. A control statement uses no table, so it takes no metadata lock.
+        // For `atone coverage`, an unanalysed local statement counts as a write without an xid, on its first run only. A control
+        // statement, such as `SELECT atone_commit(…)`, uses no table, so it takes no metadata lock.
         if matches!(route, Route::Unparsed | Route::Fenced) && rerun.begin() {
             tx.binding.write_log.note_write(false);
         } else if matches!(route, Route::Control(_)) {
@@ -202,8 +205,9 @@ impl Session {
             return Box::pin(relay_kill(link, tx, command, session)).await.map(|()| Attempt::Answered);
         }
 
-        // A write must not overwrite a commit that the session has not seen, because a read was given a before image.
-        // `Route::Write` makes that check itself, after its wait for rows. The other routes that run a write get it here.
+        // Refuse a *stale save*: an earlier read of the session got a row's before image, the hidden change has since committed,
+        // and this write would overwrite it. `Route::Write` makes that check itself, after its wait for rows. The other routes
+        // that run a write get it here.
         if route.runs_unplanned_write()
             && statement.plan().role() == Role::Write
             && let Err(error) = Box::pin(refuse_stale_save(link, tx, statement)).await
@@ -211,7 +215,7 @@ impl Session {
             return Box::pin(fail_wait(link, tx, error)).await.map(|()| Attempt::Answered);
         }
         match route {
-            // These stages may ask for another run.
+            // These stages may ask for another run. The `bool` of `read_in_global` says whether the read locks rows.
             Route::Write => return run_write(link, tx, statement, rerun).await,
             Route::Read(_) if is_global => return read_in_global(link, tx, statement, false, rerun).await,
             Route::Read(_) => return read_in_local(link, tx, statement, rerun).await,

@@ -5,7 +5,10 @@
 //!
 //! *Query attributes* are named values that MySQL's protocol sends beside a statement. The proxy accepts them even if the server
 //! has none, and then removes them. A *traceparent* is a W3C trace context. The proxy's HTTP gateway puts a prefix of the xid
-//! into it, which shows a write that has lost its tag.
+//! into it. By that prefix the proxy recognizes a write that has lost its tag.
+//!
+//! `Carried` has what a statement's text holds for Atone: the `tags` in its comments, its `traceparent`, and whether the word
+//! `atone` occurs outside the comments (`names_atone`).
 
 use super::required_xid::{Required, required};
 use crate::{
@@ -31,7 +34,7 @@ use atone_sql::{
     secret::{self, Secrets},
 };
 
-/// No tag's key is longer, so this much around a frame boundary shows one that is split.
+/// The bytes on each side of a frame header that are searched for a tag which the header splits. No tag's key is longer.
 const SEAM: usize = 16;
 
 /// What the running command carries. The statements of a multi-statement share it.
@@ -113,6 +116,8 @@ pub(crate) async fn read_tags(
         (command::STMT_EXECUTE | command::STMT_BULK_EXECUTE, _) => link.statements.carried(&payload),
         _ => Carried::default(),
     };
+
+    // Mask the secrets of the xids in its comments.
     if command.is_query()
         && let Some(masked) = sql.as_ref().and_then(|sql| sql.masked_text(&carried.tags))
         && let Some(original) = sql.take()
@@ -128,7 +133,8 @@ pub(crate) async fn read_tags(
     }
     tags.gateway_trace = carried.traceparent.as_deref().and_then(gateway_trace);
 
-    // The tags in a prepared statement's text were noted when it was prepared. Only further ones count as new below.
+    // `tag_history` remembers the last tag that the client has sent. It got those in a prepared statement's text when that was
+    // prepared, so only further ones count as new below.
     let prepared_tags = if command.is_query() { 0 } else { carried.tags.len() };
     tags.xid = match sent {
         Some(sent) => {
@@ -143,6 +149,8 @@ pub(crate) async fn read_tags(
             carried
                 .tags
                 .extend(sent.into_iter().flat_map(|(name, value)| carrier::in_attribute(name, value)));
+
+            // The empty list is for assignments to `atone.xid`, which only PostgreSQL has.
             tag::read(&carried, &[])
         }
         None => Err(ClientError::misuse("the statement's query attributes are malformed")),

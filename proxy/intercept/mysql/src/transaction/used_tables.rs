@@ -1,7 +1,10 @@
 //! The tables on which a local transaction may hold metadata locks.
 //!
-//! DDL on those waits for the transaction, so the transaction must not queue behind that DDL. The server does not report
-//! them. They are known only while the transaction has run nothing but captured writes of single tables.
+//! The proxy makes statements wait behind pending DDL on their tables. But if that DDL waits for this transaction's metadata
+//! lock, such a wait would be a deadlock, so the transaction must go ahead.
+//!
+//! The server does not report these tables. They are known only while the transaction has run nothing but captured writes of
+//! single tables.
 
 use crate::plan::Plan;
 use atone_protocol::FENCE;
@@ -20,7 +23,7 @@ pub(crate) struct UsedTables {
 }
 
 impl UsedTables {
-    /// Follows the start of a statement. If the one before it has not reported its tables, it may have used any. Outside a
+    /// Records that a statement begins. If the one before it has not called `uses_only`, it may have used any table. Outside a
     /// transaction the record starts anew. A lone BEGIN or SAVEPOINT is known to use none.
     pub(crate) fn statement_begins(&mut self, plan: &Plan, in_transaction: bool) {
         self.any = in_transaction && (self.any || !self.is_current_known);

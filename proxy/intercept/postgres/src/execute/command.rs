@@ -3,6 +3,12 @@
 //! `txn.targets` caches which table each name means in this session, so a statement that may change that must clear it. Messages
 //! for the server are queued in `link.pipeline`, and `send` runs the queue. After an error the client's messages are skipped
 //! until its Sync. `link.skips()` is then true, and `link.proceed()?` stops.
+//!
+//! `link.open` queues the messages that precede an Execute, and `frame` is that Execute. `admit_statement` fails if the proxy has
+//! aborted the transaction block. `chain` stands for `AND CHAIN`.
+//!
+//! The *row counters* are the server's counts of changed rows for each table. The proxy compares them with an earlier reading,
+//! the *baseline*, to find writes that it has not captured.
 
 use super::{
     block::{begin_block, roll_back_to, run_commit, run_rollback, run_savepoint},
@@ -89,7 +95,8 @@ async fn reset_all(
     link.pipeline.pass(frame, Expected::Execute);
     send(link, txn).await?;
     txn.writes.counters.forget_within();
-    // A pool's reset ends the binding. The global transaction continues.
+    // A pool sends `RESET ALL` before it reuses a connection. So outside a block, and without a branch, it ends the session's
+    // binding to its global transaction. That transaction itself continues.
     if !link.skips() && !link.block.is_explicit() && txn.writes.branch.is_none() {
         txn.binding.unbind();
     }

@@ -1,5 +1,7 @@
-//! A new session's `atone` settings and its server's identity. The server reports neither, so they are queried once.
-//! A session may join a global transaction in the middle of a pipeline, where it could not ask for the identity.
+//! Queries a new session's `atone` settings and its server's identity, once. The server reports neither by itself.
+//!
+//! The *identity* is a text that changes whenever the server may have lost commits, as after a crash or a failover. Every session
+//! asks for it at the start, because it may later join a global transaction in the middle of a pipeline, where it could not ask.
 
 use super::startup::MESSAGE_LIMIT;
 use crate::statement::{ISOLATION, LOCK_WAIT};
@@ -40,7 +42,7 @@ pub(crate) async fn request(
     let mut given =
         InitialSettings { isolation: Some(Isolation::ReadCommitted), ..InitialSettings::default() };
 
-    // `second` is true once the reply to the first query has ended.
+    // `second` is true once the reply to the first query has ended. `D` is DataRow, `S` ParameterStatus and `Z` ReadyForQuery.
     let mut second = false;
     loop {
         let message = database.message(MESSAGE_LIMIT).await?;

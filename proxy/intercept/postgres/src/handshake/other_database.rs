@@ -1,7 +1,8 @@
 //! A login to another database of the server than the one that the listener protects.
 //!
-//! Such a session is relayed without any check, as test runners and migration tools need. But if a proxy serves that database too,
-//! the session would bypass its global locks and read its undecided rows.
+//! Such a session is relayed without any check, as test runners and migration tools need. But if a proxy serves that database
+//! too, the session would bypass its global locks and read its undecided rows. So the login is refused if that database has the
+//! schema `atone`.
 
 use super::startup::MESSAGE_LIMIT;
 use atone_proxy_branch::{ClientError, ErrorKind};
@@ -12,7 +13,8 @@ use std::io;
 
 const HAS_SCHEMA: &str = "SELECT pg_catalog.to_regnamespace('atone') IS NOT NULL";
 
-/// Whether the session's database may have the schema `atone`. Call it after the first ReadyForQuery.
+/// Whether the session's database may have the schema `atone`. It is true if the query fails. Call it after the first
+/// ReadyForQuery. ParameterStatus messages (`S`) are forwarded to the client.
 pub(super) async fn is_protected(database: &mut Packets, client: &mut Packets) -> io::Result<bool> {
     let mut query = BytesMut::new();
     frontend::query(HAS_SCHEMA, &mut query)?;

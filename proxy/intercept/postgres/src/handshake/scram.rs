@@ -1,7 +1,8 @@
 //! SCRAM when both connections use TLS.
 //!
-//! A client on TLS either binds its proof to the proxy's certificate, or signs that it was offered no binding. The
-//! server rejects both as an attack, so the exchange cannot be relayed. The proxy asks the client for its password
+//! With *channel binding*, a SCRAM proof covers the certificate that the client sees, which exposes anything between it and the
+//! server. A client on TLS either binds its proof to the proxy's certificate, or states in the proof that it was offered no
+//! binding. The server rejects both as an attack, so the exchange cannot be relayed. The proxy asks the client for its password
 //! instead, and runs SCRAM with the server itself.
 
 use super::startup::MESSAGE_LIMIT;

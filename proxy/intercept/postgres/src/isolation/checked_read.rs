@@ -19,6 +19,7 @@
 //! * A `Moment`, or *mark*, is a point in the order in which this proxy has learned of registrations and undos. An undo after the
 //!   mark of a snapshot may have removed rows that the snapshot still shows.
 //! * `TableUses` describes the rows and columns that a statement reads.
+//! * The *row counters* are the server's counts of changed rows for each table. `expects_counts` says that they are in use.
 //! * The proxy resolves table names from a cache, and *may be mistaken* if another schema has a changed table of the same name.
 //!   It then has the server confirm the names.
 //! * A *gate* is a query for `atone.isolation` that precedes the read. Its result decides whether the reply is buffered.
@@ -109,7 +110,8 @@ enum Checked {
 }
 
 impl CheckedRead {
-    /// Queues what precedes the Execute of a read. `None`: it needs no check, and is not opened yet.
+    /// Queues what precedes the Execute of a read. `None`: the read needs no check, and `link.open` has not been called for it
+    /// yet.
     pub(crate) async fn begin(
         link: &mut Link,
         txn: &mut Transaction,
@@ -215,7 +217,8 @@ impl CheckedRead {
         }
     }
 
-    /// Has the reply to the Execute that was queued last buffered. `None`: the read has been answered in another way.
+    /// Tells the pipeline to buffer the reply to the Execute that was queued last. `None`: the read has been answered in another
+    /// way.
     pub(crate) fn buffered(self, link: &mut Link) -> Option<Self> {
         (!link.skips() && link.pipeline.hold_last()).then_some(self)
     }
@@ -378,6 +381,7 @@ impl CheckedRead {
         let check = RowsRead { rows, execution: Some(execution), since, locks: RowLocks::Held };
         let failure = match check.await_writers(link, txn).await {
             Ok(None) => return Ok(()),
+            // A writer was undone. `false` says that the read could not be repeated.
             Ok(Some(_)) => ClientError::undone(ISOLATION, false),
             Err(Stop::Refused(failure)) => failure,
             Err(stop) => return Err(stop),
@@ -450,7 +454,9 @@ impl CheckedRead {
             && let Some(named) = rows_named_by(link, txn, execution).await?
             && touched.locked.contains(&named.table.name)
         {
-            // Earlier statements have locked the other tables, unless those may inherit from this one.
+            // The read names its rows in this table, so wait only for their keys. If the table is `self_contained`, any other
+            // locked table was locked by an earlier statement, and needs no wait. Otherwise those may inherit from this one, and
+            // are awaited as whole tables.
             touched
                 .locked
                 .retain(|table| *table != named.table.name && !named.table.as_postgres().self_contained);
@@ -509,7 +515,8 @@ impl CheckedRead {
             .ok_or_else(|| ClientError::internal("an internal query of the proxy returned no result"))?;
         let is_isolated = txn.reads.isolation() == Isolation::ReadCommitted;
 
-        // The session is on another database, which has no undecided rows of this resource.
+        // `fit` is an error for a session on another database, which has no undecided rows of this resource. It is one for a
+        // replication connection too.
         if is_isolated
             && link.settings.fit.is_err()
             && held.overflow.is_none()
@@ -576,7 +583,8 @@ impl CheckedRead {
             }
         };
 
-        // Otherwise wait for the decision.
+        // Otherwise wait for the decision. `no_images` only explains an error. `await_writers` gives `Some` with the next run's
+        // mark if a writer was undone.
         tracing::debug!(reason = no_images.0, "a read cannot use before images");
         match check.await_writers(link, txn).await {
             // All writers have committed, so the buffered reply is right.
@@ -596,8 +604,8 @@ impl CheckedRead {
         }
     }
 
-    /// Waits for the writers that have just begun, and then answers the read from before images. `written` has the tables that its
-    /// local transaction has written.
+    /// Waits for the writers that have just begun, and then answers the read from before images, unless all its writers have
+    /// committed. `written` has the tables that its local transaction has written.
     ///
     /// `Ok(Err(_))` gives the reason why images cannot answer it. The client has then got nothing.
     async fn wait_briefly(

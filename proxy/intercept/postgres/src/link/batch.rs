@@ -1,16 +1,18 @@
-//! The client's messages from one ReadyForQuery to its next Sync or simple Query.
+//! Tracks the current *batch*: the client's messages from one ReadyForQuery to its next Sync or simple Query.
 //!
 //! Outside a block, the statements of a batch form one implicit transaction, which the Sync commits. The proxy must therefore know
 //! whether anything has run before it may send a Sync of its own, or roll a statement back by failing the transaction.
 //!
-//! A simple Query normally ends a batch too. From PostgreSQL 18 on it does not if it follows an Execute outside a block.
+//! A simple Query normally ends a batch too. From PostgreSQL 18 on, a Query that follows an Execute outside a block leaves the
+//! implicit transaction open.
 //!
-//! A Sync directly after such a Query commits nothing. The proxy detects that rollback, and reports the branch as
-//! failed. Errors thus come earlier than without the proxy, never later.
+//! With Execute, Query and then directly Sync, that server commits nothing and rolls the transaction back. The proxy detects that
+//! rollback, and reports the branch as failed. Errors thus come earlier than without the proxy, never later.
 //!
 //! `Batch` is told of each event, by methods named after the event, and answers questions about the state. The message tags here
 //! are `P` (Parse), `B` (Bind), `D` (Describe), `E` (Execute), `S` (Sync), `Q` (Query) and `F` (FunctionCall). A *control
-//! statement*, such as `SELECT atone_commit(…)`, is answered by the proxy and does not reach the server.
+//! statement*, such as `SELECT atone_commit(…)`, is answered by the proxy and does not reach the server. The *relay* is the mode
+//! in which the session forwards messages as bytes, without intercepting them.
 
 use super::block::Block;
 

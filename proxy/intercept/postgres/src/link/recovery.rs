@@ -1,6 +1,9 @@
 //! Recovery from an error. As on the server, the client's messages are skipped from the error to the next Sync.
 //!
 //! An error may also arise while no statement runs that could report it. It is then *deferred* to the client's next message.
+//!
+//! The server's transaction is *poisoned* if the proxy has made it fail on purpose. Most methods of `Recovery` are named after
+//! the event that they record.
 
 /// What remains to be done about the error.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -25,16 +25,19 @@ impl Reply {
             .for_each(|(_, frame)| self.bytes.extend(frame));
     }
 
-    /// Follows a round trip that has appended to the buffer. In a simple Query outside a block, the server would have committed
-    /// before the last CommandComplete, so the messages of deferred triggers go there.
+    /// Updates the buffer after the round trip `ran` has appended its replies. `is_query` says that a simple Query is running,
+    /// and `in_block` that a transaction block is open.
     ///
-    /// `is_query`: a simple Query is running.
+    /// The client must see its messages in the order in which the server alone would send them. In a simple Query outside a
+    /// block, the server commits before the last CommandComplete. So the notices of deferred triggers (`commit_notices`) go
+    /// before that message, and an error of the commit replaces it.
     pub(crate) fn appended(&mut self, ran: &mut RunResult, is_query: bool, in_block: bool) {
+        // `flushed` says that a part of the reply was sent meanwhile, so an earlier offset is no longer valid.
         self.overflows += u64::from(ran.flushed);
         self.complete = ran.last_complete.or(self.complete.filter(|_| !ran.flushed));
         let error = ran.error.as_ref().filter(|error| error.is_forwarded).map(|error| &error.message.frame);
 
-        // Otherwise the notices go to the end, before any error.
+        // Insert the notices before that CommandComplete. In any other case they go to the end, before any error.
         if !ran.commit_notices.is_empty() {
             let complete = self.complete.filter(|_| is_query && !in_block);
             let at = complete.unwrap_or(self.bytes.len().saturating_sub(error.map_or(0, Bytes::len)));

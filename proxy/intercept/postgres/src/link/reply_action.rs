@@ -1,4 +1,10 @@
 //! The reply that each message to the server expects, and what the proxy does with it.
+//!
+//! The proxy sends its own messages among the client's, so it queues an `Expected` and a `ReplyAction` with each. To *forward* a
+//! reply is to give it to the client, and to *keep* it is to hand it to the proxy's own code.
+//!
+//! A *rewritten* statement is a write or locking read with *extra columns*, from which the proxy captures its rows. The *buffered
+//! reply* is that of a read which must pass a check before the client gets it.
 
 /// The expected reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +65,8 @@ pub(crate) enum ReplyAction {
     Commits,
     /// Forward a RowDescription, but not NoData.
     DropNoData,
-    /// Like `DropNoData`, but only once the statement has produced a result.
+    /// Like `DropNoData`, but the RowDescription is forwarded only once the statement has produced a result. In a simple Query,
+    /// the server runs all but plain reads before it describes their rows, so their errors come without one.
     Withhold,
     /// Forward the RowDescription of a rewritten statement without the extra columns, or NoData for a write that has no others.
     DescribeRewritten {
@@ -68,7 +75,8 @@ pub(crate) enum ReplyAction {
     },
     /// Keep the description of a statement for the proxy, but forward an error.
     KeepDescription,
-    /// Give the client a ParseComplete in place of a statement's description, and forward an error.
+    /// Give the client a ParseComplete in place of a statement's description, and forward an error. The proxy has sent that
+    /// Describe instead of the client's Parse (`super::withheld_parse`).
     AnswerParse,
     /// Keep its rows for the proxy.
     Keep,

@@ -1,14 +1,16 @@
-//! The schema versions that go with the [stamps](atone_undo_log::images::postgres::STAMP) of a session's prepared statements.
+//! A session's cache of its tables' schema versions, which saves a commit the query for them. Each version is stored under the
+//! [stamp](atone_undo_log::images::postgres::STAMP) of a prepared statement.
 //!
 //! A table's *schema version* is a digest of its definition, which the commit of a branch compares with the one that the proxy
 //! knows. A *stamp* is the start time of the transaction in which the server analysed a prepared statement. The server analyses
 //! the statement again after DDL on its table. So while a statement returns the same stamp, the proxy need not read the table's
 //! version again. A *probe* is a small prepared query that exists only to return such a stamp (`results::prediction`).
 //!
-//! Two analyses in one transaction give the same stamp, although the table may have changed between them. A version is therefore
-//! kept only if it was read after the last analysis with its stamp. That is certain if the stamp is of an earlier transaction.
-//! For a probe that the current transaction has analysed, the version is *provisional*: it is dropped if the probe runs again,
-//! and is kept once the transaction has ended.
+//! Two analyses in one transaction give the same stamp, although the table may have changed between them. For example, a
+//! transaction runs the probe, alters the table and runs the probe again. A version is therefore kept only if it was read after
+//! the last analysis with its stamp. That is certain if the stamp is of an earlier transaction. For a probe that the current
+//! transaction has analysed, the version is *provisional*: it is dropped if the probe runs again, and is kept once the
+//! transaction has ended.
 
 use atone_proxy_database::Version;
 use quick_cache::unsync::Cache;

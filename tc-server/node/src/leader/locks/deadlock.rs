@@ -12,7 +12,8 @@
 //! * The lock queue (`Waiters`), in which the Registers of branches wait.
 //! * The reservations, which are places in the queue that sessions take before their row locks.
 //! * The lock checks of local transactions, and the reads that wait for a decision. Both are in `Graph`.
-//! * The yielding waits, which give way in a cycle without an error.
+//! * The *yielding* waits, such as that of a commit for the transactions whose undecided rows it has read. In a cycle they give
+//!   way without an error.
 //! * The row-lock waits inside databases, which `Graph` calls `stuck`.
 //!
 //! A cycle is a list of parties in which each waits for the next, and the last for the first. `Held` gives read access to the
@@ -52,7 +53,8 @@ pub(in crate::leader) struct Graph {
     readers: BTreeMap<Party, BTreeMap<u64, WaitingRead>>,
     /// The waits that end without an error if they would close a cycle.
     pub yielding: YieldingWaits,
-    /// State and outbox for queries to proxies.
+    /// The global transaction of each blocking connection, as far as the proxies have told it, and the requests that are still to
+    /// be sent to them.
     pub queries: ProxyQueries,
 }
 
@@ -170,6 +172,8 @@ impl Graph {
         }
         self.insert(connection.clone(), RowWait { xid: stuck.xid, by, reporter, since, interrupting: false });
         self.forget_bound();
+
+        // Ask the proxies which global transactions the blocking connections belong to.
         self.query_bindings();
         Some(self.owner(&connection))
     }
@@ -213,7 +217,7 @@ impl Graph {
         self.awaited.contains_key(connection)
     }
 
-    /// Drops the reported transactions of the connections that no longer block anybody.
+    /// Forgets to which global transaction a connection is bound, once that connection blocks no statement any more.
     fn forget_bound(&mut self) {
         let awaited = &self.awaited;
         self.queries.keep(|connection| awaited.contains_key(connection));

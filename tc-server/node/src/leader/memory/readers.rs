@@ -8,8 +8,11 @@ use std::sync::Arc;
 /// All waiting readers, by the transactions they wait for.
 #[derive(Debug, Default)]
 pub(in crate::leader) struct Readers {
+    /// The id of the next reader.
     next: u64,
+    /// For each awaited transaction, its readers by their ids.
     by_xid: BTreeMap<Xid, BTreeMap<u64, Arc<Wakeup>>>,
+    /// The number of readers. One that waits for several transactions counts once.
     count: usize,
 }
 

@@ -1,4 +1,5 @@
-//! Handles an operator's resolution of a blocked branch.
+//! Handles an operator's resolution of a branch that cannot finish by itself, for example because a dirty write blocks its undo.
+//! It also logs an operator's decision on a transaction that is in doubt.
 //!
 //! A `Resolution` retries the undo, overwrites the dirty rows, keeps the current rows, or gives up on a database that is `Gone`.
 //! A transaction is *in doubt* if coordinators that have lost their data may have decided it.
@@ -31,8 +32,8 @@ impl Leader {
         self.propose(Entry::Decide { xid, commit, by, reason }).await
     }
 
-    /// Logs the resolution and waits until the branch is done or blocked again, or the time is up. The error
-    /// is the refusal.
+    /// Logs the resolution and waits until the branch is done or blocked again, or the time is up. `by` and `reason` say who has
+    /// asked for it, and why. The error is the refusal.
     #[dyn_future]
     pub async fn resolve(
         self: &Arc<Self>,
@@ -84,7 +85,8 @@ impl Leader {
     fn why_not_gone(&self, xid: Xid, branch: BranchId) -> Option<String> {
         self.with(|state, memory| {
             let tx = state.transaction(xid)?;
-            // A blocked XA branch is no longer prepared, so giving it up leaves nothing behind.
+            // A blocked XA branch may be given up even while its database is served. It is no longer prepared, so that leaves
+            // nothing behind.
             let pending = |b: &&Branch| b.kind != Kind::Xa || b.status != BranchStatus::Blocked;
             let target = TaskTarget::of(tx, tx.branch(branch).filter(pending)?);
             let resource = &target.resource;

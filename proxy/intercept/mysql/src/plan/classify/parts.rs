@@ -27,7 +27,8 @@ pub(crate) struct Parts {
     pub(crate) empty: bool,
 }
 
-/// Splits a query, if the server definitely splits it at the same places.
+/// Splits a query, if the server definitely splits it at the same places. `None` if that is not certain, or if the query is a
+/// single statement.
 pub(crate) fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
     // The meaning of a version comment depends on the server.
     if !is_unconditional(text, mode) {

@@ -16,7 +16,7 @@ use atone_sql::mysql::{
 use std::ops::Range;
 
 /// Whether no part of a multi-statement writes or ends a transaction, except through what it calls. `has_writes`: the local
-/// transaction has writes or savepoints.
+/// transaction has writes or savepoints. `tables_locked`: the session is under LOCK TABLES.
 pub(crate) fn needs_no_split(text: &[u8], mode: SqlMode, has_writes: bool, tables_locked: bool) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let Some((_, before)) = parts.split_last() else { return false };

@@ -4,9 +4,10 @@
 //! in that version. For example, one branch inserts an order and is prepared. `UPDATE orders … WHERE customer = 7` in the next
 //! branch would then silently change nothing.
 //!
-//! The branch's *marks* (`transaction::marks`) say which tables such rows can be in. A mark is an advisory lock on (hash of the
-//! xid XOR kind, table OID), so `classid # hash` gives its kind back: 0 for inserts, -1 for updates, -2 for deletes, and a
-//! column's number for an assigned key column. The locks of a prepared transaction have no `pid`.
+//! A branch leaves *marks* (`transaction::marks`) on the tables that it writes. A mark is an advisory lock, which stays held
+//! while the branch is prepared. Its two keys are the hash of the xid XOR the mark's kind (`classid` in `pg_locks`), and the
+//! table's OID (`objid`). `#` is XOR, so `classid # hash` gives the kind back: 0 for inserts, -1 for updates, -2 for deletes, and
+//! a column's number for an assigned key column. The locks of a prepared transaction have no `pid`.
 //!
 //! A prepared insert always fails the statement, unless that has found every row that it names by key. For a prepared update, the
 //! check looks whether the branch has replaced a row that could match.
@@ -28,7 +29,7 @@ use atone_sql::postgres::{Class, Filled};
 /// 0. The table's OID.
 /// 1. Whether it has prepared inserts.
 /// 2. The server's ids of the branches that have updated it.
-/// 3. A key column that they have left unchanged. There is one row for each, if the role may read row versions.
+/// 3. A key column that they have left unchanged. There is one row for each, if the role has SELECT on the table.
 /// 4. Whether it is a view or an inheritance parent, whose rows are in other tables.
 const READ_MARKS: &str = "WITH locks AS (SELECT * FROM pg_catalog.pg_locks WHERE pid IS NULL), \
     target AS (SELECT t::pg_catalog.oid, coalesce(pg_catalog.pg_partition_root(t), t)::pg_catalog.oid AS root \
@@ -46,9 +47,13 @@ const READ_MARKS: &str = "WITH locks AS (SELECT * FROM pg_catalog.pg_locks WHERE
 /// The end of a query that returns a row if one of the `branches` may have replaced one of the row `versions`, whose `xmax` is
 /// `replacer`.
 ///
-/// SQL cannot tell whether an `xmax` is a multixact, so both readings are tried. Nor can it name the parent of a released
-/// subtransaction. So any later transaction that is in progress but has no lock counts too. Each CASE keeps a function from an id
-/// that it would reject.
+/// An `xmax` is the id of one transaction, or of a *multixact*, which is a set of them. SQL cannot tell which, so both readings
+/// are tried.
+///
+/// A branch may have written in a subtransaction that it has released, and SQL cannot name the parent of that. Such a
+/// subtransaction is younger than the branch, is in progress, and has no lock on its own id. So any such writer counts too.
+///
+/// Each CASE guards a function that would raise an error for an id out of its range.
 const IS_REPLACED: &str = "SELECT FROM versions, branches, LATERAL (SELECT replacer UNION ALL SELECT xid FROM \
     pg_catalog.pg_get_multixact_members(CASE WHEN pg_catalog.mxid_age(replacer) BETWEEN 1 AND (SELECT \
     pg_catalog.mxid_age(datminmxid) FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()) \
@@ -88,6 +93,8 @@ pub(crate) async fn check(
     txn.targets.note_written(name, oid);
     let inserted = column(1) == Some("t");
     let updaters = column(2);
+
+    // `found_all` is asked again, because the table's OID may have been unknown the first time.
     if !inserted && updaters.is_none() || found_all(link, Some(oid), statement, count).await? {
         return Ok(());
     }

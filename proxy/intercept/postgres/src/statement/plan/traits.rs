@@ -76,11 +76,12 @@ pub(crate) struct Traits {
     pub(crate) may_select_all: bool,
     /// The statement may call functions that write.
     pub(crate) calls: bool,
-    /// The statement has more than one opening parenthesis. The arguments of an EXECUTE take one, so another may be a call.
+    /// The statement has more than one opening parenthesis. `EXECUTE p(1)` has one for its arguments, so a second one may be a
+    /// function call, as in `EXECUTE p(f())`.
     pub(crate) has_second_parenthesis: bool,
-    /// By its first words, the statement is of a kind that may write rows. If it is not a plain write, the row counters reveal
-    /// them. This is another test than `Class::Counted`: it also holds for any `SELECT`, and for `CREATE TABLE … AS`. Callers
-    /// use it to tell which `Unsupported` statements may write rows.
+    /// By its first words, the statement is of a kind that may write rows. Callers use it to tell which `Unsupported` statements
+    /// may do so, such as `CREATE TABLE … AS`. Unless it is a plain write, only the row counters reveal those rows. Despite the
+    /// name, this differs from `Class::Counted`: it holds for any `SELECT` too.
     pub(crate) is_counted: bool,
     /// The statement may update or delete rows. This matters for a statement whose tables are not known.
     pub(crate) may_change_existing_rows: bool,
@@ -92,7 +93,8 @@ pub(crate) struct Traits {
     pub(crate) is_nowait: bool,
     /// The statement may take advisory locks, which a rollback does not always release.
     pub(crate) takes_advisory_locks: bool,
-    /// False for an UPDATE or DELETE that neither has a condition on a column nor returns rows.
+    /// The statement may need the right to read its table. That is assumed of all statements, except an UPDATE or DELETE that has
+    /// no condition on a column and returns no rows.
     pub(crate) may_need_read_access: bool,
     /// The statement may take advisory locks that last until its transaction ends.
     pub(crate) takes_transaction_locks: bool,
