@@ -1,5 +1,8 @@
 //! Starts and stops a whole coordinator: its listeners and its cluster node. Used by `atone-tc` and by the
 //! proxy's embedded coordinator.
+//!
+//! Seata is another transaction coordinator, whose clients this one can serve on a port of their own. Nacos is the service
+//! registry in which those clients look for it.
 
 use crate::admin::{self, AdminState, Begun};
 use crate::nacos::{self, Registration};
@@ -72,12 +75,15 @@ pub struct Running {
     pub seata: Option<SocketAddr>,
     /// This node's registration in Nacos, if it has one.
     nacos: Option<Registration>,
-    /// The current value of the key `members`.
+    /// The current value of the configuration key `members`, which lists the cluster's nodes.
     members: watch::Sender<Vec<String>>,
+    /// This node, with its data directory and its Raft state.
     cluster: Arc<Cluster>,
+    /// The service for proxies, which an embedded proxy calls directly.
     service: Arc<Service>,
     /// Stops the background tasks and waits for them.
     drain: Drain,
+    /// Starts the background tasks that `drain` stops.
     spawner: Spawner,
     /// The threads that run the gRPC connections. An embedded coordinator has none.
     _network: Option<NetworkThreads>,

@@ -69,7 +69,8 @@ pub struct ClientError {
     message: String,
     /// The locked row that has caused it.
     key: Option<Box<LockKey>>,
-    /// The kind under which the metrics count it. A repeated error has none.
+    /// The kind under which the metrics count it. That is its first kind, which `for_whole_transaction` leaves unchanged. A
+    /// repeated error has none, so that it is counted once.
     counted_as: Option<ErrorKind>,
 }
 
@@ -152,7 +153,8 @@ impl ClientError {
         Self::new(ErrorKind::TransactionTooLarge, format!("{limit}. Split the local transaction"))
     }
 
-    /// A statement whose tables are not known follows a prepared branch of its own global transaction.
+    /// A statement's tables are not known, and its global transaction has a prepared XA branch, whose rows the statement cannot
+    /// see.
     pub fn behind_prepared_branch() -> Self {
         Self::misuse(
             "the statement may miss rows of an earlier local transaction of this global transaction, whose XA branch is \
@@ -338,7 +340,8 @@ impl ClientError {
         Self::new(ErrorKind::Retry, message)
     }
 
-    /// A statement has waited in vain for the decision of the `holder` of a [guard](crate::guards).
+    /// A statement has waited in vain for the decision of the `holder` of a [guard](crate::guards), which is a lock by which an
+    /// application protects a check. `what` describes it.
     pub(crate) fn guard_held(what: &str, holder: Xid, is_deadlock: bool) -> Self {
         let held = format!("{what} is held by global transaction {}", holder.prefix());
         match is_deadlock {
@@ -353,7 +356,8 @@ impl ClientError {
         }
     }
 
-    /// A write may save values that were read from the before images of this transaction, which has not rolled back.
+    /// A write may store values that its session has read from the before images of the transaction `writer`. That transaction
+    /// has not rolled back, so the write could overwrite its change.
     pub(crate) fn stale_save(writer: Xid) -> Self {
         let start = writer.prefix();
         Self::new(

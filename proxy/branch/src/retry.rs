@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 pub struct Retry {
     /// The start of its first attempt, if it can be repeated.
     begun: Option<Instant>,
-    /// If its last attempt has failed in a way that another may not: the keys to wait for first.
+    /// The keys to wait for before the next attempt. It is set only if the last attempt has failed and another may succeed.
     awaited: Option<Locks>,
 }
 

@@ -110,7 +110,7 @@ pub struct Client {
 /// Answers an operator's request for sessions. It runs in the connection's task, so it must not block.
 pub type SessionHandler = Box<dyn Fn(&SessionRequest) -> Vec<SessionInfo> + Send + Sync>;
 
-/// Like [`SessionHandler`], for a request for coverage.
+/// Like [`SessionHandler`], for `atone coverage`, which lists the counted writes with and without an xid.
 pub type CoverageHandler = Box<dyn Fn() -> Vec<CoverageEntry> + Send + Sync>;
 
 /// The phase-two tasks assigned to this proxy.
@@ -133,7 +133,7 @@ impl DeadlockRequests {
     }
 }
 
-/// The connection of a client. Its unanswered calls outlive a run.
+/// Drives a client's connection. It keeps the unanswered calls, so they survive if `run` panics and is called again.
 pub struct Driver(Connection);
 
 impl Driver {
@@ -166,6 +166,7 @@ struct Shared {
     open_branches: open_branches::Registry,
     /// The application processes that this proxy's sessions have announced.
     owners: owners::Owners,
+    /// The lock view.
     view: Arc<view::SharedView>,
     /// The reservations that this proxy has granted from its lock view, without waiting for the leader.
     holds: holds::Holds,
@@ -174,9 +175,11 @@ struct Shared {
     /// The latest log position that the coordinators reported.
     log: Mutex<Option<LogPosition>>,
     verifier: OnceLock<LogVerifier>,
+    /// The coordinator in this process, if there is one.
     embedded: OnceLock<Embedded>,
     /// The open stream to the embedded coordinator, if there is one.
     slot: embedded::Slot,
+    /// This and the next two fields answer an operator's requests about sessions, coverage and the outbox.
     sessions: OnceLock<SessionHandler>,
     coverage: OnceLock<CoverageHandler>,
     outbox: OnceLock<targets::OutboxHandler>,
@@ -287,8 +290,8 @@ impl Client {
         }
     }
 
-    /// Like [`Self::begin`], but returns as soon as the leader knows the transaction. If that leader fails within a few
-    /// milliseconds, the xid is unknown until this client has reached the next.
+    /// Like [`Self::begin`], but returns as soon as the leader knows the transaction, before it is logged. If that leader fails
+    /// within a few milliseconds, the xid is unknown until this client has reached the next leader.
     pub async fn begin_pipelined(&self, xid: Xid, name: &str, timeout: Duration) -> Result<(), CallError> {
         self.begin_as("", None, xid, name, timeout).await
     }
@@ -374,12 +377,12 @@ impl Client {
         }
     }
 
-    /// Sets what lists and ends sessions. Without it, the proxy has none.
+    /// Sets the handler that lists and ends sessions for operators. Without one, the proxy reports no sessions.
     pub fn set_session_handler(&self, handler: SessionHandler) {
         let _ = self.shared.sessions.set(handler);
     }
 
-    /// Sets what lists the counted writes. Without it, the proxy has none.
+    /// Sets the handler that lists the counted writes. Without one, the proxy reports no writes.
     pub fn set_coverage_handler(&self, handler: CoverageHandler) {
         let _ = self.shared.coverage.set(handler);
     }
@@ -389,7 +392,8 @@ impl Client {
         self.commit_as("", xid).await
     }
 
-    /// Like [`Self::commit`], and names who decides in the timeline.
+    /// Like [`Self::commit`]. `by` names who decides, for the transaction's timeline. After `restrict_commits`, a non-empty `by`
+    /// must be the account that has begun the transaction.
     pub async fn commit_as(&self, by: &str, xid: Xid) -> Result<TxStatus, CallError> {
         let only_own = !by.is_empty() && self.restricts_commits();
         match self.call(Request::Commit { xid, by: by.to_owned(), only_own }, DECISION_TIMEOUT).await? {

@@ -1,7 +1,9 @@
 //! Counts the writes of one database by account and statement, with and without an xid, for `atone coverage`.
 //!
 //! A statement is *tagged* if it has an xid. Its *shape* is its text without values. A table is *enlisted* if a global
-//! transaction has used it lately, so an untagged write to it may be a mistake.
+//! transaction has used it lately, so an untagged write to it may be a mistake. Untagged writes to tables that are known not to
+//! be enlisted are not counted. A proxy that does not know the enlisted tables reads them from the database, and this module
+//! caches that list.
 
 use atone_protocol::{
     activity::truncate,
@@ -22,11 +24,14 @@ const MAX_STATEMENTS: usize = MAX_ENTRIES * 3 / 4;
 /// How long the database's record of the enlisted tables is taken for current.
 const ENLISTED_TTL: Duration = Duration::from_secs(1);
 
-/// How a statement has arrived, or ended.
+/// The count to which a statement is added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Counted {
+    /// It has an xid.
     Tagged,
+    /// It has none.
     Untagged,
+    /// The proxy has refused it.
     Refused,
 }
 
@@ -51,6 +56,9 @@ impl WriteCounts {
         };
         let fits =
             |statement: &str, limit| self.entries.contains_key(&id(statement)) || self.entries.len() < limit;
+
+        // Choose the entry: that of the statement's text if it exists or fits, and otherwise the table's entry, whose text is
+        // empty.
         let Some((statement, _)) = [(&*shape.text, MAX_STATEMENTS), ("", MAX_ENTRIES)]
             .into_iter()
             .find(|(text, limit)| fits(text, *limit))
@@ -71,7 +79,7 @@ impl WriteCounts {
         }
     }
 
-    /// The database has listed the enlisted tables, which are given without their schemas.
+    /// Stores the list of enlisted tables that was just read from the database. The names have no schemas.
     pub fn enlisted_tables_read(&self, tables: BTreeSet<String>) {
         *self.enlisted.lock().unwrap_or_else(PoisonError::into_inner) = Some((tables, Instant::now()));
     }

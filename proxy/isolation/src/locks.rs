@@ -5,6 +5,9 @@
 //! reference exclusively, and the parent values that it references in shared mode. A *counter update* only adds to columns that
 //! were declared as counters, so several transactions may hold its lock at once.
 //!
+//! For example, an INSERT of order 5 for customer 7 locks order 5 exclusively, and customer 7 in shared mode. Other transactions
+//! can add orders for that customer, but cannot delete the customer.
+//!
 //! A `Captured` is a row's image with its canonical values: its key, its unique values, and its *references*. Those are the
 //! values that other rows may reference, and the parent values that it references itself. A lock on such a value is an *existence
 //! lock*. A *fence* key stands for a whole table. An `Intent` says what a statement does with its rows.
@@ -54,7 +57,8 @@ impl Locks {
     }
 
     /// The exclusive and the shared keys for the coordinator, which knows only those two modes. On the rows of a table with
-    /// counters, the shared mode belongs to the counter updates. So a reader of such a row needs the exclusive mode.
+    /// counters, the coordinator's shared mode stands for counter updates. A shared lock on such a row, as for `FOR SHARE`, must
+    /// conflict with those, so it becomes exclusive.
     pub fn into_keys(mut self, counters: &DeclaredCounters) -> [Vec<LockKey>; 2] {
         // The counter locks become the shared ones. A former shared key becomes exclusive if it is a row of a table with
         // counters. Fence keys and existence locks are no rows, and stay shared.
@@ -115,13 +119,14 @@ impl Locks {
         self.counter.add_all(&others.counter);
     }
 
-    /// Adds the keys whose values a statement gives.
+    /// Adds the keys whose values a statement's text gives: those of its own table, and the parent values that its rows will
+    /// reference. Its own keys are exclusive, unless it only takes shared locks.
     pub fn given(&mut self, table: &str, given: &GivenKeys, intent: Intent) {
         given.own.iter().for_each(|key| self.insert(lock_key(table, key), intent == Intent::Share));
         self.shared.extend(given.parents.iter().map(|(parent, key)| lock_key(parent, key)));
     }
 
-    /// Adds a row that a statement is expected to match.
+    /// Adds the key of a row that a statement is expected to match. For a DELETE, it also adds the row's references.
     pub fn matched(&mut self, table: &str, row: &Captured, intent: Intent) {
         self.insert(lock_key(table, &row.key), intent == Intent::Share);
         if intent == Intent::Delete {
@@ -160,7 +165,7 @@ impl Locks {
     }
 }
 
-/// The lock key for a key value of this table.
+/// The lock key for a key value of this table. `key.shown` is only its text for display.
 pub fn lock_key(table: &str, key: &Canonical) -> LockKey {
     // The values of this index cannot be compared, so they all share one lock.
     if key.index.ends_with(ANY_VALUE) {

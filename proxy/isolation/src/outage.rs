@@ -1,7 +1,8 @@
 //! The undecided rows while no coordinator answers, as the undo table shows them.
 //!
-//! The view has then stopped, and other proxies may still reach a leader. So this proxy lists the undo table after each read, and
-//! also in the background, so that it misses no record that comes and goes. A record counts as one of three kinds:
+//! The *view* is the proxy's copy of the global locks. In an outage it gets no updates, although other proxies may still reach a
+//! leader and commit branches. So this proxy lists the undo table after each read, and also in the background, so that it misses
+//! no record that comes and goes. A record counts as one of three kinds:
 //!
 //! | The record | A read that it concerns |
 //! |---|---|
@@ -9,7 +10,7 @@
 //! | Has been undone since the read began | Fails |
 //! | Is unknown to the view | Fails. The record may be committed or forged, so its images are never shown. |
 //!
-//! The *view* is the proxy's copy of the global locks, and a `Moment` is a time on its clock.
+//! A `Moment` is a time on the view's clock.
 //!
 //! A `Question` describes one read. Its `window` says when the read took its snapshot: after `since`, and before `until`. If the view was
 //! not current at any time after the snapshot, `until` is `Moment::FUTURE`. A `Suspect` is a branch whose changes the read may have seen.
@@ -38,12 +39,15 @@ use tokio::sync::{Mutex, Notify};
 const PAUSE: Duration = Duration::from_millis(200);
 /// After a longer time without a list, a record may have been undone and deleted unseen. The margin is for the drift of clocks.
 const LONGEST_GAP: Duration = UNDONE_RETENTION.saturating_sub(Duration::from_millis(100));
+/// With more records in the undo table, the proxy keeps no lists, so it cannot check reads.
 const MAX_RECORDS: usize = 10_000;
 
 /// What the undo table has shown since the leader was lost.
 #[derive(Default)]
 pub(crate) struct Outage {
+    /// `None` before the first list of an outage, and while there are too many records.
     lists: Mutex<Option<Lists>>,
+    /// Starts the background lists. A read signals it when it has found no leader.
     begun: Notify,
 }
 
@@ -56,8 +60,9 @@ struct Lists {
     records: BTreeMap<(Xid, BranchId), Listed>,
 }
 
+/// One undo record that a list has shown.
 struct Listed {
-    /// Its signature has not been checked. `None` if it is too large or damaged.
+    /// The decoded record, whose signature has not been checked. `None` if it is too large or damaged.
     record: Option<Arc<UndoRecord>>,
     /// When it was first listed as undone.
     undone_at: Option<Moment>,
@@ -118,8 +123,9 @@ impl UndecidedRows {
         Ok(())
     }
 
-    /// The branches that a read may have seen, when the leader has failed with this `error`. Only a branch that the view had as
-    /// undecided, and that still is, has the state [`BranchState::Undecided`]. A read that any other concerns must fail.
+    /// The branches that a read may have seen, when the leader has failed with this `error`. A branch has the state
+    /// [`BranchState::Undecided`] only if the view had it as undecided, and it still is. If any other branch in the result may
+    /// have changed the read's rows, the read must fail.
     pub(crate) async fn suspects_without_leader(
         &self,
         question: &Question<'_>,
@@ -142,8 +148,9 @@ impl UndecidedRows {
         }
         let Some(lists) = &*lists else { return Err(Unknown::NoLeader(error)) };
 
-        // Find out who has watched during the window. If the view was current after the snapshot, it has every branch of that
-        // snapshot. Otherwise the lists must have begun before the snapshot, and they add the branches that the view lacks.
+        // Find out whether the view or the lists cover the window. `seen` is `None` if the proxy has never had a view. If the
+        // view was current after the snapshot, it has every branch of that snapshot. Otherwise the lists must have begun before
+        // the snapshot, and they add the branches that the view lacks.
         let is_in_view = window.until != Moment::FUTURE;
         let seen = self
             .view()
@@ -195,7 +202,8 @@ impl UndecidedRows {
     }
 }
 
-/// A branch that only the undo table shows. It counts as undone, so a read that it concerns fails.
+/// A branch that only the undo table shows. Its keys are unknown, so it gets one key that stands for every table. It counts as
+/// undone, so a read that it concerns fails.
 fn unknown_branch(xid: Xid, id: BranchId) -> SeenBranch {
     let branch = UndecidedBranch {
         xid,

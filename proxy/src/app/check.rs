@@ -1,7 +1,8 @@
 //! `atone-proxy --check-tables`: lists the writes that global transactions would refuse, table by table.
 //!
 //! A `Coverage` is the report on one database. Its *gaps* are the writes that would be refused. A table is *plain* if its undo is
-//! always exact, and *proven* if each write must first show that. An *excluded* table is never locked or undone.
+//! always exact, and *proven* if the proxy must check for each write that its undo will be exact. An *excluded* table is never
+//! locked or undone.
 
 use crate::checks::coverage::{
     self, AccountCoverage, ConditionalTable, ConditionalTrigger, Coverage, InvalidCounter, Scan,
@@ -67,7 +68,8 @@ pub async fn run(config: Result<Config, String>, as_json: bool, account: Option<
     passed
 }
 
-/// Prints the statements that convert refused triggers, and the way out for the others. It prints nothing unless it can read every database.
+/// `--check-tables --sql`: prints the statements that change refused MySQL triggers so that they skip the undo. For a trigger
+/// that cannot be converted, it prints advice as a comment. It prints nothing unless it can read every database.
 pub(crate) async fn print_sql(config: Result<Config, String>) -> Result<(), String> {
     let mut output = Vec::new();
     for database in super::discovery::all_sections(&config?).await? {

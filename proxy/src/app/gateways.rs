@@ -1,4 +1,7 @@
 //! Starts the HTTP gateways, and drains them at shutdown.
+//!
+//! A *gateway* is a reverse proxy that runs an application's HTTP requests in global transactions. Each `[[gateway]]` section of
+//! the configuration starts one.
 
 use super::{
     address, bind,
@@ -16,7 +19,9 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 pub(crate) struct Gateways {
     /// The listening address and the metrics of each.
     pub all: Vec<(SocketAddr, Arc<GatewayMetrics>)>,
+    /// Tells the listeners to stop accepting.
     closing: CancellationToken,
+    /// The connections and undecided transactions of all gateways, which `drain` waits for.
     work: TaskTracker,
 }
 
@@ -25,6 +30,8 @@ impl Gateways {
         let mut running = Self::default();
         for section in &config.gateways {
             let listener = Arc::new(bind(section.listen, "gateway: listen").await?);
+
+            // The gateway uses the coordinator connection of its tenant.
             let tenant = coordinators.connection(&section.tenant(coordinators.tls.as_deref())?);
             let metrics = Arc::new(GatewayMetrics::default());
             running.all.push((address(&listener)?, metrics.clone()));
@@ -43,7 +50,7 @@ impl Gateways {
         Ok(running)
     }
 
-    /// ` gateway=address` for each.
+    /// The text ` gateway=address` for each gateway, joined.
     pub(crate) fn addresses(&self) -> String {
         self.all.iter().map(|(address, _)| format!(" gateway={address}")).collect()
     }

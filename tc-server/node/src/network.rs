@@ -1,4 +1,4 @@
-//! The network threads, which keep a coordinator audible while its workers are busy.
+//! The network threads, which let a coordinator go on answering pings and heartbeats while its workers are busy.
 //!
 //! A large transaction can occupy every thread of the main runtime, the *workers*: one applies its entry, and the others wait
 //! for the state's lock. So the gRPC connections have a runtime of their own. It moves bytes, answers HTTP/2 pings, and sends
@@ -200,7 +200,7 @@ where
 
 /// Lets the workers poll a response's body, because that is when tonic encodes its messages.
 fn encode_on(workers: Handle, mut body: Body) -> Body {
-    // An error has only headers, and must stay so.
+    // A gRPC error response has only headers, and must not get a body.
     if body.is_end_stream() {
         return body;
     }
@@ -216,7 +216,7 @@ fn encode_on(workers: Handle, mut body: Body) -> Body {
             slot.send(frame);
         }
     });
-    // A stuck node still answers pings, so a proxy would never leave it by itself.
+    // End the stream if the workers are stuck. Such a node still answers pings, so a proxy would never leave it by itself.
     Body::new(StreamBody::new(ReceiverStream::new(encoded).take_until(stuck(workers))))
 }
 

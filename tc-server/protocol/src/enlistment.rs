@@ -24,8 +24,9 @@ pub fn enlisted_name(table: &str) -> String {
 /// A request about one resource's set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EnlistmentRequest {
-    /// Enlists tables and waits until they can be locked. The registration of a branch enlists its tables too. But by then the
-    /// branch holds row locks, and an unchecked statement that it must wait for may itself be waiting for those.
+    /// Enlists tables and waits until they can be locked. A proxy sends this before a write. The registration of a branch enlists
+    /// its tables too, but that could deadlock: the branch holds row locks by then, and the unchecked statement that it waits for
+    /// may be waiting for those.
     Enlist {
         /// The resource name.
         resource: String,

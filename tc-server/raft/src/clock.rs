@@ -53,7 +53,7 @@ impl Clock {
         if skew.unsigned_abs() > MAX_IGNORED_SKEW_MS { skew } else { 0 }
     }
 
-    /// Advances the clock to at least `ms`, and returns the time.
+    /// Advances the clock to at least `ms`, such as a time in the log, and returns the time.
     pub fn at_least(&self, ms: u64) -> u64 {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
 

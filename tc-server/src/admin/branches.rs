@@ -1,4 +1,4 @@
-//! Handlers for one branch: inspecting its rows and resolving it.
+//! The handlers of the HTTP API for one branch: inspecting its rows and resolving it.
 //!
 //! A branch is *blocked* if its undo has found rows that were changed outside the proxy. An operator inspects those rows, and
 //! then *resolves* the branch: retries the undo, restores the before images, keeps the current rows, or gives the branch up.
@@ -17,9 +17,9 @@ use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
 use axum::http::StatusCode;
 
-/// The default number of rows.
+/// The number of rows that an inspection returns if the request has no `limit`.
 const ROWS: usize = 20;
-/// The maximum number of rows.
+/// The highest `limit`.
 const MAX_ROWS: usize = 1_000;
 
 fn branch_id(text: &str) -> Result<BranchId, ApiError> {
@@ -38,6 +38,7 @@ async fn branch(leader: &LeaderRef, (xid, id): (Xid, BranchId)) -> Result<(Trans
     Ok((tx, *branch))
 }
 
+/// The query parameters of `rows`. With `all=true`, the result also has the rows that were not changed outside the proxy.
 pub(super) const ROWS_QUERY: &[&str] = &["limit", "all"];
 
 /// Has a proxy compare the rows of a branch with its undo record, and returns the result.
@@ -62,6 +63,8 @@ pub(super) async fn rows(
         );
         return Err(ApiError::new(StatusCode::CONFLICT, why));
     }
+
+    // Only an ordinary branch (`At`) has an undo record.
     if branch.kind != atone_tc_server_raft::state::Kind::At {
         let why = format!("branch {id} is of the kind {}: it has no rows", branch.kind.as_str());
         return Err(ApiError::new(StatusCode::CONFLICT, why));
@@ -80,7 +83,7 @@ fn page(xid: Xid, id: BranchId, branch: Branch, inspection: Inspection) -> api::
     }
 }
 
-/// Applies an operator's choice for a blocked branch. The name and the reason are required, and are audited.
+/// Applies an operator's choice for a blocked branch. The operator's name and the reason are required, and go into the audit log.
 pub(super) async fn resolve(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,

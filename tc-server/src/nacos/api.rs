@@ -95,7 +95,7 @@ pub(super) enum Reply {
     NotRegistered,
 }
 
-/// An HTTP request below a server's context path.
+/// An HTTP request. Its path is relative to the server's base path, and `form` is its URL-encoded body.
 pub(super) struct Request {
     pub method: Method,
     pub path_and_query: String,

@@ -29,12 +29,13 @@ const MAX_RESPONSE: usize = 16 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Below the keep-alive time of common servers (gunicorn: 2 s), so that no call meets a closing connection.
 const KEEP_ALIVE: Duration = Duration::from_millis(1500);
-/// The ASCII characters that are escaped in a header.
+/// The ASCII characters that are escaped in the header `atone-key`, which has a message's key.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
-/// A shorter part of a header's value is not taken for a secret.
+/// `excerpt` masks only those words of a header's value that have at least this many bytes.
 const MIN_SECRET: usize = 6;
 
 pub(super) struct Http {
+    /// Opens a connection without a request, for `probe`.
     connector: HttpsConnector<HttpConnector>,
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     url: Uri,
@@ -106,6 +107,7 @@ impl Http {
         request.body(call.body().to_vec().into())
     }
 
+    /// Makes one attempt. A 2xx status confirms the call, and any other is a failure whose text has the start of the body.
     async fn post(&self, call: Call) -> Result<Receipt, Failure> {
         let request = self.request(&call).map_err(|error| root_cause(&error))?;
         let (head, body) =
@@ -132,10 +134,12 @@ impl Transport for Http {
         Box::pin(self.post(call))
     }
 
+    // A service has paths below its URL, so it can run TCC branches and saga steps. A broker cannot.
     fn has_paths(&self) -> bool {
         true
     }
 
+    // Connects without sending a call.
     fn probe(&self) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async {
             self.connector

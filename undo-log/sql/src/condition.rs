@@ -127,8 +127,8 @@ impl Conditions {
         self.uses().chain(upserts)
     }
 
-    /// Whether the statement is a write that reads other rows than it writes, and so may store their values. In this function, a
-    /// *source* is a table with such rows.
+    /// Whether the statement is a write that reads other rows than it writes, and so may store their values, as `INSERT INTO a
+    /// SELECT * FROM b` does. The name uses "source" in a narrower sense than the rest of this module: a table with such rows.
     pub fn has_sources(&self) -> bool {
         // The table of a locking subquery counts as a source, because the write waits for its rows in the same way as for those
         // of any other source. Only a table that is locked with SKIP LOCKED is exempt.
@@ -238,8 +238,8 @@ impl<'a> TableUse<'a> {
         let mut tables = self.block.sources.iter().filter(|source| source.table().is_some());
         let is_join = outline.may_assign_joined_tables() && tables.clone().count() > 1;
         let target = if is_join { tables.find(is_named) } else { tables.next() };
-        // A block without tables is an upsert, whose target is not among its sources. In a join that names no table, the target
-        // is unknown.
+        // There are two cases without a `target`. In a block without tables, this use is the target of an upsert, which is not
+        // among the block's sources. In a join that names no table, the target is unknown, so the answer is false.
         self.block.verb.writes() && target.map_or(!is_join, |target| std::ptr::eq(self.source, target))
     }
 
@@ -255,7 +255,7 @@ impl<'a> TableUse<'a> {
         !(self.is_target() || self.skips_locked() && self.conditions.uses().any(is_written))
     }
 
-    /// Whether the statement has a common table expression of this name.
+    /// Whether the statement has a common table expression of this name, so that the name may not mean a table at all.
     pub fn may_be_common_table(&self) -> bool {
         self.conditions.outline.may_be_common_table(&self.name().span())
     }
@@ -283,7 +283,8 @@ impl<'a> TableUse<'a> {
         }
     }
 
-    /// Whether one of the conjuncts uses columns of this table, and of no other.
+    /// Whether one of the conjuncts uses columns of this table, and of no other. In the module's example, `o.shop = 7` is such a
+    /// conjunct for `orders`, and `i.order_id = o.id` is not.
     pub fn has_own_condition(&self, table: &Table) -> bool {
         let all = self.conditions.outline.cursor();
         let is_about_it = |conjunct: &Conjunct| {

@@ -17,10 +17,12 @@ pub enum Dropped {
 }
 
 impl UndoRecord {
-    /// Converts the rows of its table `at` to the current types. Returns the columns of `now` that those rows have, for
-    /// [`Table::project`]. An error describes the difference, and then nothing was changed.
+    /// Converts the rows of the record's table with the index `at` to the types of `now`, which is that table's current
+    /// definition. Returns the indexes of the columns of `now` that those rows have, for [`Table::project`]. An error describes
+    /// the difference, and then nothing was changed.
     pub fn adapt(&mut self, at: usize, now: &Table, dropped: Dropped) -> Result<Vec<usize>, String> {
-        // Find each recorded column in the table, with the conversion of its values. `None` stands for a column that is left out.
+        // Find each recorded column in the table, with the conversion of its values. In `conversions`, `None` stands for a column
+        // that is left out, and `Some(Conversion::None)` for one whose values stay as they are.
         let shape = &self.tables[at];
         let (mut used, mut conversions) = (Vec::new(), Vec::new());
         for then in &shape.columns {
@@ -74,8 +76,9 @@ impl UndoRecord {
     }
 }
 
-/// Converts a row's key values and its canonical key. `conversions` has one element for each key column. Only PostgreSQL's
-/// integers get here, and there the canonical key has a 32-bit length and the bytes of each value.
+/// Converts a row's key values and its *canonical* key, which is the bytes by which keys are compared. `conversions` has one
+/// element for each key column. Only PostgreSQL's integers get here, and there the canonical key has a 32-bit length and the
+/// bytes of each value.
 fn widen_key(row: &mut RowEntry, conversions: &[Conversion]) {
     let mut widened = Vec::new();
     let mut rest = row.canonical.as_slice();

@@ -34,7 +34,8 @@ impl ClosedTables {
         if self.is_empty() { BTreeMap::new() } else { locked(&self.since).clone() }
     }
 
-    /// Runs `react` if a table has been opened since it last ran. Concurrent callers wait for it.
+    /// Runs `react` if a table has been opened since it last ran. Concurrent callers wait for it. The proxy clears its catalog
+    /// cache in this way, since the DDL may have changed the table.
     pub fn if_reopened(&self, react: impl FnOnce()) {
         let is_due = || self.reopened.load(Ordering::Acquire);
 

@@ -48,13 +48,16 @@ impl Learned {
 impl Client {
     /// The cluster's time in Unix milliseconds. It is never ahead of the leader's. `None` before the first connection.
     pub fn cluster_time(&self) -> Option<u64> {
+        // A leader in this process is asked directly.
         if let Some(leader) = self.shared.slot.leader().as_ref() {
             return Some(leader.clock_ms());
         }
         self.shared.learned.state().clock.map(|(ms, at)| ms + at.elapsed().as_millis() as u64)
     }
 
-    /// A new xid that ranks like one which began this long ago. The youngest transaction of a deadlock is its victim.
+    /// A new xid that ranks like one which began this long ago. The youngest transaction of a deadlock is its victim, so an older
+    /// xid is less likely to lose. With `is_strict`, the transaction cannot commit after Atone has failed one of its writes.
+    /// Without it, each proxy applies its own default.
     pub fn new_xid(&self, age: Duration, is_strict: bool) -> Xid {
         let wall = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
         let begun = self.cluster_time().unwrap_or_else(wall).saturating_sub(age.as_millis() as u64);

@@ -1,4 +1,7 @@
 //! A trigger of a MySQL or MariaDB table, as the catalog describes it.
+//!
+//! The proxy knows a trigger's body at two levels. `effects` is a rough summary, such as the tables that it writes. The *form* is
+//! an exact analysis of its statements, which exists only for bodies that the proxy understands.
 
 use atone_sql::mysql::{
     analyze::{
@@ -13,10 +16,11 @@ use std::collections::BTreeSet;
 #[derive(Debug, Clone)]
 pub struct Trigger {
     pub name: String,
+    /// The kind of write that fires it.
     pub event: Verb,
     /// What its body may do, such as the tables that it writes. The error says why that is not known.
     pub effects: Result<CodeEffects, &'static str>,
-    /// `None` if the definition cannot be read.
+    /// The parts of its SHOW CREATE TRIGGER statement, with the form. `None` if the definition cannot be read.
     pub source: Option<TriggerSource>,
     pub settings: TriggerSettings,
 }

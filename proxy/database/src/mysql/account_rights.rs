@@ -15,7 +15,8 @@ const FLAGS: &str = "CAST(CONCAT_WS(',', IF(CAST(Select_priv AS BINARY) = 'Y', '
     IF(CAST(Update_priv AS BINARY) = 'Y', 'Update', NULL), IF(CAST(Delete_priv AS BINARY) = 'Y', 'Delete', NULL)) AS BINARY)";
 
 impl MySql {
-    /// `wanted` is `user` or `user@host`. `None` if there is no such account.
+    /// Reads the rights of the account `wanted`, which is `user` or `user@host`. It logs in as the `service` account, and `name`
+    /// is the database's name for errors. `None` if there is no such account.
     pub async fn rights_of(
         name: &str,
         service: &Account,

@@ -3,6 +3,10 @@
 //! A row of the undo table has one of three statuses. `NORMAL` is the undo record of a branch that has committed locally.
 //! `UNDONE` is such a record after its undo. `GUARD` takes the place of a missing record, so that its branch can never commit. A
 //! large record has several *parts*, numbered from 0.
+//!
+//! A server's *identity* is a text that tells it from the other servers of the database. Each connection comes with that of its
+//! server, here called `here`. A `primary` argument is the identity of the server on which a connection id was seen. After a
+//! failover the two differ, and the id means another session.
 
 use super::MySql;
 use super::text_query::with_values;
@@ -27,8 +31,8 @@ fn any_of(branches: &[(Xid, BranchId)]) -> String {
 }
 
 impl MySql {
-    /// Kills a session of the service account, if `primary` is still the primary. It ends the whole session, because a KILL QUERY
-    /// can end a batch of statements without any reply.
+    /// Kills a session of the service account, such as that of an undo which must give way, if `primary` is still the primary. It
+    /// ends the whole session, because a KILL QUERY can end a batch of statements without any reply.
     pub(crate) async fn abandon(&self, session: u64, primary: &str) -> Result<(), BackendError> {
         let (mut conn, here) = self.query_connection().await?;
         if *here != *primary {
@@ -228,6 +232,8 @@ impl MySql {
             )
             .await
             .map_err(wrap)?;
+
+        // Only guard rows from before this time are deleted. It is a second before the start of the oldest open transaction.
         let before = oldest.flatten().map_or("NOW() - INTERVAL 1 SECOND".to_owned(), |t| format!("'{t}'"));
         let xids: Vec<String> = finished.iter().map(|xid| format!("'{xid}'")).collect();
         let delete = format!(

@@ -143,6 +143,8 @@ impl Postgres {
         // become wider. `old` is empty for a column in a key, and such a column fails too. The last round, with `None`, checks
         // only the table, because there may be no redefined column.
         for new in redefined.iter().map(Some).chain([None]) {
+            // `old` is the column's current type. The first `true` below lexes it with standard strings, and the second selects
+            // PostgreSQL's rules for widening.
             let column = new.map_or("", |new| &new.column);
             for row in session.query(COLUMN, &[(&table, Type::TEXT), (&column, Type::TEXT)]).await? {
                 let has_key: bool = session.finish(row.try_get(0))?;
@@ -175,7 +177,7 @@ impl Postgres {
         connection.finish(rows.iter().map(|row| row.try_get(0)).collect())
     }
 
-    /// These tables, as lock keys name them, with their neighbours.
+    /// The `Family` of these tables, which are given as `schema.table`.
     #[dyn_future]
     pub async fn family_named(&self, tables: &BTreeSet<String>) -> Result<Family, BackendError> {
         let oids: Vec<u32> = {
@@ -186,7 +188,7 @@ impl Postgres {
         self.family_of(&oids).await
     }
 
-    /// The tables of these relations, with their neighbours.
+    /// The `Family` of the relations with these OIDs. An index stands for its table.
     #[dyn_future]
     pub async fn family_of(&self, relations: &[u32]) -> Result<Family, BackendError> {
         let [tables, children, parents]: [Vec<u32>; 3] = {

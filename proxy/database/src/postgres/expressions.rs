@@ -50,11 +50,13 @@ const CONDITIONS: &str = "SELECT e.name, CASE WHEN tree.oid = $1 THEN e.fails \
             ('record_send(ROW((%s)::%s)) <> record_send(ROW(%I))', true)) g (form, needs_row) \
         WHERE attrelid = $1 AND tree.oid = $1 AND attgenerated = 's') e (name, fails, needs_row)";
 
+/// The advice in the error for a row that an expression rejects.
 const ROW_REMEDY: &str =
     "Correct or delete the row outside a global transaction, or write it in the time zone of its author";
 
 impl Postgres {
-    /// Why the undo could not restore one of these before images in this environment, if it could not.
+    /// Checks that the undo could restore these before images in this environment. Returns the reason if it could not, and
+    /// otherwise `None`.
     #[dyn_future]
     pub async fn unrestorable(
         &self,
@@ -107,6 +109,8 @@ impl Session {
             format!("CASE WHEN false THEN 0{cases} END")
         };
 
+        // Run the conditions for each chunk of rows: one query on the images, and if necessary another on the stored rows with
+        // their keys.
         for rows in rows.chunks(rows_per_query(table.columns.len())) {
             // The server checks the domains when it receives the images.
             let params = image_values(layout, rows);

@@ -1,4 +1,4 @@
-//! Cache of what a write to a table of some name can reach, whichever schema a session finds it in.
+//! Caches, for each table name, the tables that a write to that name can concern, whichever schema a session finds it in.
 //!
 //! A table's *neighborhood* is the table itself and those that foreign keys connect it with. The proxy does not know a session's
 //! `search_path`, so it combines all tables of the name. A local write needs no lock check if global transactions use none of
@@ -21,11 +21,13 @@ use std::{
 };
 use tokio_postgres::types::Type;
 
+/// How long a result is used, from the start of its load.
 const TTL: Duration = Duration::from_secs(1);
 /// Unchanged versions confirm a result for at most this long, because they do not cover the names of the connected tables.
 const CONFIRMED_FOR: Duration = Duration::from_secs(10);
-/// A name that more relations share is not looked into.
+/// If more relations share a name, a write to it counts as having side effects.
 const MAX_RELATIONS: usize = 16;
+/// The most names in the cache. A full cache is cleared.
 const CAPACITY: usize = 10_000;
 
 /// The relations named `$1` in all schemas, except indexes and composite types. The limit is one above `MAX_RELATIONS`, which
@@ -67,6 +69,7 @@ impl Neighborhoods {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Drops all results, when the catalog cache is cleared. A running load then stores nothing.
     pub(crate) fn forget(&self) {
         self.slots().clear();
     }

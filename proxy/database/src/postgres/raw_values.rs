@@ -1,10 +1,13 @@
-//! Values in their binary form as the parameters of a statement, and their types.
+//! Passes the values of row images as the parameters of a statement, without decoding them.
+//!
+//! An image holds each value in PostgreSQL's binary form. These wrappers give those bytes to the driver as they are, and accept
+//! any parameter type.
 
 use atone_undo_log::{images::postgres::Layout, reverse::Parameter};
 use std::error::Error;
 use tokio_postgres::types::{IsNull, Kind, ToSql, Type, private::BytesMut, to_sql_checked};
 
-/// A value in its type's binary form, as an image holds it.
+/// A value in its type's binary form, as an image holds it. `None` is NULL.
 #[derive(Debug)]
 pub(super) struct Raw<'a>(pub(super) Option<&'a [u8]>);
 
@@ -30,7 +33,7 @@ impl ToSql for Raw<'_> {
 #[derive(Debug)]
 pub(super) enum RawParameter<'a> {
     Value(Raw<'a>),
-    /// Its type must be a built-in array type.
+    /// The elements of an array. The parameter's type must be a built-in array type.
     Array(Vec<Raw<'a>>),
 }
 
@@ -69,6 +72,7 @@ pub(super) fn type_of(layout: &Layout, column: usize) -> Type {
     type_numbered(layout.type_of(column))
 }
 
+/// The driver's type for an OID. A type that is not built in gets a placeholder that has only this OID.
 pub(super) fn type_numbered(oid: u32) -> Type {
     Type::from_oid(oid).unwrap_or_else(|| Type::new(String::new(), oid, Kind::Simple, String::new()))
 }

@@ -1,12 +1,13 @@
 //! The role and the settings under which a statement on a table runs.
 //!
-//! A table's code may name a function without its schema, as the usual wrapper of `unaccent` does. The writer's `search_path` would
-//! let the writer choose what runs with the owner's rights. So the code gets a path of its own: `pg_catalog`, then the schemas in
-//! which nobody may create who does not have those rights already, and `pg_temp` last.
+//! A table's code may name a function without its schema, as the usual wrapper of `unaccent` does. The writer's `search_path`
+//! would let the writer choose what runs with the owner's rights. So the code gets a path of its own: `pg_catalog`, then the
+//! schemas in which only roles that have those rights already may create objects, and `pg_temp` last.
 //!
 //! A table's *code* is the user functions that its constraints, indexes, generated columns and types call. `super::owners`
-//! decides who may run it. Its `RunAs` is the service account, the owner or nobody. `Dependence` says whether the table's
-//! expressions depend only on the row, also on the session's settings, or on code. A `Runner` is made from these two.
+//! decides who may run it. Its answer, a `RunAs`, is the service account, the table's owner, or no role at all. `Dependence` says
+//! whether the table's expressions depend only on the row, also on the session's settings, or on code. A `Runner` is made from
+//! these two.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -72,7 +73,8 @@ impl Runner {
         self
     }
 
-    /// The statements before and after one that the service account runs. They are empty if it needs none.
+    /// The SQL that applies these settings before a statement of the service account, and the SQL that takes them back after it.
+    /// Both are empty if there are no settings.
     pub(crate) fn around(&self) -> (String, &'static str) {
         (format!("{}{}", self.settings, self.search_path), if self.has_settings() { RESTORE } else { "" })
     }
@@ -96,7 +98,8 @@ impl Postgres {
 }
 
 impl Session {
-    /// The role to read a table as. [`Self::end_reading`] must follow.
+    /// Finds the runner for reading a table. That may open a transaction and lock the table, so [`Self::end_reading`] must
+    /// follow.
     pub(super) async fn begin_reading(
         &mut self,
         entry: &Entry,
@@ -116,7 +119,8 @@ impl Session {
         self.runner_after(&lock, &name, &entry.name, Access::Read, trusted).await
     }
 
-    /// The runner for a table, after the statement `lock`. The lock keeps the answer true. `shown` is the table's name in errors.
+    /// Runs the statement `lock`, examines the table, and returns its runner. The lock keeps DDL from changing the answer.
+    /// `table` is the name in SQL, and `shown` the name in errors.
     pub(crate) async fn runner_after(
         &mut self,
         lock: &str,

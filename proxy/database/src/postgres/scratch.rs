@@ -6,7 +6,9 @@ use tokio_postgres::{Client, Config, NoTls, config::Host};
 /// A fresh database whose service account has only the required privileges. The next test of this name drops
 /// it.
 pub(crate) struct Scratch {
+    /// The service account of the new database.
     pub account: Account,
+    /// A connection to that database as the user in `ATONE_TEST_POSTGRES`, for a test's own SQL.
     pub client: Client,
 }
 

@@ -28,6 +28,7 @@ pub(super) const QUERY: &str = "SELECT a.attname AS name, a.atttypid AS type_oid
 
 /// One row of [`QUERY`].
 pub(super) struct CatalogColumn {
+    /// Its `attnum`.
     number: i16,
     name: String,
     type_oid: u32,
@@ -59,7 +60,7 @@ impl CatalogColumn {
     }
 }
 
-/// The columns of a table that can be captured.
+/// The columns of a table whose rows can be captured, in the forms that different users need.
 #[derive(Default)]
 pub(super) struct TableColumns {
     /// The columns of a row image, which are all but the generated ones.
@@ -73,7 +74,7 @@ pub(super) struct TableColumns {
 }
 
 impl TableColumns {
-    /// The error says why a table with these columns cannot be captured.
+    /// Converts the rows of `QUERY`. The error says why a table with these columns cannot be captured.
     pub(super) fn of(in_catalog: Vec<CatalogColumn>, types: &Types) -> Result<Self, String> {
         let mut columns = Self::default();
         for column in in_catalog {
@@ -83,6 +84,8 @@ impl TableColumns {
                     "its column {name} has type {type_name}, which has no usable binary format. Store it as text"
                 ));
             }
+
+            // The column's index in a row image, if it has one.
             let stored = (!column.is_generated).then_some(columns.stored.len());
             if column.is_always_identity {
                 columns.identities.extend(stored);

@@ -1,10 +1,11 @@
-//! Wait locks: user-level locks of the service account, for which a client's session waits on the server while it really waits for
-//! a global lock. The proxy releases a wait lock to wake that session.
+//! Wait locks, which let a session that waits for a global lock do so on the database server.
+//!
+//! A *wait lock* is a user-level lock (`GET_LOCK`, or an advisory lock) that the service account holds. The client's session asks
+//! the server for that lock, and blocks. The proxy releases the lock to wake the session. The wait is on the server so that a
+//! cancel request and the session's statement timeout end it, as they end any lock wait.
 //!
 //! One connection holds all wait locks of a database. It is opened for the first, and closed after a while without any. If the
 //! proxy cannot reach it any more, the server ends it for being idle, which wakes all sessions.
-//!
-//! The wait is on the server so that a cancel request and the session's statement timeout end it, as they end any lock wait.
 
 use super::{Backend, Side, claim::Dedicated};
 use crate::{BackendError, postgres::WAIT_LOCK_CLASS};
@@ -28,12 +29,13 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The connection is given up if a statement takes longer.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The way to the task that owns the connection, if one has been started. Each session has at most two requests in its queue.
+/// The way to the task that owns the connection, if one has been started. The queue needs no bound, because each session has at
+/// most two requests in it.
 #[derive(Default)]
 pub(super) struct WaitLocks(Mutex<Option<mpsc::UnboundedSender<Request>>>);
 
 enum Request {
-    /// The sender is dropped if the lock cannot be taken.
+    /// Takes the lock, and then signals the sender. The sender is dropped if the lock cannot be taken.
     Take(WaitLockId, oneshot::Sender<()>),
     Release(WaitLockId),
 }
@@ -99,7 +101,8 @@ impl Backend {
     }
 }
 
-/// Takes and releases locks until none has been held for a while.
+/// Takes and releases locks until none has been held for a while. `name` is the database's name for errors, and `side` is the
+/// MySQL or PostgreSQL implementation that opens the connection.
 async fn serve(
     name: &str,
     side: Side,
@@ -137,8 +140,9 @@ async fn serve(
     }
 }
 
-/// The start of the query that takes a wait lock. The caller appends the arguments. No lock is taken if applications may not wait
-/// for it, because the error would end their transactions.
+/// The start of the query that takes a wait lock. The caller appends the arguments. It first checks that every role may call the
+/// functions by which a session waits. Otherwise it takes no lock, because the permission error would end the session's
+/// transaction.
 const TRY_ADVISORY_LOCK: &str = "SELECT 1 WHERE has_function_privilege('public', 'pg_advisory_lock_shared(int4, int4)', 'EXECUTE') \
     AND has_function_privilege('public', 'pg_advisory_unlock_shared(int4, int4)', 'EXECUTE') \
     AND has_function_privilege('public', 'set_config(text, text, bool)', 'EXECUTE') AND 1 = pg_try_advisory_lock";

@@ -14,6 +14,10 @@
 //! | `carriers` | The headers that carry an xid |
 //! | `untrusted` | Refuses a running xid from a client that may not join |
 //! | `upstream` | Forwards a request to the application |
+//!
+//! A *route* is a configured pattern of requests that get a global transaction of their own. The gateway begins that transaction,
+//! forwards the request with its xid in a header, and commits or rolls back by the response. A request is *writing* if its method
+//! is one that HTTP does not call safe, such as POST.
 
 #![allow(missing_docs, reason = "only the proxy's own crates use its items")]
 
@@ -51,12 +55,14 @@ use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 use upstream::{Failure, Upstream};
 
-/// One `[[gateway]]`.
+/// One `[[gateway]]` section of the configuration, which is one listener in front of one application.
 pub struct Gateway {
     config: config::Gateway,
+    /// The client that forwards requests to the application.
     upstream: Upstream,
     coordinator: Client,
     metrics: Arc<GatewayMetrics>,
+    /// Counts the writing requests that match no route, for `atone coverage`.
     unrouted: Arc<UnroutedRequests>,
     /// Has a permit for each request that may run in a transaction at the same time (`max_concurrency`).
     turns: Arc<Semaphore>,
@@ -90,7 +96,8 @@ impl Gateway {
 
     /// Answers one request: joins its caller's transaction, runs it in a new one if it has a route, or only forwards it.
     async fn handle(self: Arc<Self>, client: SocketAddr, mut request: Request<Body>) -> Response {
-        // This comes first, so that `Connection: atone-xid` cannot remove the headers that are added below.
+        // `address` turns the request into one for the application. That comes first, so that `Connection: atone-xid` cannot
+        // remove the headers that are added below.
         if let Err(why) = self.upstream.address(&mut request, client) {
             return error(StatusCode::BAD_REQUEST, why);
         }
@@ -123,8 +130,9 @@ impl Gateway {
         carriers::put_xid(request.headers_mut(), xid);
         let is_writing = !request.method().is_safe();
         match self.upstream.relay(request).await {
-            // After a 5xx the application may have failed halfway, so the gateway does not add `Atone-Joined`. Only the
-            // application's own acknowledgement shows that it has rolled back.
+            // The header `Atone-Joined` tells the caller that the request ran in its transaction. After a 5xx the application may
+            // have failed halfway, so the gateway does not add it. Only the application's own acknowledgement shows that it has
+            // rolled back.
             Ok(response) if response.status().is_server_error() => response,
             Ok(mut response) => {
                 response.headers_mut().insert(carriers::JOINED, HeaderValue::from_static("true"));

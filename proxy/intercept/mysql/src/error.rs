@@ -18,15 +18,15 @@ pub(crate) const CHANGED_SINCE_SNAPSHOT: u16 = 1020;
 pub(crate) const SYNTAX: u16 = 1064;
 /// Errors of a statement that was killed or timed out.
 pub(crate) const STOPPED: [u16; 3] = [1317, 1969, 3024];
-/// No memory, a lock wait timeout, and the proxy's own general error.
+/// Errors that say nothing about the rows read: no memory, a lock wait timeout, and the proxy's own general error.
 pub(crate) const SESSION_ERRORS: [u16; 3] = [1041, 1205, 1105];
 /// The packet exceeds `max_allowed_packet`.
 pub(crate) const TOO_LARGE: u16 = 1153;
 /// MySQL's error for a row lock that NOWAIT has met.
 pub(crate) const LOCK_NOWAIT: u16 = 3572;
-/// Errors of a locking read that the write would hit as well: a lock wait timeout (1205), a deadlock (1213), a kill (1317), time
-/// limits (1969, 3024), a read-only transaction (1792) and NOWAIT. The last two, a row changed since the snapshot and a full lock
-/// table (1206), roll back the whole transaction.
+/// Errors of the proxy's locking read before a write, which the write itself would hit as well: a lock wait timeout (1205), a
+/// deadlock (1213), a kill (1317), time limits (1969, 3024), a read-only transaction (1792) and NOWAIT. The last two, a row
+/// changed since the snapshot and a full lock table (1206), roll back the whole transaction.
 pub(crate) const LOCKED: [u16; 9] =
     [1205, 1213, 1317, 1969, 3024, 1792, LOCK_NOWAIT, CHANGED_SINCE_SNAPSHOT, 1206];
 /// Errors that roll back only the statement: a column, key or trigger rejected a value.
@@ -40,7 +40,7 @@ pub(crate) const MARIADB_STATEMENT_TIMEOUT: u16 = 1969;
 /// `max_execution_time` has passed.
 pub(crate) const MYSQL_STATEMENT_TIMEOUT: u16 = 3024;
 
-/// The error number and SQLSTATE. These are released and must not change.
+/// The error number and SQLSTATE. Applications depend on these, so they must not change.
 fn codes(kind: ErrorKind) -> (u16, &'static str) {
     match kind {
         ErrorKind::Unsupported | ErrorKind::TransactionTooLarge => (1235, "42000"),
@@ -142,7 +142,7 @@ pub(crate) fn wrong_public_key() -> ClientError {
     ClientError::new(ErrorKind::Authentication, message)
 }
 
-/// The statement wrote other rows than its before image holds.
+/// The statement has written another number of rows than the proxy has captured before it.
 pub(crate) fn rows_changed(table: &str, captured: u64, written: u64) -> ClientError {
     let message = format!(
         "{written} rows of {table} were written but {captured} were captured: another session changed which rows the \

@@ -1,5 +1,6 @@
-//! Keeps tagged statements prepared if they get no extra columns: plain reads, and the statements of XA branches. They must be
-//! *by key*: they name one row by a unique key, so that one plan suits all their values.
+//! Saves the server from planning a tagged statement again for each xid. This is for statements to which the proxy adds no
+//! columns for row images: plain reads, and the statements of XA branches. They must be *by key*: they name one row by a unique
+//! key, so that one plan suits all their values.
 //!
 //! A tag, the comment with the xid, makes each text new. So the driver prepares it again, and the server would plan it at each
 //! Bind. The client's Parse still reaches the server, and produces all its errors. But the proxy *withholds* its Bind, and sends
@@ -26,8 +27,8 @@ use atone_proxy_io::wire::postgres::records::{describe_portal, unwrap_row, wrapp
 use atone_proxy_io::wire::postgres::{Bind, HEADER, messages, result_rows::result_columns};
 use atone_sql::postgres::{Class, Verb};
 
-/// Whether the client prepares this statement anew for each tag, and a stand-in can serve it. `name` is its name on the server:
-/// that of a shared statement (`link::shared`), or empty.
+/// Whether the client prepares this statement anew for each tag, and a stand-in can serve it. `name` is its name on the server.
+/// That must be empty, or one that the proxy has chosen for a statement that it shares (`link::shared`).
 fn is_prepared_anew(link: &Link, statement: &Statement, name: &[u8]) -> bool {
     (is_own_name(name) || name.is_empty() && statement.has_removable_tag())
         && statement.has_fixed_types()
@@ -43,7 +44,8 @@ fn is_read_by_key(link: &Link, statement: &Statement, name: &[u8]) -> bool {
         && statement.plan.is_by_key(backend_of(&link.resource))
 }
 
-/// Whether the relay must leave this Parse to the session, since its batch is a plain read with a stand-in. `rest` has arrived after it.
+/// Whether the relay must leave this Parse to the session, since its batch is a plain read with a stand-in. `rest` has the bytes
+/// that have arrived after the Parse.
 pub(crate) fn begins_read_by_key(link: &Link, parsed: &Parsed, rest: &[u8]) -> bool {
     let statement = &parsed.statement;
     if statement.carried().tags.is_empty() || *statement.class() != Class::Read || link.batch.has_begun() {
@@ -52,13 +54,16 @@ pub(crate) fn begins_read_by_key(link: &Link, parsed: &Parsed, rest: &[u8]) -> b
     NextExecute::ends_batch_after_parse(rest) && is_read_by_key(link, statement, &parsed.name)
 }
 
-/// Whether the Bind of a plain read that has just arrived is withheld for a stand-in.
+/// Decides whether the Bind of a plain read that has just arrived is withheld for a stand-in. `None` means that it is not. The
+/// result also says whether a Describe follows the Bind.
 pub(crate) fn withhold_read(
     link: &Link,
     txn: &Transaction,
     statement: &Statement,
     bind: &Bind,
 ) -> Option<Delivery> {
+    // The read must use the unnamed portal. No earlier error may keep it from running (`can_run`), and the proxy must not be
+    // repeating a batch (`replay`).
     if *statement.class() != Class::Read
         || !bind.portal.is_empty()
         || !link.can_run()
@@ -76,7 +81,8 @@ pub(crate) fn withhold_read(
     is_withheld.then_some(Delivery::Withheld { described: execute.described })
 }
 
-/// Binds the stand-in of a write in an XA branch, if it can have one. `tables` are all that have its table's name.
+/// Binds the stand-in of a write in an XA branch, if it can have one. `tables` has the schema version of each table that the
+/// statement's name can mean. The stand-in is reused only while those stay the same.
 pub(crate) fn open_write(link: &mut Link, execution: &Execution, tables: Vec<Version>) {
     let Execution { statement, bind, .. } = execution;
     let Class::Write(write) = statement.class() else { return };
@@ -101,6 +107,8 @@ pub(crate) fn open_write(link: &mut Link, execution: &Execution, tables: Vec<Ver
             ReplyAction::DropUnlessError,
         );
     }
+
+    // Bind the client's values to the stand-in, in the unnamed portal and with 0 added columns.
     link.pipeline.bind_as("", &prepared.name, bind, 0, ReplyAction::Pass);
     if link.portals.take_delivery(&bind.portal) == (Delivery::Withheld { described: true }) {
         link.pipeline.describe("", ReplyAction::Pass);
@@ -109,12 +117,13 @@ pub(crate) fn open_write(link: &mut Link, execution: &Execution, tables: Vec<Ver
 
 /// One run of a read's stand-in.
 pub(crate) struct StandIn {
+    /// The proxy's prepared statement, with the description that the client's statement had when it was prepared.
     statement: Kept,
     /// The client has asked for the description of its portal.
     described: bool,
 }
 
-/// Runs the client's own statement after its stand-in.
+/// Runs the client's own statement, when the result of its stand-in cannot be used.
 pub(crate) struct Fallback {
     /// The client has asked for the description of its portal.
     described: bool,
@@ -123,6 +132,7 @@ pub(crate) struct Fallback {
 impl Fallback {
     /// Queues it, with this `action` for its rows. The client has its BindComplete already.
     pub(crate) fn queue(self, link: &mut Link, execution: &Execution, action: ReplyAction) {
+        // The Sync that went with the stand-in does not count, so the client's own must still be sent.
         link.batch.sync_answered(None);
         link.rebind(&execution.bind);
         if self.described {
@@ -139,8 +149,9 @@ impl StandIn {
         if !link.portals.is_withheld(&bind.portal) || !link.can_run() {
             return None;
         }
-        // The client's Sync goes along, so it must have nothing to commit. That holds if the read is all of an implicit
-        // transaction outside a global one (`is_alone`), or if the Sync follows in the client's own block (`may_sync_early`).
+        // The client's Sync is sent in the same round trip, so it must have nothing to commit. That holds if the read is all of
+        // an implicit transaction outside a global one (`is_alone`), or if the Sync follows in the client's own block
+        // (`may_sync_early`).
         let is_alone = link.batch.sync_follows() && link.batch.allows_own_sync() && !txn.binding.is_bound();
         let only_reads = match statement.class() {
             Class::Read => true,
@@ -156,6 +167,9 @@ impl StandIn {
         let columns = statement.plan.listed_columns()?;
 
         link.drop_outdated_statements();
+
+        // Take the stand-in from the session's cache, or name a new one. Then queue the Describe of the client's statement, the
+        // Parse of a new stand-in, and the Bind with the client's values.
         let kept = link.statements.own.take(statement.body(), &statement.types, None);
         link.close_stale_statements();
         link.before_use_of(&bind.statement);
@@ -197,6 +211,8 @@ impl StandIn {
         link.batch.sync_answered(ran.ready);
         let held = record_results(link, txn, ran).await?.held;
 
+        // The rows count only if no error has occurred and the description is unchanged. The stand-in is kept for later runs
+        // only if that description would also show another table of the same name.
         let mut rows = Vec::new();
         let is_current = !link.skips() && self.reply(&held, &execution.bind, &mut rows).is_some();
         if is_current && self.names_its_table() {
@@ -210,6 +226,7 @@ impl StandIn {
 
     /// Appends what the client's statement would have returned. `None` if the stand-in is outdated, or its result was too large.
     fn reply(&mut self, held: &Held, bind: &Bind, reply: &mut Vec<u8>) -> Option<()> {
+        // `T` is the RowDescription of the client's statement, and `D` is a DataRow of the stand-in.
         let (_, description) = messages(&held.frames).find(|(tag, _)| *tag == b'T')?;
         if self.statement.is_new {
             self.statement.description = description.to_vec();

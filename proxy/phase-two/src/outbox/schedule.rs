@@ -1,7 +1,8 @@
 //! The order in which a target's lanes are delivered. It is only a cache: the scans find every lane that is missing here.
 //!
-//! A *lane* is the outbox messages of one key. It gets here by a *signal* from the session that has committed a message, or by a
-//! *scan* of the outbox. In its *turn*, a *run* of its messages is delivered. Each turn takes one *slot* of the target's
+//! The *outbox* is a table of messages that wait for delivery to a *target*, which is a service or a broker. A *lane* is the
+//! messages of one key. It gets here by a *signal* from the session that has committed a message, or by a *scan* of the outbox.
+//! When its *turn* comes, a *run* of its next messages is read and delivered. Each turn takes one *slot* of the target's
 //! concurrency limit.
 //!
 //! A lane is in one of three places: in the queue of its class, running, or paused until a retry. `take` moves lanes from the
@@ -48,6 +49,7 @@ pub(crate) enum Next {
     Forget,
     /// This many messages have left the lane, which may have more.
     Continue(usize),
+    /// The lane is tried again after this pause.
     RetryAfter(Duration),
 }
 
@@ -57,7 +59,8 @@ struct Queue {
     turns: VecDeque<Turn>,
     /// The number of its turns that have been taken and have not ended.
     running: usize,
-    /// How many turns must be taken until the last one that a scan has added is gone.
+    /// The number of turns from the front of the queue up to the last one that a scan has added. At 0, the scan may read its next
+    /// page.
     scanned: usize,
 }
 
@@ -78,6 +81,7 @@ impl Schedule {
         self.known.is_empty()
     }
 
+    /// Queues a lane in which a session has just committed a message. If there is no room, a scan finds the lane later.
     pub(crate) fn add_signalled(&mut self, lane: Lane) {
         self.add(lane, Class::Fresh, MAX_LANES / 2);
     }
@@ -105,6 +109,7 @@ impl Schedule {
         is_new
     }
 
+    /// When the earliest pause ends.
     pub(crate) fn next_retry(&self) -> Option<Instant> {
         self.paused.first().map(|(at, _)| *at)
     }

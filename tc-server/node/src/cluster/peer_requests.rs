@@ -1,4 +1,7 @@
 //! Handles requests from other nodes.
+//!
+//! A node's *identity* is its cluster's id and its own node id. It is stored in the data directory. A new node has none until it
+//! founds a cluster, or a leader tells it to join one.
 
 use super::Cluster;
 use atone_tc_server_raft::raft::{
@@ -31,7 +34,10 @@ impl Cluster {
                 PeerReply::Refused("this node serves no clients".to_owned())
             }
             PeerRequest::Leave => self.leave(),
+            // No node sends this variant.
             PeerRequest::Unused => PeerReply::Refused("unknown request".to_owned()),
+            // The leader reports the log index that each node has acknowledged. A node that later starts with a shorter log has
+            // lost data.
             PeerRequest::Acknowledged(reached) => {
                 self.reached.hear(&reached);
                 PeerReply::Done

@@ -1,12 +1,8 @@
-//! The part of a request that depends on the stream it came on: its proxy's open branches and reservations, and its proxy's server.
+//! Starts a proxy's request on the leader, and does the part of it that depends on which proxy has sent it. That concerns the
+//! proxy's open branches, its reservations, and the database server that it uses.
 //!
-//! An *open branch* is a local transaction that has written under an xid and has not ended. A *reservation* is a session's place
-//! in the queue for global locks. A *view* is a proxy's copy of those locks, which the *feed* of events updates. A *fence* is a
-//! lock on a whole table, as for DDL. A database is being *repaired* while undos that it has lost in a failover are repeated.
-//!
-//! A *stream* is one proxy's connection to the leader, and a `SessionId` names it. A plain `session` is something else: the id of one
-//! client's connection to a database. A transaction is *foreign* if it belongs to another tenant than the proxy, which may then not
-//! use it.
+//! A *stream* is one proxy's connection to the leader, and a `SessionId` names it. A plain `session` is something else: the id of
+//! one client's connection to a database. A *view* is a proxy's copy of the global locks, which the *feed* of events updates.
 
 use super::{Leader, SessionId};
 use atone_protocol::messages::{Answer, Request};
@@ -50,12 +46,15 @@ impl Leader {
     ) -> Response {
         match &*request {
             Request::Open(branch) => {
-                // Under steady traffic the leader can confirm an open branch from its memory. Otherwise the request goes the slow way below.
+                // An *open branch* is a local transaction that has written under an xid and has not ended. Under steady traffic
+                // the leader can confirm an open branch from its memory. Otherwise the request goes the slow way below.
                 let is_confirmed = self.open_branch(stream, branch);
                 if is_confirmed {
                     return Response::Now(Answer::Done);
                 }
             }
+            // A *reservation* is a session's place in the queue for global locks. A transaction is *foreign* if it belongs to
+            // another tenant than the proxy, which may then not use it.
             Request::Reserve(reserve) if !self.is_foreign(tenant, reserve.xid) => {
                 let Some(position) = self.queue_unless_free(stream, reserve) else {
                     return Response::Now(Answer::Reserved { waited: false });
@@ -78,8 +77,9 @@ impl Leader {
 
     /// Answers a request that may wait.
     ///
-    /// Most of this concerns a *registration*, which adds a branch to a transaction. The leader first checks that the proxy's server is the
-    /// primary. It answers only when the other proxies' views have the branch, unless that locks nothing but fences.
+    /// Most of this concerns a *registration*, which adds a branch to a transaction. The leader first checks that the proxy's
+    /// server is the primary. It answers only when the other proxies' views have the branch, unless that locks nothing but
+    /// fences. A *fence* is a lock on a whole table, as for DDL.
     async fn answer_later(self: Arc<Self>, stream: SessionId, tenant: Arc<str>, request: Request) -> Answer {
         if let Request::Feed(request) = request {
             return self.answer_feed(stream, request).await;
@@ -101,7 +101,8 @@ impl Leader {
             return refusal;
         }
 
-        // No lock is checked or taken while the database is being repaired.
+        // No lock is checked or taken while the database is being *repaired*: undos that it has lost in a failover are being
+        // repeated.
         let written = match &request {
             Request::Check(check) => Some(&check.resource),
             _ => branch.as_ref().map(|branch| &branch.resource),
@@ -123,7 +124,8 @@ impl Leader {
             self.report_unconfirmed(xid, branch);
         }
 
-        // Otherwise mark the session's open branch as registered, and wait until the views have it.
+        // Otherwise mark the session's open branch as registered, and wait until the views have it. The session 0 stands for
+        // none.
         if let (Answer::Registered(_), Some(Registration { xid, resource, session })) = (&answer, branch) {
             if let Some(session) = session {
                 self.memory().open.set_registered(xid, &resource, session);
@@ -132,7 +134,7 @@ impl Leader {
                 self.announce_branch(stream, &resource, xid, id, session.unwrap_or(0)).await;
             }
         }
-        // After a commit, the proxy must not find the transaction's locks in its view.
+        // Update the feed before the answer. After a commit, the proxy must not find the transaction's locks in its view.
         self.update_feed();
         answer
     }
@@ -146,9 +148,11 @@ struct Registration {
     session: Option<u64>,
 }
 
+/// The branch that this request registers, if any. It may be an ordinary branch, an XA branch, or the branch that stands for a
+/// transaction's outbox messages.
 fn registration(request: &Request) -> Option<Registration> {
     if let Request::Register(register) = request {
-        // Without an undo record, it only takes locks.
+        // Only a branch with an undo record has an `undo_key`. Any other only takes locks, so no session commits it.
         let session = register.undo_key.map(|_| register.session);
         return Some(Registration { xid: register.xid, resource: register.resource.clone(), session });
     }

@@ -1,4 +1,8 @@
-//! The clients that are connected to this node, and phase two on one of them.
+//! The Seata clients that are connected to this node, and how a branch's phase two is sent to one of them.
+//!
+//! Seata is another transaction coordinator, and Atone can serve its clients. Such a client writes its database itself, and also
+//! commits or undoes its branches when it is told to. A client knows a *resource*, such as a database, by an *id* like a JDBC
+//! URL. Atone derives the resource's *name* from that id.
 
 use super::codec::{Command, Hello, kind};
 use super::names;
@@ -18,7 +22,7 @@ pub(crate) const TASK_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESOURCES: usize = 4_096;
 const MAX_RESOURCE_ID: usize = 4_096;
 
-/// A request to a client, and where to send its branch status.
+/// A request to a client. If an answer is expected, the sender gets it, as a number of Seata's `BranchStatus`.
 pub(crate) type Outgoing = (Command, Option<oneshot::Sender<u8>>);
 
 /// Which clients may finish a branch, by how close they are to the one that has registered it. The closest come first: the same
@@ -39,11 +43,14 @@ pub(crate) struct Client {
     pub release: (u32, u32),
     address: SocketAddr,
     version: String,
+    /// The transaction service group that the client has named in its hello.
     group: String,
     /// `tm` for a transaction manager, which begins and decides, or `rm` for a resource manager, which runs branches.
     role: &'static str,
-    /// Its resource ids by name. Phase two must repeat the id, which may hold a password, and so stays here.
+    /// Its resource ids by name. A request for phase two must have the client's own id. That may hold a password, so it is kept
+    /// only here.
     resources: Mutex<BTreeMap<String, String>>,
+    /// The queue of requests to this client.
     outbox: mpsc::Sender<Outgoing>,
 }
 
@@ -176,7 +183,7 @@ impl Clients {
             );
         }
         for (resource, outbox) in databases {
-            // A busy client gets the next one.
+            // If the client's queue is full, the request is dropped. The next purge repeats it.
             let _ = outbox.try_send((Command::Purge { resource, days }, None));
         }
     }

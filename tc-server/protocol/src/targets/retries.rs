@@ -10,7 +10,7 @@ const IN_PROGRESS_PAUSE: Duration = Duration::from_secs(1);
 /// How a target is called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Policy {
-    /// `None`: no limit.
+    /// The most attempts of one call. `None` means no limit.
     pub max_attempts: Option<u32>,
     /// The limit for one attempt.
     pub timeout: Duration,

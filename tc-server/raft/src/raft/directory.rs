@@ -1,4 +1,7 @@
 //! A node's data directory, its process lock and its identity.
+//!
+//! The directory holds the Raft log and the snapshot. Its *identity* says which node of which cluster they belong to. A new
+//! directory has none until its node founds or joins a cluster. The lock keeps a second process from using the same directory.
 
 use super::identity::{Identity, IdentityError};
 use std::fs::{self, File, TryLockError};
@@ -89,7 +92,7 @@ impl Directory {
         files.next().is_some() || self.path.join("snapshot").exists()
     }
 
-    /// Releases the lock.
+    /// Releases the lock before this value is dropped. The cluster calls it once its node has stopped.
     pub fn release(&self) {
         if let Err(error) = self.lock.unlock() {
             tracing::error!("cannot unlock data_dir before the process exits: {error}");

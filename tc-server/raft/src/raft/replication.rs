@@ -1,7 +1,8 @@
 //! Pipelined replication: the leader sends entries to a follower without waiting for the replies to earlier ones.
 //!
-//! openraft hands over a stream of AppendEntries requests. For a heartbeat, or a probe for the end of the follower's log, that has
-//! only one. So the first request is an ordinary call, and a second one opens a gRPC stream.
+//! openraft, the Raft library, hands over a stream of AppendEntries requests. For a heartbeat, or a probe for the end of the
+//! follower's log, that stream has only one request. So the first request is an ordinary call, and a second one opens a gRPC
+//! stream.
 //!
 //! The follower must handle the requests in order. Otherwise it would deny an entry that it has acknowledged, and the leader would
 //! take that for a lost log.
@@ -28,8 +29,8 @@ use tokio_stream::wrappers::ReceiverStream;
 
 /// The maximum of unanswered requests on a stream.
 const WINDOW: usize = 32;
-/// The timeout of a request, from the reply to the previous one. Each full MiB of entries adds as much again, because a second copy
-/// would only slow down a follower that is still busy with the first.
+/// The timeout of a request, from the reply to the previous one. Each full MiB of entries adds as much again, because sending a
+/// large request again would only slow down a follower that is still busy with it.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the notice of a commit waits for entries that can carry it. No client waits for a follower to apply an entry.
 const NOTICE_DELAY: Duration = Duration::from_millis(10);

@@ -21,8 +21,11 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A directory's log and snapshot.
 pub struct LoadedNode {
+    /// The snapshot, if there is one.
     pub(super) image: Option<Image>,
+    /// The contents of the log: the latest vote, the last entry that was purged, and the entries after that.
     pub(super) recovered: Recovered,
+    /// The log's files, open for writing.
     pub(super) segments: Segments,
 }
 
@@ -73,8 +76,9 @@ impl LoadedNode {
 
     /// Waits until this node may join its cluster, and fails if its log lacks an entry that it has acknowledged.
     ///
-    /// Each peer knows how far this node had come. The node waits until the peers that have answered form a majority with it. A
-    /// report from the leader, which arrives in `acknowledged`, is also enough, because all the old peers may have been replaced.
+    /// Each peer knows the last index that this node has acknowledged. A shorter log was restored from an old backup. The node
+    /// waits until the peers that have answered form a majority with it. A report from the leader, which arrives in
+    /// `acknowledged`, is also enough, because all the old peers may have been replaced.
     #[dyn_future]
     pub async fn admitted(
         &self,

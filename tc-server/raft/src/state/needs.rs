@@ -1,4 +1,5 @@
-//! The keys of all branches of a transaction, in order. A branch *needs* a key if it has that key among its locks.
+//! The keys of all branches of a transaction, in order. A branch *needs* a key if it has that key among its locks. A lock records
+//! only its transaction, so a list of locks uses this to find the branch.
 //!
 //! Each branch's keys are sorted, so this merges them on demand, with a heap that holds the next key of each list. Listing the
 //! first locks then costs little, however many the transaction holds. That matters because no log entry is applied while a list
@@ -12,6 +13,7 @@ use std::collections::binary_heap::{BinaryHeap, PeekMut};
 /// A key, and the first branch that needs it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Need<'a> {
+    /// The name of the database. Keys are ordered by it first.
     pub resource: &'a str,
     pub key: &'a Key,
     /// The branch's sequence number, by which the first branch with a key sorts first.

@@ -4,8 +4,9 @@
 //! starts or continues its phase two. A branch is *open* until it has failed or its phase two is done.
 //!
 //! A finished transaction is later archived, or reduced to its outcome. `past_outcome` finds such a transaction, and returns
-//! whether it has committed. A *rollback-only* transaction is undecided, but can no longer commit, for example because a branch
-//! has failed.
+//! whether it has committed. Several refusals concern *dependencies*: a transaction depends on another if it has read that one's
+//! undecided change. A *rollback-only* transaction is undecided, but can no longer commit, for example because a branch has
+//! failed.
 
 use super::apply::{finished, invalid};
 use super::phase_one::release;
@@ -44,8 +45,8 @@ impl State {
             Some(Decision::Rollback(_)) => return finished(tx),
         }
 
-        // A read that was undone only forbids writes. So a transaction without branches still commits, unless it has a failed
-        // write: that read may be why its write was refused.
+        // A transaction that has read an undone change must not commit a write. One without branches has written nothing, so it
+        // still commits. The exception is one with a failed write, because that read may be why the write was refused.
         if let Some(refusal) = read_undone.filter(|_| !tx.branches.is_empty() || unrepeated.is_some()) {
             self.decide_rollback(xid, refusal.to_string(), "", effects);
             return Reply::Refused(refusal);
@@ -54,6 +55,8 @@ impl State {
             self.decide_rollback(xid, reason.clone(), "", effects);
             return Reply::Refused(Refusal::RollbackOnly { reason });
         }
+
+        // A *saga* is a transaction whose branches are steps: calls that the coordinator makes to services.
         if tx.branches.values().any(|b| b.kind.needs_action()) {
             return invalid("the saga has steps left; it commits by itself after the last one");
         }
@@ -63,7 +66,8 @@ impl State {
             return Reply::BranchesChanged;
         }
 
-        // The leader has already waited for the decision of the change that was read, as long as it may.
+        // The change that was read is still undecided, although the leader has waited as long as it may. So a transaction with
+        // branches is refused.
         if let Some(read) = read_undecided.filter(|_| !tx.branches.is_empty()) {
             return self.refuse_undecided_read(xid, read, effects);
         }
@@ -84,6 +88,8 @@ impl State {
         // Locks are released in the same entry as the decision.
         for branch in tx.branches.values_mut() {
             self.locks.count_release(branch, Outcome::Committed);
+
+            // `keys` are the branch's exclusive keys.
             let keys = std::mem::take(&mut branch.keys).into_iter();
             let keys = keys.chain(std::mem::take(&mut branch.shared));
             let freed = keys.filter(|key| self.locks.free(&branch.resource, key, xid)).collect();
@@ -94,7 +100,7 @@ impl State {
         Reply::Status(TxStatus::Committed, String::new())
     }
 
-    /// Decides to roll back. A repeated request gets the current status.
+    /// Decides to roll back. `by` is who decides, and may be empty. A repeated request gets the current status.
     pub(super) fn rollback(&mut self, xid: Xid, reason: String, by: &str, effects: &mut Effects) -> Reply {
         if self.past_outcome(xid) == Some(false) {
             return self.status_reply(xid);

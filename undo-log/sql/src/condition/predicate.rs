@@ -25,7 +25,8 @@ pub enum Predicate {
 pub enum Test {
     /// `=` one value, or IN a list.
     In(Vec<Operand>),
-    /// IN the list of constants with this text, which is too long for the outline to have all its tokens.
+    /// IN a long list of constants, given as its text. The lexer abridges such a list, so its operands are not available one by
+    /// one.
     InLongList(String),
     /// PostgreSQL's `= ANY` of this array.
     InArray(Operand),
@@ -55,7 +56,7 @@ pub enum Comparator {
 pub enum Operand {
     /// An expression that the dialect may know as a constant, such as `5`, `$1::int` or `UNHEX('00')`.
     Constant {
-        /// Its SQL, with the markers of the client's statement.
+        /// Its SQL. It keeps the statement's markers, such as `$1`, in place of the values of one run.
         text: String,
         /// The types of the parameters through which the constant has reached a routine or trigger. The comparison counts only if
         /// each of these types holds the value unchanged.
@@ -123,7 +124,7 @@ impl Predicate {
         }
     }
 
-    /// The predicate in which the comparisons that fail this test are unknown.
+    /// The predicate in which each comparison that `is_kept` rejects has become unknown.
     pub fn keep(&self, is_kept: impl Fn(&str, &Test) -> bool) -> Self {
         self.map(&|column, test| {
             if is_kept(column, test) { Self::Column(column.to_owned(), test.clone()) } else { Self::Unknown }

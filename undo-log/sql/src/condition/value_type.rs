@@ -1,7 +1,8 @@
-//! The types through which a constant reaches stored code unchanged.
+//! Describes which constants a parameter of stored code, such as a routine or trigger, receives unchanged.
 //!
-//! `CALL pay(300)` gives a TINYINT parameter the value 127, and `CALL pay('abcd')` gives a CHAR(3) parameter `'abc'`. So an argument
-//! stands for its parameter only if the parameter's type holds it exactly.
+//! `CALL pay(300)` gives a TINYINT parameter the value 127, and `CALL pay('abcd')` gives a CHAR(3) parameter `'abc'`. So an
+//! argument stands for its parameter only if the parameter's type holds it exactly. The proxy needs that to put the argument into
+//! a condition of the routine, and so to know which rows it chooses.
 
 /// MySQL's collations under which two strings of printable ASCII are equal only if they differ in nothing but case and trailing
 /// spaces. A test compares such strings on the server under each.

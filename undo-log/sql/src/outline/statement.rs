@@ -19,7 +19,8 @@ const STATEMENT_VARIABLES: [&str; 2] = ["max_statement_time", "sql_select_limit"
 pub struct Statement {
     /// Its tokens, without a `SET STATEMENT … FOR` that [`statement_options`] accepts.
     pub span: Span,
-    /// Its first keyword after opening parentheses and a WITH clause. `None` if it has none, or if that clause cannot be read.
+    /// The index of its first keyword after opening parentheses and a WITH clause. `None` if it has none, or if that clause
+    /// cannot be read.
     pub verb: Option<usize>,
     /// What that keyword begins.
     pub kind: StatementKind,
@@ -61,8 +62,8 @@ fn statement(mut tokens: Cursor<'_>) -> Statement {
     Statement { span: tokens.span(), verb, kind }
 }
 
-/// MariaDB's `SET STATEMENT max_statement_time = 5, sql_select_limit = 10 FOR` before a query, a write or a CALL: the number of its
-/// tokens. `None` if the tokens begin in another way, set another variable, or give a value that is not a number.
+/// Counts the tokens of MariaDB's prefix `SET STATEMENT max_statement_time = 5, sql_select_limit = 10 FOR` before a query, a
+/// write or a CALL. `None` if the tokens begin in another way, set another variable, or give a value that is not a number.
 ///
 /// It takes at most one token more than that from `tokens`.
 pub fn statement_options(sql: &[u8], tokens: impl Iterator<Item = Token>) -> Option<usize> {

@@ -1,9 +1,9 @@
 //! Detects calls of functions that may write: any name before a parenthesis that is not a keyword or a common
 //! built-in function.
 //!
-//! It misses hidden calls (views, operators, casts, defaults) and user functions named like a built-in. In a
-//! global transaction such a read is refused if it turns out to have written. Outside one, see
-//! `side_effects`.
+//! It misses hidden calls (views, operators, casts, defaults) and user functions named like a built-in. In a global transaction
+//! such a read is refused if it turns out to have written. Outside one, `super::side_effects` finds such calls by the names in
+//! the catalog.
 
 use crate::token::{Cursor, Kind};
 use std::{collections::HashSet, sync::LazyLock};

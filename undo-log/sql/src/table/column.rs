@@ -41,7 +41,8 @@ impl ColumnKind {
         *self != Self::Json || value.first() != Some(&0)
     }
 
-    /// Whether this image has only the mark of an inexact value, because the text of that value exceeded `max_allowed_packet`.
+    /// Whether this image has only the leading zero byte of an inexact JSON value and no text, because the text of that value
+    /// exceeded `max_allowed_packet`.
     pub fn is_unread(&self, value: &[u8]) -> bool {
         *self == Self::Json && value == [0]
     }

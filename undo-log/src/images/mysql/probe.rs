@@ -1,4 +1,4 @@
-//! Queries that find the rows of an INSERT by the values that it gives, and the children of rows.
+//! Queries that find the rows of an INSERT by the values that it gives, and the rows that reference given ones by a foreign key.
 //!
 //! A *probe* reads the existing rows that have one of an INSERT's unique values. An upsert or REPLACE will change those rows, so
 //! the probe gives their before images.
@@ -150,12 +150,12 @@ pub fn with_values(
     text + &splice(sql, at..sql.len(), write, params)
 }
 
-/// The query for the rows that have one of these values of a unique key. An extra column has a digit for each value, which is 1
-/// if the row has it: `010` means the second of three values. `generated` are the table's generated columns, each with its
-/// expression.
+/// The query for the rows that have one of these values of a unique key, with all their columns. An extra column has a digit for
+/// each value, which is 1 if the row has it: `010` means the second of three values. `generated` are the table's generated
+/// columns, each with its expression.
 pub fn probe(table: &Table, generated: &[(String, String)], key: &Key, values: &[Vec<String>]) -> String {
     // The key may stand for a unique index on generated columns or expressions. Its parts are then the stored columns from which
-    // the index follows. `links()` would mean a foreign key instead.
+    // the index is computed. `table.derived` also has entries for foreign keys, which `links()` marks.
     let computed = table.derived.iter().find(|index| !index.links() && index.name == *key.name);
     let condition = |values: &[Vec<String>]| {
         let each = |value: &Vec<String>| match computed {
@@ -279,7 +279,7 @@ fn has_computed_value(
 }
 
 /// The query that locks and reads rows in the order of the AUTO_INCREMENT column, from the number `first` on. It skips other
-/// sessions' new rows, which are still locked.
+/// sessions' new rows, which are still locked. `index` is the quoted name of an index to force.
 pub fn numbered_from(
     table: &Table,
     column: usize,

@@ -29,7 +29,8 @@ pub enum Net {
     Moved(Captured, Captured),
 }
 
-/// A FROM item for the row positions in `$1`, each with its inserting transaction from `$2`.
+/// A FROM item `held (at, by)` for the row positions in `$1`, each with its inserting transaction from `$2`. Those are the arrays
+/// that the queries `held` and `not_seen` return.
 const HELD: &str = "ROWS FROM (pg_catalog.unnest($1::pg_catalog.text::pg_catalog.tid[]), \
     pg_catalog.unnest($2::pg_catalog.text::pg_catalog.xid[])) held (at, by)";
 
@@ -115,6 +116,8 @@ pub fn net(table: &Table, made: &[Captured], before: Vec<Captured>, taken: Vec<C
         before.into_iter().map(|row| (row.key.bytes.clone(), row)).collect();
     let keys: BTreeSet<&[u8]> = made.iter().map(|row| &*row.key.bytes).collect();
     let mut lost = Lost::of(table, taken.into_iter().filter(|row| !keys.contains(&*row.key.bytes)));
+
+    // `net` first collects only the new rows. The other lists are appended to it below.
     let (mut net, mut stayed, mut moved) = (Vec::new(), Vec::new(), Vec::new());
     let (mut gone, mut replaced) = (Vec::new(), Vec::new());
 

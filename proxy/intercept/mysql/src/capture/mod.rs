@@ -75,6 +75,10 @@ pub(crate) async fn capture_and_run(
         // On MySQL an UPDATE sets FOUND_ROWS() itself, so the old value need not be saved before the proxy's queries.
         link.server.found.will_be_replaced();
     }
+
+    // `Direct` knows its rows in advance. `Matching` compares the rows that the condition matches, and `Given` those that have
+    // the unique values of an INSERT. `ran` is the write's own result, and `compared` says whether the comparison afterwards has
+    // succeeded.
     let (ran, compared) = match &job.plan.method {
         Method::Direct => (capture_directly(link, branch, job).await?, Ok(())),
         Method::Matching(targets) => Box::pin(capture_matching(link, branch, job, targets)).await?,
@@ -85,5 +89,7 @@ pub(crate) async fn capture_and_run(
     if job.plan.is_counter_update {
         branch.note_counter_update(first);
     }
+
+    // An error after the write aborts the transaction, because the written rows would otherwise stay uncaptured.
     compared.map(|()| ran).map_err(abort_after_write)
 }

@@ -1,5 +1,5 @@
-//! MariaDB's COM_STMT_BULK_EXECUTE in a global transaction. Each row of parameters is executed and captured by
-//! itself. Together they succeed or fail as one statement, and get one reply.
+//! MariaDB's COM_STMT_BULK_EXECUTE in a global transaction. That command runs a prepared statement for many rows of parameters.
+//! The proxy executes and captures each row by itself. Together they succeed or fail as one statement, and get one reply.
 
 use super::{
     finished_write::{FinishedWrite, Place},
@@ -32,14 +32,15 @@ pub(crate) async fn run_bulk(
     // branch without any attempt to capture them. Such an execution is relayed whole.
     tx.open_branch(link);
     if link.state.aborted().is_none() && is_never_captured(link.resource.backend.mode(), plan) {
+        // Record the parameter types, which later executions may omit. `false` says that the command has no query attributes.
         link.statements.note_types(&command.payload, false);
         return run_uncaptured(link, tx, statement).await;
     }
 
     // Split the execution into its rows, and refuse the forms that cannot be captured.
     let rows = link.statements.bulk_rows(&command.payload);
-    // The client's own command is never sent, so the server does not get the parameter types in it. The next execution must carry
-    // them.
+    // The client's own command is never sent (`false`), so the server does not get the parameter types in it. The next execution
+    // must carry them.
     link.statements.executed(&command.payload, false);
     if let Some(why) = link.state.aborted().cloned() {
         return link.fail(&why).await;
@@ -90,6 +91,8 @@ pub(crate) async fn run_bulk(
         .map(|(plan, statement, shared)| Job { plan, statement, shared, settings, autocommit: false })
         .collect();
     let result = run_atomically(link, &mut branch, &jobs, autocommit).await;
+
+    // Keep or commit the branch, and reply. With `None`, the execution is not repeated after a lock conflict.
     FinishedWrite { branch, result, place }.reply(link, tx, None).await.map(drop)
 }
 

@@ -1,7 +1,8 @@
 //! Turns the open local transaction into an XA transaction, which the server can prepare.
 //!
-//! The server prepares only what began with XA START, and the name of that holds the xid. So the proxy rolls the transaction
-//! back and begins it again, which it may do only while the client would lose nothing.
+//! The server can prepare only a transaction that began with XA START. That statement needs a name, which holds the xid, and the
+//! client's `BEGIN` may come before the xid is known. So the proxy rolls the transaction back and begins it again, which it may
+//! do only while the client would lose nothing.
 
 use crate::{
     link::{End, Link, OpenXa, QueryResult, ROLLBACK, ServerConnection, Stop},
@@ -10,6 +11,7 @@ use crate::{
 use atone_proxy_branch::{ClientError, control::ALREADY_WRITTEN};
 use atone_sql::mysql::sql::identifier;
 
+/// Reads the session's isolation level, whose variable differs between servers, and MariaDB's snapshot isolation.
 const ISOLATION: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation', \
     'innodb_snapshot_isolation')";
 
@@ -41,6 +43,8 @@ pub(crate) async fn start_xa(
         // refused.
         return link.server.xa().map_or(Ok(()), |_| Err(ClientError::misuse(ALREADY_WRITTEN).into()));
     }
+
+    // An open XA transaction of another xid has nothing to lose here, and is rolled back.
     if link.server.xa().is_some() {
         tx.roll_back(link).await?;
     }

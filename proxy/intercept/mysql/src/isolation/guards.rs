@@ -18,14 +18,16 @@ use atone_proxy_config::Isolation;
 use atone_proxy_isolation::writer_wait::RowLocks;
 use std::collections::BTreeSet;
 
-/// Waits for the undecided children of the rows that a read has reserved, and is about to lock FOR UPDATE. A session at
-/// `read_uncommitted` does not wait.
+/// Waits for the undecided children of the rows that a read has reserved, and is about to lock FOR UPDATE. `tables` are the
+/// tables that it locks. A session at `read_uncommitted` does not wait.
 pub(super) async fn await_children(
     link: &mut Link,
     tx: &mut Transaction,
     tables: &[Keyed],
 ) -> Result<(), WaitError> {
     let xid = tx.xid();
+
+    // Find the undecided transactions that have added or removed children of the reserved rows.
     let mut writers = BTreeSet::new();
     for (entry, _) in tables.iter().filter(|_| tx.isolation == Isolation::ReadCommitted) {
         let rows = tx.reservations.expected().exclusive.iter();
@@ -38,7 +40,8 @@ pub(super) async fn await_children(
     // `timeouts` also checks that the account may read the tables. If it may not, it gets the server's error, and no wait.
     let Some(timeouts) = Box::pin(timeouts(link, tables)).await? else { return Ok(()) };
 
-    // The first statement of a transaction holds no row lock yet, so its wait cannot hold up an undo.
+    // The first statement of a transaction holds no row lock yet, so its wait cannot hold up an undo. `CHILD_ROW` describes the
+    // awaited row in an error.
     let is_at_start = link.transaction_start.is_first(link.state.in_transaction());
     let locks = RowLocks::held_if(!is_at_start);
     let waited =

@@ -12,13 +12,15 @@ use atone_proxy_io::wire::mysql::{
 };
 use std::borrow::Cow;
 
-/// Eight flag characters, as described under "Server Tracking of Client Session State" in the MySQL manual.
+/// Eight flag characters, as described under "Server Tracking of Client Session State" in the MySQL manual. `_` is a flag that is
+/// not set. For example, `T___W_S_` is an explicit transaction that has written a transactional table and sent a result set.
 pub(crate) type TrackedState = [u8; 8];
 
 /// No transaction is open.
 pub(crate) const NO_TRANSACTION: TrackedState = *b"________";
-/// The flags for a statement that is unsafe for replication, such as FOUND_ROWS(), and for a result set.
+/// The bit of `ours` for the flag of a statement that is unsafe for replication, such as FOUND_ROWS().
 const UNSAFE: u8 = 1 << 5;
+/// The bit for the flag of a result set.
 const SENT: u8 = 1 << 6;
 
 /// The real state and the client's view of it.
@@ -29,7 +31,7 @@ pub(crate) struct StateTracker {
     reported: TrackedState,
     /// The flags that only the proxy's queries have set. Bit n stands for the character at index n of the state.
     ours: u8,
-    /// The server would report the state next, even if it is unchanged.
+    /// The client's next reply must report the state, even if it is unchanged. `report_swallowed` sets this.
     must_report: bool,
 }
 
@@ -54,7 +56,8 @@ impl StateTracker {
         }
     }
 
-    /// The reply to the proxy's ping has carried a state change that the client's next reply would have.
+    /// Notes that the reply to the proxy's ping has carried a report of the state. On a direct connection the client's next reply
+    /// would have carried it, so the proxy adds it there.
     pub(super) fn report_swallowed(&mut self) {
         self.must_report = true;
     }

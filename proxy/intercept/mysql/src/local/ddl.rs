@@ -1,19 +1,16 @@
-//! DDL on tables. It commits implicitly, so it cannot be checked afterwards.
+//! Runs DDL on tables, outside global transactions. DDL commits implicitly, so it cannot be checked afterwards, and must wait
+//! first.
 //!
-//! It waits in the lock queue (`atone_proxy_isolation::ddl_queue`). Unless it is additive, an undo might not find its rows after it, so
-//! it runs behind a fence.
+//! DDL is *additive* if undo records from before it still apply after it, as with a new column. After other DDL, an undo might
+//! not find its rows. So that DDL runs behind a *fence*, which keeps global transactions out of whole tables. `LOCK TABLES`
+//! cannot replace the fence: it would stop readers, and the undos that the DDL waits for.
 //!
-//! Additive DDL waits in the proxy, not in the database. There it would block the service account's reads, which open
-//! branches need to commit.
+//! All DDL waits in the lock queue (`atone_proxy_isolation::ddl_queue`). Even additive DDL waits in the proxy, and not in the
+//! database. There it would block the service account's reads, which open branches need to commit. A `QueuedDdl` is the
+//! statement's place in the queue. It keeps its tables *closed*: new users of them wait (`atone_proxy_isolation::closure`).
 //!
-//! `LOCK TABLES` cannot replace the fence. It would stop readers, and the undos that the DDL waits for.
-//!
-//! DDL is *additive* if undo records from before it still apply after it, as with a new column. A *fence* keeps global
-//! transactions out of whole tables. While a table is *closed*, new users of it wait (`atone_proxy_isolation::closure`).
-//!
-//! A `QueuedDdl` is the statement's place in that queue, and keeps its tables closed. `Taken` names the objects whose undo
-//! records the statement would invalidate: some tables, a whole schema, or one table with an `Extension`, a change that may turn
-//! out to be additive.
+//! `Taken` names the objects whose undo records the statement would invalidate: some tables, a whole schema, or one table with an
+//! `Extension`, a change that may turn out to be additive.
 
 use super::check::check_so_far;
 use crate::{
@@ -50,12 +47,16 @@ use std::{
 struct Affected {
     /// The schema and name of each table, as the statement gives them.
     names: Vec<(String, String)>,
+    /// The same tables, by their names in lock keys.
     tables: BTreeSet<String>,
+    /// The tables whose foreign keys reference one of `tables`.
     children: BTreeSet<String>,
+    /// The tables that a foreign key of one of `tables` references.
     parents: BTreeSet<String>,
 }
 
 impl Affected {
+    /// Looks the named tables up in the catalog. One that does not exist is left out.
     async fn of(link: &mut Link, names: Vec<TableName>) -> Result<Self, End> {
         let mut affected = Self::default();
         for TableName { schema, name } in names {
@@ -92,6 +93,7 @@ impl Affected {
         Some(closure)
     }
 
+    /// Creates the statement's place in the lock queue. `session` is the id of its server connection.
     fn queue(self, resource: &Resource, session: u64) -> QueuedDdl {
         QueuedDdl::new(resource.fence_site(Reach::only(self.tables), session), self.children)
     }
@@ -104,7 +106,7 @@ pub(crate) async fn run_ddl(
     command: &Command,
     taken: Taken,
 ) -> Result<(), End> {
-    // DDL commits the open transaction.
+    // DDL commits the open transaction, so that transaction's writes are checked for global locks first.
     if let Check::Failed(failure) = check_so_far(link, tx).await? {
         return link.fail(&failure).await;
     }

@@ -80,7 +80,8 @@ pub(crate) struct GivenValues {
     to_prove: Vec<(usize, String)>,
 }
 
-/// The table plan from which each run gets its [`GivenValues`].
+/// The plan from which each run gets its [`GivenValues`]. It is built once for a statement and its tables' definitions, and has
+/// holes for the values of a run.
 pub(crate) struct GivenPlan {
     /// What all runs have in common.
     common: GivenValues,
@@ -122,7 +123,8 @@ impl GivenPlan {
     }
 }
 
-/// The literals of one row, in the order of [`GivenValues::columns`]. None is NULL or a number yet to be generated.
+/// The literals of one row, in the order of [`GivenValues::columns`]. `None` stands for NULL, or for an AUTO_INCREMENT number
+/// that is yet to be generated.
 pub(crate) type RowLiterals = Vec<Option<String>>;
 
 /// What the statement gives to one column.
@@ -141,7 +143,8 @@ struct Column {
 }
 
 impl<C: Catalog> Planner<'_, C> {
-    /// Plans an INSERT whose keys are not all plain, or that may conflict. `effect` is what it may do to a row that conflicts.
+    /// Plans an INSERT that may conflict, or whose keys are not all literals or parameters. `text` is the analysed statement,
+    /// with numbered markers for its values. `effect` is what it may do to a row that conflicts.
     pub(super) async fn given(
         &self,
         table: &Table,
@@ -163,6 +166,8 @@ impl<C: Catalog> Planner<'_, C> {
             }
             given.prediction = given.prediction.max(self.prediction(&selection, level).await?);
             drop(selection);
+
+            // The argument of `locked` says that the server has `FOR SHARE OF`, which MariaDB lacks.
             let locked = Selection::of(query, mode).locked(!self.catalog.is_mariadb());
             *query = locked;
         }
@@ -417,12 +422,13 @@ impl<C: Catalog> Planner<'_, C> {
 }
 
 impl GivenValues {
-    /// Whether the statement must be rewritten.
+    /// Whether any value is pinned, so that the statement must be rewritten.
     pub(crate) fn pins(&self) -> bool {
         !self.pinned.is_empty()
     }
 
-    /// The key that ON DUPLICATE KEY UPDATE gives to this row, if it assigns literals.
+    /// The primary key that this existing row has after ON DUPLICATE KEY UPDATE, as literals. `None` if that clause assigns no
+    /// key column.
     pub(crate) fn new_key(&self, table: &Table, row: &Captured) -> Option<Vec<String>> {
         let kept = |column: usize| table.columns[column].kind.literal(row.row.0[column].as_deref()?);
         let parts = table
@@ -433,7 +439,8 @@ impl GivenValues {
         (!self.assigned_key.is_empty()).then(|| parts.collect())?
     }
 
-    /// Whether two evaluations gave the same rows, in any order. Pinned values do not count.
+    /// Whether two evaluations gave the same rows, in any order. Pinned values do not count. With `Prediction::Current` the
+    /// caller evaluates again after the INSERT, to see whether the first result still holds.
     pub(crate) fn agree(&self, first: Vec<RowLiterals>, second: Vec<RowLiterals>) -> bool {
         let comparable = |mut rows: Vec<RowLiterals>| {
             self.pinned.iter().for_each(|(row, at, _)| rows[*row][*at] = None);

@@ -26,8 +26,10 @@ use std::sync::OnceLock;
 
 /// Where a statement has its keys, and how to find the rows whose keys it does not give.
 pub(crate) struct Reservation {
-    /// The tables whose rows it locks. There is at least one.
+    /// The tables whose rows it locks, each as its catalog entry and a definition with only the key columns. There is at least
+    /// one.
     pub tables: Vec<Keyed>,
+    /// The keys that its text gives, or the query that finds its rows.
     pub(crate) rows: ExpectedRows,
     /// The names in the query of `rows`. The service account runs it, so the client's account must be allowed to read them too.
     /// `None`: there is no such query, or it may not run.
@@ -51,12 +53,13 @@ pub(crate) struct CascadingRows {
 /// The names in a query of the service account.
 pub(crate) struct QueryNames {
     pub tables: Vec<TableName>,
-    /// The tables again, and all other names.
+    /// The names of those tables, and all other names in the query.
     pub all: Arc<[String]>,
 }
 
 impl QueryNames {
-    /// `None` if the query may use a table in a way that is not understood. It must lex alike in every mode.
+    /// `None` if the query may use a table in a way that is not understood. The caller must pass a query that lexes alike under
+    /// every `sql_mode`.
     pub(crate) fn of(query: &str) -> Option<Self> {
         let tables: Vec<TableName> = Selection::of(query, SqlMode::default()).tables()?.cloned().collect();
         let names = names_in(query.as_bytes(), SqlMode::default())?;
@@ -87,6 +90,8 @@ impl Reservation {
 impl<C: Catalog> Planner<'_, C> {
     /// How a write finds the rows to wait for. `None` if it cannot. It then runs at once, and the check at its commit decides.
     pub(crate) async fn reservation(&self, plan: &Plan) -> Option<Arc<Reservation>> {
+        // Reuse the cached table plan while its tables are unchanged. It is the same for every isolation level, so it is stored
+        // under `Unknown`.
         let slot = &plan.tables.reservation;
         if let Some(current) = slot.current(self.catalog, IsolationLevel::Unknown).await {
             return current;
@@ -100,7 +105,8 @@ impl<C: Catalog> Planner<'_, C> {
         let sql = plan.sql().ok()?;
         let write = plan.write().ok()?;
 
-        // Find the tables that it changes. Those without a usable key have no global locks.
+        // Find the tables that it changes. Those without a usable key have no global locks. `references` has the name or alias of
+        // each in a join. A write to one table has the single source `None`.
         let mut tables = Vec::new();
         let mut references = Vec::new();
         let sources = write.join.as_ref().map_or(vec![None], |join| join.sources.iter().map(Some).collect());

@@ -40,7 +40,7 @@ pub(crate) enum Reserved {
     AtOnce,
     /// The statement has waited. Others may have woken with it, and may change rows so that they match.
     AfterWait,
-    /// The client has its error.
+    /// The wait has failed, and the client has got its error.
     Refused,
 }
 
@@ -100,6 +100,8 @@ pub(crate) async fn reserve_expected(
     // InnoDB locks a new row's parents until the local commit. During a later wait, that would hold up their undo. So in a
     // transaction the parents are reserved too.
     let with_parents = !link.state.autocommits() && !expected.is_nowait;
+
+    // `locks` are the keys that the statement gives, and `names_rows` says that its condition gives a unique key.
     let Given { locks, parents, names_rows } = expected.given(link, &given_rows, with_parents).await;
     // If the query for a key has failed, the rows are found as if the statement gave none.
     let is_complete = is_complete && (names_rows || rows.intent == Intent::Insert);
@@ -151,8 +153,9 @@ impl Waiting<'_> {
         let xid = self.tx.xid();
         let is_insert = rows.intent == Intent::Insert;
 
-        // If it gives all its keys, one request suffices. The exception is an exclusive lock on a row with counters: `RowWait`
-        // first looks whether that row matches, to spare it a needless lock.
+        // If it gives all its keys, one request suffices, and with NOWAIT none is sent. The exception is an exclusive lock on a
+        // row with counters: `RowWait` first looks whether that row matches. If it does not, the statement need not wait for the
+        // row's counter updates.
         let may_spare_counter =
             mode.may_spare_counter(rows.intent) && self.tx.reservations.may_be_counter(&given);
         if is_complete && (is_nowait || !may_spare_counter) {
@@ -214,7 +217,8 @@ impl Waiter for Waiting<'_> {
     async fn check(&mut self, locks: Locks) -> Result<(), WaitError> {
         let wanted = LockRequest { locks, ..LockRequest::default() };
         match self.link.lock_check(self.tx.xid()).await_free(wanted, Duration::ZERO).await {
-            // Without a right on the table, the client learns nothing of its rows.
+            // A refusal is reported only if the account may read the tables, which `timeouts` checks. Otherwise it would reveal a
+            // row.
             Err(error) => {
                 match (error.into_refusal(), timeouts(self.link, &self.expected.reservation.tables).await?) {
                     (Some(refusal), Some(_)) => Err(WaitError::Refused(refusal)),

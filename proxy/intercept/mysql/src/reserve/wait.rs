@@ -34,14 +34,16 @@ const MARIADB_TIMEOUT: &str = "CAST(CEIL(@@max_statement_time * 1000) AS BINARY)
 /// MySQL's statement timeout, which applies only to a SELECT.
 const MYSQL_TIMEOUT: &str = "CAST(@@max_execution_time AS BINARY)";
 
-/// Why a statement does not run.
+/// Why a statement does not run. `fail_wait` says what each case does to the transaction.
 pub(crate) enum WaitError {
     /// The leader has refused its keys.
     Refused(Box<Refusal>),
     /// The statement was cancelled, its timeout has passed, or there is no leader. Its transaction goes on.
     Stopped(ClientError),
-    /// The statement must not follow another transaction, or has waited for it in vain.
+    /// A check before the statement has failed it: the statement must not run after another transaction's change, or has waited
+    /// in vain for that transaction.
     Failed(ClientError),
+    /// The session ends.
     End(End),
 }
 
@@ -77,8 +79,8 @@ impl From<Stopped> for WaitError {
     }
 }
 
-/// Whether the session may wait for keys now. Under LOCK TABLES no undo could finish, and a client that tracks its transaction
-/// would see the proxy's queries.
+/// Whether the session may wait for keys now. It may not under LOCK TABLES, where no undo could finish. Nor may it outside a
+/// global transaction if the client uses `session_track_transaction_info`, which would show the proxy's queries.
 pub(crate) fn may_reserve(link: &Link, tx: &Transaction) -> bool {
     let is_tracked = link.state.is_tracked() && tx.xid().is_none();
     tx.reservations.are_possible() && !link.state.tables_locked() && !is_tracked
@@ -89,7 +91,7 @@ pub(crate) struct KeyWait<'a> {
     pub xid: Option<Xid>,
     /// The rows that its new values reference.
     pub parents: &'a [LockKey],
-    /// The tables that the session must be allowed to read, because a wait tells it something of their rows.
+    /// The tables that the session must be allowed to read, because a wait would reveal that a row exists and is locked.
     pub tables: &'a [Keyed],
     /// When the statement began. Its timeouts count from then.
     pub begun: Instant,
@@ -142,8 +144,8 @@ impl KeyWait<'_> {
     }
 }
 
-/// The session's timeouts. `None` means that it must not wait: it may not read one of these tables, a temporary table shadows
-/// one, or the query has failed, as for a deadlock's victim.
+/// Queries the session's timeouts. It also checks the session's right to wait for rows of `tables`. `None` means that it must not
+/// wait: it may not read one of these tables, a temporary table shadows one, or the query has failed, as for a deadlock's victim.
 pub(crate) async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option<Timeouts>, WaitError> {
     for (_, table) in tables {
         if !Box::pin(may_read_table(link, table)).await? {
@@ -190,6 +192,7 @@ pub(crate) async fn fail_wait(link: &mut Link, tx: &mut Transaction, error: Wait
     };
     if failure.kind() != ErrorKind::LockTimeout && !link.state.autocommits() {
         match tx.scope() {
+            // `false`: this is no autocommit statement, so the later statements of the transaction get the error too.
             Scope::Global => return tx.abort(link, failure, false).await,
             Scope::Local => tx.abandon_writes(link).await?,
         }
@@ -211,6 +214,7 @@ pub(crate) async fn await_keys(
     await_keys_of(link, tx, tx.xid(), locks, begun).await
 }
 
+/// Reserves keys, and returns whether it has got them. The client gets no error from a failure.
 async fn await_keys_of(
     link: &mut Link,
     tx: &mut Transaction,
@@ -245,9 +249,9 @@ pub(crate) async fn await_ddl(
     // `mentioned_in` has matched only the names. A name without its schema must be in the default one.
     tables.retain(|table| table.is_qualified || settings.schema.as_deref() == Some(table.parts().0));
 
-    // The transaction is ahead of the DDL if it is older than the closure, and may use the table already. Where that is
-    // uncertain, a query takes the table's metadata lock afterwards. `FENCE` stands for the whole database, which has no such
-    // lock.
+    // The transaction is ahead of the DDL if it began before the table was closed, and may use the table already. That use is
+    // uncertain if it has neither written nor entered the table. A write then first takes the table's metadata lock by a *probe*,
+    // a query without rows. `FENCE` stands for the whole database, which has no such lock.
     let is_ahead =
         |one: &Mentioned| one.was_closed_during(tx.binding.activity()) && tx.used.may_include(&one.table);
     let is_uncertain = |one: &&Mentioned| {

@@ -2,7 +2,8 @@
 //! in line with the server when the transaction ends or fails.
 //!
 //! The session is *bound* while it is in a global transaction. Its writes are then row images in `branch`, and otherwise keys in
-//! `writes`. A *mark* is a `Moment` in the order in which this proxy learns of branches and undos.
+//! `writes`. A *mark* is a `Moment` in the order in which this proxy learns of branches and undos. It tells later checks which
+//! undos came after a snapshot or a write.
 //!
 //! Several methods roll back. They differ in what follows:
 //!
@@ -37,7 +38,7 @@ pub(crate) struct Transaction {
     pub branch: Option<Branch>,
     /// Outside one: what it has written.
     pub writes: WriteSet,
-    /// What the transaction has done before it became an XA transaction.
+    /// What the transaction has done so far, as far as that matters for beginning it again as an XA transaction.
     pub beginning: Beginning,
     /// Its places in the queues for global locks.
     pub reservations: Reservations,
@@ -45,7 +46,7 @@ pub(crate) struct Transaction {
     pub used: UsedTables,
     /// The session's `@atone_isolation` at its last statement.
     pub isolation: Isolation,
-    /// What the running write reads at `read_committed`.
+    /// The rows that the running write reads besides those that it writes, for their check at `read_committed`.
     pub sources: Option<Sources>,
     /// The check for rows that undecided changes have hidden from the running statement, with the values for its conditions.
     pub miss_check: Option<(MissCheck, Literals)>,
@@ -95,7 +96,8 @@ impl Transaction {
         self.branch.is_some() || !self.writes.is_clear()
     }
 
-    /// The number of changes or entries that it has recorded.
+    /// The number of changes in `branch` and entries in `writes`. A caller compares it before and after a statement, to see
+    /// whether that has written.
     pub(crate) fn recorded(&self) -> usize {
         self.branch.as_ref().map_or(0, |branch| branch.changes.len()) + self.writes.entries().len()
     }
@@ -118,6 +120,7 @@ impl Transaction {
         reads_settings: bool,
     ) -> Result<bool, End> {
         match reads_settings {
+            // The empty lists mean that no other query goes before or behind the command.
             true => drop(send_between(link, &[], true, command, &[]).await?),
             false => link.server.send(command).await?,
         }
@@ -135,6 +138,7 @@ impl Transaction {
     /// Relays the client's ROLLBACK.
     pub(crate) async fn relay_rollback(&mut self, link: &mut Link, command: &Command) -> Result<(), End> {
         if self.binding.is_bound() {
+            // The local transaction stops being an open branch, for which a global commit would wait.
             self.binding.open_branch.roll_back(&mut link.client);
         }
         // A killed ROLLBACK may leave the transaction open.
@@ -270,9 +274,10 @@ impl Transaction {
     }
 
     /// Reports before a write that the local transaction is an open branch, for which a global commit waits. In autocommit that
-    /// is not needed, because the write's reply follows Register anyway.
+    /// is not needed, because the client gets the write's reply only after the branch is registered.
     pub(crate) fn open_branch(&mut self, link: &mut Link) {
         if let Some(xid) = self.binding.xid().filter(|_| !link.state.autocommits()) {
+            // The closure encodes an error as the reply to this statement.
             let sequence = link.state.reply_sequence();
             self.binding
                 .open_branch
@@ -283,6 +288,7 @@ impl Transaction {
     /// Records a write or locking read of a global transaction, so that operators see it among the branch's statements.
     pub(crate) fn show_statement(&self, plan: &Plan) {
         if let Some(xid) = self.binding.xid() {
+            // `true` marks the write as global. A statement whose shape the branch has had before is counted without its text.
             let is_new = self.binding.write_log.note_write(true);
             self.binding.activity().note_statement(xid, is_new.then(|| plan.shown()));
         }

@@ -15,7 +15,8 @@ const INTERNAL_ERROR: &str = "XX000";
 
 /// How a commit has ended.
 pub(crate) enum Committed {
-    /// With the messages for the client, and the isolation level if the transaction was prepared instead.
+    /// The transaction has committed. `reply` has the messages for the client. If it was prepared instead, `prepared_at` is its
+    /// isolation level.
     Yes {
         reply: Vec<u8>,
         prepared_at: Option<String>,
@@ -85,7 +86,8 @@ pub(crate) async fn finish(
     Ok(attempt(link, ran, done, reply))
 }
 
-/// Runs `pipeline`, followed by PREPARE TRANSACTION in place of the commit. `by_client`: it has sent a COMMIT.
+/// Runs `pipeline`, followed by PREPARE TRANSACTION in place of the commit. `by_client` says that the client has sent a COMMIT,
+/// whose command tag it then gets.
 pub(crate) async fn prepare_transaction(
     link: &mut Link,
     mut pipeline: Pipeline,
@@ -112,6 +114,7 @@ fn attempt(link: &mut Link, ran: RunResult, done: bool, reply: Vec<u8>) -> Commi
     match ran.error {
         // An error up to and including the commit is definite: the server has rolled back.
         Some(FirstError { message: error, .. }) => {
+            // Of the other replies, the client still gets ParameterStatus messages and notifications.
             link.reply.keep_async(&reply);
             CommitAttempt::Refused(ServerError { code: 0, payload: error.frame })
         }
@@ -122,8 +125,10 @@ fn attempt(link: &mut Link, ran: RunResult, done: bool, reply: Vec<u8>) -> Commi
     }
 }
 
-/// After a Query in a pipeline, PostgreSQL 18 answers a Sync as if it had committed, but the next message may fail and roll
-/// everything back. So the proxy sends a harmless message. Returns what has become of the commit if that fails.
+/// Confirms a commit by a Sync that has followed a simple Query in a pipeline. PostgreSQL 18 answers such a Sync as if it had
+/// committed, but the next message may fail and roll everything back. So the proxy sends a harmless message.
+///
+/// Returns `None` if that succeeds, so that the commit stands. Otherwise it returns the corrected outcome.
 pub(crate) async fn probe_commit(link: &mut Link) -> io::Result<Option<CommitAttempt>> {
     let mut probe = Pipeline::default();
     let name = own_name();
@@ -139,6 +144,8 @@ pub(crate) async fn probe_commit(link: &mut Link) -> io::Result<Option<CommitAtt
     if Fault::read(error.body()).state != INTERNAL_ERROR {
         return Ok(Some(CommitAttempt::InDoubt));
     }
+
+    // Keep the error for the client's next message. With `false`, a lone Sync does not get it.
     link.recovery.deferred(error.frame.to_vec(), false);
     Ok(Some(CommitAttempt::Refused(ServerError { code: 0, payload: error.frame })))
 }

@@ -9,8 +9,8 @@
 //! * DDL is checked by the table locks that it holds. The tables that it has locked ACCESS EXCLUSIVE include those of its
 //!   cascades and partitions, and the locks keep the check's answer true.
 //!
-//! A *referred* table is one whose rows the transaction may have given new foreign key references. An undo may have to delete
-//! such a row, so these tables are checked too.
+//! A *referred* table is one whose rows the transaction may have given new foreign key references. An undo may have to delete a
+//! referenced row, so these tables are checked too.
 
 use super::{
     evidence::Evidence,
@@ -31,7 +31,7 @@ use atone_proxy_io::wire::postgres::text_at;
 use atone_proxy_isolation::lock_check::LockRequest;
 use std::{collections::BTreeSet, time::Duration};
 
-/// The tables that this transaction's DDL affects:
+/// Returns the OID of each table that this transaction's DDL affects, with one of three kinds:
 ///
 /// `exclusive`: locked exclusively for any reason, including cascades and partitions. `named`: given triggers,
 /// unique indexes or foreign keys. `referred`: referenced by a new foreign key.
@@ -62,9 +62,12 @@ pub(crate) async fn commit_checked(
 ) -> Result<Committed, End> {
     // `planted` skips the check only in a build that tests whether the test suite notices a bug.
     let checked = if planted::skips_commit_check() { Ok(()) } else { check(link, txn, &mut branch).await };
+
+    // `lost` says that the database connection is lost, and `by_database` that the error is the server's own.
     let failed = |response, lost, by_database| Committed::No(FailedCommit { response, lost, by_database });
     let mut queued = link.pipeline.split();
     if let Err(error) = checked {
+        // Record the conflict, so that an autocommit write can wait for that key and run again.
         txn.binding.retry.note(&error);
         // The COMMIT's Parse and Bind get their replies before the error.
         let mut response = Vec::new();
@@ -105,7 +108,9 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
         if !error.is_refusal() {
             return Err(error.into());
         }
-        // Some keys of these tables are locked. Find out whether they belong to the written rows.
+        // Some keys of these tables are locked. Find out whether they belong to the written rows. `evidence` has what is known of
+        // the writes, such as the server's counts of removed rows. The `false` tells the search that its rows serve only a lock
+        // check, and no undo.
         let mut found = AfterImages::default();
         let evidence = Evidence::of(branch);
         let only_inserts =
@@ -144,7 +149,8 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
     Ok(txn.lock_check(link).await_free(wanted, wait).await?)
 }
 
-/// Waits until no global transaction holds a row of the tables that DDL has affected, or a row that a new foreign key may reference.
+/// Waits until no global transaction holds a row of the tables that DDL has affected, or a row that a new foreign key may
+/// reference. `named` has the names of the tables that the DDL has altered.
 async fn check_tables(link: &mut Link, txn: &Transaction, named: &[String]) -> Result<(), CommitError> {
     let rows = query_one(link, TAKEN, &[&named.join("\n")], &[]).await?;
     let resource = link.resource.clone();
@@ -155,6 +161,9 @@ async fn check_tables(link: &mut Link, txn: &Transaction, named: &[String]) -> R
         let oids: Vec<u32> = of_kind.filter_map(|row| text_at(row, 0)?.parse().ok()).collect();
         backend_of(&resource).locked_as(&oids).await.map_err(CommitError::Backend)
     };
+
+    // For the `named` tables, wait only for the present holders. Their table locks do not keep new holders out, so a wait until
+    // they are free could starve.
     txn.await_tables(link, names("named").await?, wait).await?;
     let written: BTreeSet<String> = names("exclusive").await?.into_iter().collect();
     if !written.is_empty() {

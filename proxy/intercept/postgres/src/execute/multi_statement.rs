@@ -1,7 +1,7 @@
-//! Multi-statement queries outside BEGIN … COMMIT.
+//! Makes a multi-statement query outside BEGIN … COMMIT behave as on a direct connection, although the proxy splits it.
 //!
-//! The server treats them as an implicit block: VACUUM is refused, LOCK TABLE and DECLARE CURSOR work, and a
-//! procedure cannot commit. Run one by one in the extended protocol they are no block, so the proxy opens one
+//! The server treats such a query as an implicit block: VACUUM is refused, LOCK TABLE and DECLARE CURSOR work, and a procedure
+//! cannot commit. The proxy runs the statements one by one in the extended protocol, where they form no block. So it opens one
 //! where the difference could show.
 //!
 //! That block is *internal*: the client does not see its `BEGIN` and `COMMIT`. The query may also have transaction control of its
@@ -57,7 +57,8 @@ impl MultiStatement {
         // `stretch` has the statements up to the next one that controls the transaction.
         let (stretch, end) =
             rest.split_at(rest.iter().position(|one| one.controls_block()).unwrap_or(rest.len()));
-        // In a global transaction PREPARE TRANSACTION is refused, and the earlier statements are rolled back.
+        // `prepares` says that the stretch ends in PREPARE TRANSACTION, and that its writes are checked local ones. In a global
+        // transaction PREPARE TRANSACTION is refused, and the earlier statements are rolled back.
         let prepares =
             txn.checks_local_writes(link) && end.first().is_some_and(|end| end.prepares_transaction());
         if prepares {
@@ -127,6 +128,8 @@ async fn roll_back_without_block(link: &mut Link, txn: &mut Transaction) -> Resu
         txn.writes.discard();
         link.pipeline.command("ROLLBACK", ReplyAction::Drop);
         send(link, txn).await?;
+
+        // `false` means without `AND CHAIN`.
         link.block.ended(false);
     }
     Ok(())
@@ -134,7 +137,7 @@ async fn roll_back_without_block(link: &mut Link, txn: &mut Transaction) -> Resu
 
 /// A COMMIT without a block: commits the earlier statements, then provokes the server's notice.
 async fn commit_without_block(link: &mut Link, txn: &mut Transaction) -> Result<(), Stop> {
-    // This hides the result of the real COMMIT from the client.
+    // Run a `COMMIT` of the proxy's own, without `AND CHAIN`. Marking the block as internal hides its result from the client.
     link.block.begun_internally();
     let name = link.pipeline.bind_own("COMMIT", &[]);
     let mut frame = BytesMut::new();

@@ -40,6 +40,7 @@ pub(crate) async fn run_on_session_object(
         return Err(ClientError::unsupported(refusal).into());
     }
     if object == SessionObject::HeldCursor {
+        // Record the cursor, as one that locks no rows.
         link.portals.declared(statement, false);
         link.pipeline.pass(execution.frame(), Expected::Execute);
         return Ok(());
@@ -50,8 +51,8 @@ pub(crate) async fn run_on_session_object(
         link.ensure_block();
     }
 
-    // Read the server's row counters before and after the statement. That separates its changes to the system catalogs from those
-    // of all other statements, which are refused.
+    // Read the server's row counters before and after the statement. Its own changes to the system catalogs are then expected,
+    // while those of any other statement are still refused. `false` says that the statement is no procedure.
     rely_on_counts(link, txn, false);
     check_counters(link, txn).await?;
     link.proceed()?;
@@ -74,6 +75,9 @@ async fn names_only_temporary_tables(
         Some(ddl) => ddl.relations.iter().map(String::as_str).collect(),
         None => analyzed_tables(statement.body()).unwrap_or_default(),
     };
+
+    // Ask in the client's own session, since only that sees its temporary tables. A failed query returns no row, and so counts
+    // as a permanent table.
     for name in &names {
         let place = Place::after_statement(link);
         if side_query(link, txn, place, IS_NOT_PERMANENT, &[Param::of_type_text(name)], 1).await?.is_empty() {

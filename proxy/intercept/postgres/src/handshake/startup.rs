@@ -39,7 +39,7 @@ impl Applicant {
         self.startup.database()
     }
 
-    /// Sends it an ErrorResponse, and closes the connection.
+    /// Sends the client an ErrorResponse, and closes the connection. The result is always `None`, so that a caller can return it.
     pub async fn refuse<T>(mut self, response: &[u8]) -> Option<T> {
         let _ = self.client.write(response).await;
         self.client.close().await;
@@ -56,8 +56,11 @@ impl Applicant {
     }
 }
 
-/// Negotiates TLS and reads the request. `None`: the client has received an error.
+/// Negotiates TLS and reads the request. `route` has the listener's TLS settings. `None` means that the client has received an
+/// error.
 pub(crate) async fn read_request(route: &Route, client: TcpStream) -> io::Result<Option<Request>> {
+    // A client may begin the TLS handshake at once, or ask first with an SSLRequest. The answer to that is `S` for yes and `N`
+    // for no. GSS encryption always gets `N`.
     let mut first = [0];
     client.peek(&mut first).await?;
     let mut client = match &route.client_tls {
@@ -82,6 +85,7 @@ pub(crate) async fn read_request(route: &Route, client: TcpStream) -> io::Result
                 return Ok(Some(Request::Cancel(packet[8..].to_vec(), Box::new(client))));
             }
             (Some(First::Session(startup)), _) => {
+                // A startup parameter cannot join a global transaction, whether it is given by its name or inside `options`.
                 let binds = |text: &str| text.to_ascii_lowercase().contains("atone.xid");
                 if startup
                     .parameters
@@ -110,7 +114,8 @@ pub(crate) fn terminate() -> BytesMut {
 /// The length of an SSLRequest or GSSENCRequest.
 const ENCRYPTION_REQUEST: usize = 8;
 
-/// Tells a client that no database is served yet. The error answers its startup packet, since clients do not show an earlier one.
+/// Tells a client that no database is served yet. Clients do not show an error that comes before their startup packet. So this
+/// declines each request for encryption with `N`, and then answers the startup packet.
 #[dyn_future]
 pub async fn refuse_unserved(client: TcpStream, cause: &str) {
     let mut client = Packets::new(Stream::Plain(client));

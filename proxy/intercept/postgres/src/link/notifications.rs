@@ -29,11 +29,13 @@ pub(crate) struct Notifications {
     /// The process id of the session's own connection.
     own_process: u64,
     oldest_first: VecDeque<(Bytes, Hold)>,
+    /// When `next` looks at the view again.
     next_look: Instant,
 }
 
 /// What a notification waits for.
 pub(crate) struct Hold {
+    /// The process id of the connection that has sent the notification.
     sender: u64,
     /// The sender's branches up to this moment count. It is the first moment after the arrival at which the view was known to be
     /// current. While the leader has not confirmed that, it is `Moment::FUTURE`.
@@ -56,7 +58,8 @@ impl Notifications {
         let has_branch = |view: &Database| view.has_branch_of_session(sender, Moment::FUTURE);
 
         // A proxy's view always has the branches of its own sessions. Another sender may use another proxy, and its branch may
-        // not have reached this view yet.
+        // not have reached this view yet. `after_read` allows for that, as it does for a read that may have seen an undecided
+        // change.
         let (until, may_be_undecided) = if sender == self.own_process {
             (ReadEnd::At(self.view.now()), self.view.peek(has_branch) == Some(true))
         } else {

@@ -9,13 +9,13 @@ use atone_proxy_io::wire::postgres::{Message, messages};
 use atone_sql::postgres::{Class, Counted};
 use std::collections::VecDeque;
 
-/// Parse, Describe, Bind, Describe, Execute and Sync.
+/// The longest batch that is kept: Parse, Describe, Bind, Describe, Execute and Sync.
 const MAX_MESSAGES: usize = 6;
 
 /// The client's messages since the last ReadyForQuery.
 #[derive(Default)]
 pub(crate) struct Replay {
-    /// `None`: they cannot be repeated.
+    /// The messages of the current batch. `None` if they cannot be repeated.
     seen: Option<Vec<Message>>,
     /// The messages' statement can run again.
     repeatable: bool,
@@ -57,12 +57,13 @@ impl Replay {
         self.queued.pop_front()
     }
 
-    /// A batch begins. Returns whether it is a repetition.
+    /// A batch begins. Returns whether it is a repetition. Nothing is kept `in_block`, which means after a `BEGIN`.
     pub(crate) fn batch_begun(&mut self, in_block: bool) -> bool {
         (self.seen, self.repeatable) = ((!in_block).then(Vec::new), false);
         std::mem::take(&mut self.again)
     }
 
+    /// Keeps a client's message, or gives up on the batch if that message could not be sent again.
     pub(crate) fn message_received(&mut self, message: &Message) {
         let Some(seen) = &mut self.seen else { return };
         let repeatable = match message.tag {
@@ -93,7 +94,8 @@ impl Replay {
         if is_repeatable(statement, resource) { self.repeatable = true } else { self.forbid() }
     }
 
-    /// The client has got a part of the reply, or a statement has effects that a rollback leaves.
+    /// Rules out a repetition of this batch. That is necessary once the client has got a part of the reply, or if a statement has
+    /// effects that a rollback leaves.
     pub(crate) fn forbid(&mut self) {
         self.seen = None;
     }
@@ -103,7 +105,8 @@ impl Replay {
         self.seen.take().filter(|_| self.repeatable)
     }
 
-    /// Like [`Self::batch_failed`], after [`Self::could_repeat`]. The statement may have been refused before it was about to run.
+    /// Like [`Self::batch_failed`], for a statement that the proxy may have refused before `statement_received` saw it. The
+    /// caller must have checked [`Self::could_repeat`].
     pub(crate) fn batch_refused(&mut self) -> Option<Vec<Message>> {
         self.seen.take()
     }

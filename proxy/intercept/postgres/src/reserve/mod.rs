@@ -58,11 +58,12 @@ pub(crate) use waiting::{await_keys, timeouts};
 /// What the wait has learned for the later stages.
 #[derive(Default)]
 pub(crate) struct Reserved {
-    /// The statement is a read with a limit, and no row matched just now.
+    /// The statement is a read with a limit, and no row matched just now, as when a worker polls an empty job queue. A row that
+    /// appears meanwhile has no reservation, so the caller may have to repeat the read.
     pub polls: bool,
     /// Whether the statement's table may run stored code, such as a trigger or a policy.
     table_code: TableCode,
-    /// The rows that it will store, if a query for them has succeeded.
+    /// The rows that a write will store, such as those of an `INSERT … SELECT`, if the server has computed their keys in advance.
     pub selected: Option<Arc<ProposedRows>>,
     /// The check for rows that the statement itself misses.
     own_rows: Option<MissCheck>,
@@ -85,7 +86,9 @@ impl Reserved {
 struct Waiting<'a> {
     link: &'a mut Link,
     txn: &'a mut Transaction,
+    /// The keys that the statement gives, and the query that finds the others.
     expected: &'a ExpectedKeys<'a>,
+    /// When the wait began. Its timeout counts from then.
     begun: Instant,
     /// The statement has a LIMIT.
     has_limit: bool,
@@ -115,7 +118,8 @@ pub(crate) async fn reserve(
         reserved = boxed(|| find_and_wait(link, txn, execution, rows)).await?;
     }
 
-    // Wait for the hidden rows of its routines, triggers and views. For EXECUTE, the prepared statement's text counts.
+    // Wait for the hidden rows of its routines, triggers and views. For EXECUTE, the prepared statement's text counts. `own` says
+    // whether the conditions in the statement's own text need this wait too.
     let executed =
         link.executed_by(statement).filter(|executed| executed.statement.plan.skipped_tables().is_empty());
     let text = executed.as_ref().unwrap_or(execution);
@@ -156,6 +160,9 @@ async fn find_and_wait(
     {
         named = Named::Nothing;
     }
+
+    // `further` collects the keys that the text does not give: unique values that the server computes, and the rows that
+    // cascades would reach.
     let mut selected = None;
     let mut further = Locks::default();
     if let Some(proposed) = expected.proposed_rows(link, xid)
@@ -180,8 +187,8 @@ async fn find_and_wait(
         .map(|table| named_rows(&given, table));
     given.extend(&further);
 
-    // Find the lock mode, and whether a policy or trigger may search further rows. A table is `self_contained` if it has no
-    // triggers, cascades or user functions.
+    // Find the lock mode, which differs for a counter update (`adds`), and whether a policy or trigger may search further rows. A
+    // table is `self_contained` if it has no triggers, cascades or user functions.
     let entry = expected.tables.only_entry();
     let adds = entry.is_some_and(|entry| is_counter_update(&link.resource.backend, entry, execution));
     let runs_code = if rows.is_read() {
@@ -199,7 +206,8 @@ async fn find_and_wait(
     let may_spare_counter =
         mode.may_spare_counter(rows.intent) && waiting.txn.reservations.may_be_counter(&given);
     if named == Named::All && !is_nowait && !may_spare_counter {
-        // True means that it had to wait.
+        // `Wait::Visible` is a wait for rows that are not hidden. True means that it had to wait, so its snapshot may need
+        // renewing. There are no holders of hidden rows to pass.
         if waiting.reserve(mode.applied_to(given), Wait::Visible).await? {
             Box::pin(waiting.before_next_round(&BTreeSet::new())).await?;
         }
@@ -231,6 +239,7 @@ async fn find_and_wait(
     Ok(Reserved { polls: waiting.polls, own_rows, table_code, selected, unplanned_rows: None })
 }
 
+// `RowWait` reads the matching rows and reserves them, in rounds. These are the steps that it needs from the session.
 impl Waiter for Waiting<'_> {
     type Stop = Stop;
 
@@ -238,6 +247,7 @@ impl Waiter for Waiting<'_> {
         &mut self.txn.reservations
     }
 
+    /// Queries the keys of the rows that match now.
     async fn read_keys(&mut self) -> Result<Option<Locks>, Stop> {
         let keys = self.expected.read(self.link, self.txn).await?;
         self.polls = self.has_limit && keys.as_ref().is_none_or(Locks::is_empty);
@@ -248,6 +258,7 @@ impl Waiter for Waiting<'_> {
         ClientError::before_statement(self.txn.binding.xid(), error).into()
     }
 
+    /// Checks for global locks without waiting. It fails only if the coordinator refuses the keys.
     async fn check(&mut self, locks: Locks) -> Result<(), Stop> {
         let wanted = LockRequest { locks, ..LockRequest::default() };
         let checked = self.txn.lock_check(self.link).await_free(wanted, Duration::ZERO).await;
@@ -257,6 +268,7 @@ impl Waiter for Waiting<'_> {
             .map_or(Ok(()), |refusal| Err(ClientError::reservation(self.txn.binding.xid(), &refusal).into()))
     }
 
+    /// Reserves keys, and returns whether it had to wait.
     async fn reserve(&mut self, locks: Locks, kind: Wait) -> Result<bool, Stop> {
         let xid = self.txn.binding.xid();
         let place = Place::before_statement(self.link);

@@ -1,19 +1,20 @@
 //! Lets a branch whose tables the session has used before run without the row counters, and without any query of the catalog. The
 //! *row counters* are the server's counts of changed rows for each table (`transaction::counters`).
 //!
-//! The session's last use of a name *predicts* the table of a write or locking read. A write is *self-contained* if it names only
-//! built-ins and the columns of a table without triggers, cascades or user code. RETURNING then shows all that it changes, so the
-//! counters need not be read. A locking read of such tables skips the counters too, as does a `SELECT` after a tag that names
-//! nothing known to write.
+//! The proxy *predicts* that a name in a write or locking read means the same table as at the session's last use of it.
+//! `txn.targets.written` has that table's OID for each name, and an `Entry` is the cached description of a table. A write is
+//! *self-contained* if it names only built-ins and the columns of a table without triggers, cascades or user code. RETURNING then
+//! shows all that it changes, so the counters need not be read. A locking read of such tables skips the counters too, as does a
+//! `SELECT` that follows an xid tag, if it names no view or function that is known to write.
 //!
 //! Two things must then be confirmed, once for each name in a branch: that the name meant this table, and that the table's
 //! definition is the one that the proxy knows.
 //!
-//! Both come with a [stamp](atone_undo_log::images::postgres::STAMP), which says when the server last analysed a prepared
-//! statement. It is the value of `'now'`, which the server evaluates during the analysis, and needs no event trigger and no
-//! privilege. The server analyses a statement again after any DDL on its tables. So the service account reads a table's schema
-//! version once for each stamp, and phase one compares that version with the catalog entry's. A partitioned table has its version
-//! read in each branch.
+//! The server gives the table's OID for the first, and for the second a [stamp](atone_undo_log::images::postgres::STAMP), which
+//! says when the server last analysed a prepared statement. It is the value of `'now'`, which the server evaluates during the
+//! analysis, and needs no event trigger and no privilege. The server analyses a statement again after any DDL on its tables. So
+//! the service account reads a table's *schema version*, a digest of its definition, only once for each stamp, and phase one
+//! compares that version with the catalog entry's. A partitioned table has its version read in each branch.
 //!
 //! | The statement | Its table and stamp come from |
 //! |---|---|
@@ -36,8 +37,10 @@ use std::{collections::BTreeMap, sync::Arc};
 
 /// The table that a name has meant to a statement, which holds a lock on it.
 pub(crate) struct Sighting {
+    /// The table's OID.
     table: u32,
-    /// When the server last analysed a prepared statement on this table, if that is known.
+    /// When the server last analysed a prepared statement on this table, if that is known. The variant says whether that was the
+    /// client's statement or the probe, and for the probe whether it was in this transaction.
     analysed: Option<Analysed>,
 }
 
@@ -91,6 +94,8 @@ pub(crate) async fn only_locks(link: &Link, txn: &Transaction, statement: &State
 
 /// Whether a statement on this table changes no rows but those that it returns.
 fn is_as_predicted(link: &Link, statement: &Statement, entry: &Arc<Entry>) -> bool {
+    // A locking read needs a self-contained table whose rows can be captured, which a `layout` shows. An *unprotected* table is
+    // never locked or undone, as with `exclude_tables`.
     let is_contained = match statement.class() {
         Class::Write(_) => {
             link.plans.on_tables(&statement.plan, &[Some(entry.clone())]).returns_all_changes()
@@ -101,7 +106,8 @@ fn is_as_predicted(link: &Link, statement: &Statement, entry: &Arc<Entry>) -> bo
 }
 
 /// Decides how the `predicted` table of the statement that was queued last is confirmed, and queues a probe if one is needed.
-/// `stamp_suffices`: the statement returns a stamp from an earlier analysis.
+/// `stamp_suffices` says that the statement was prepared for an earlier run, so its own rows will have a stamp. Returns `None` if
+/// the table's rows cannot be captured.
 pub(crate) fn queue_confirmation(
     link: &mut Link,
     txn: &mut Transaction,
@@ -110,6 +116,8 @@ pub(crate) fn queue_confirmation(
     stamp_suffices: bool,
 ) -> Option<Confirmation> {
     let table = predicted.as_postgres().layout.as_ref()?.oid;
+
+    // `names` has the OID that the branch has already confirmed for each name.
     let confirmed = txn.writes.branch.as_ref().and_then(|branch| branch.specific.names.get(name));
     let by = if confirmed == Some(&table) {
         ConfirmedBy::EarlierStatement
@@ -122,9 +130,13 @@ pub(crate) fn queue_confirmation(
     Some(Confirmation { table, by })
 }
 
-/// Queues the probe. Its columns are the text `target`, which identifies its result, the OID that the name means now, its own
-/// stamp, `atone.lock_wait`, and the stamp that an analysis in this transaction has. The `regclass` constant makes it depend on
-/// the predicted table.
+/// Queues the probe. The `regclass` constant makes it depend on the predicted table. Its five columns are:
+///
+/// 1. The text `target`, which identifies its result.
+/// 2. The OID that the name means now.
+/// 3. The probe's own stamp.
+/// 4. The session's setting `atone.lock_wait`.
+/// 5. The stamp that an analysis in this transaction has.
 fn queue_probe(link: &mut Link, txn: &mut Transaction, name: &str, predicted: u32) {
     txn.targets.versions.probe_queued(predicted);
     let sql = || {
@@ -166,9 +178,11 @@ impl Sighting {
         Ok(Some(Self { table: row.target, analysed: stamp.analysed.map(Analysed::Statement) }))
     }
 
-    /// The schema version of the table, which `entry` describes. `None`: phase one must read it.
+    /// The schema version of the table, which `entry` describes. The session remembers it for each stamp. `None` means that phase
+    /// one must read it.
     async fn version(&self, resource: &Resource, txn: &mut Transaction, entry: &Entry) -> Option<Version> {
-        // DDL on one member of a partition tree does not invalidate the statements on the others.
+        // A stamp counts only if the table `stands_alone`: it is neither partitioned nor a partition. DDL on one member of a
+        // partition tree does not invalidate the statements on the others.
         let analysed = self.analysed.filter(|_| entry.as_postgres().stands_alone)?;
         if let Some(known) = txn.targets.versions.get(self.table, analysed) {
             return Some(known);
@@ -193,7 +207,8 @@ impl Sighting {
         Ok(())
     }
 
-    /// Confirms the prediction of a statement without rows. The branch may not have its table, so the definition is checked now.
+    /// Confirms the prediction of a statement without rows. Phase one checks only the branch's tables, and this table may not be
+    /// among them. So its definition is checked now.
     pub(crate) async fn confirm_without_rows(
         &self,
         link: &Link,
@@ -252,6 +267,8 @@ pub(crate) async fn confirm_afterwards(
     predicted: u32,
 ) -> Result<(), Stop> {
     queue_probe(link, txn, &statement.tables()[0], predicted);
+
+    // The probe gets a Sync only in the client's block. Outside one, a Sync would commit.
     if syncs(link) {
         link.pipeline.sync();
     }
@@ -264,7 +281,8 @@ pub(crate) async fn confirm_afterwards(
     Ok(sighting.confirm_without_rows(link, txn, statement).await?)
 }
 
-/// The error for a statement that has reached another table than was predicted, or a changed one.
+/// The error for a statement that has reached another table than was predicted, or a changed one. The session also forgets what
+/// its names have meant, so that a retry does not repeat the prediction.
 pub(crate) fn mispredicted(txn: &mut Transaction, statement: &Statement) -> ClientError {
     txn.targets.written.clear();
     ClientError::commit_failed(txn.binding.xid(), &CommitError::Changed(statement.tables().join(", ")))

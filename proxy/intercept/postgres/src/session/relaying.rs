@@ -1,12 +1,14 @@
 //! Relays messages as bytes in both directions, and stops at the first one that the proxy must intercept.
 //!
 //! The proxy only scans the messages in its read buffers, and *releases* them for forwarding. It *follows* what they do to the
-//! session, such as to its transaction block and its prepared statements, so that it can take over at any message.
+//! session, such as to its transaction block and its prepared statements, so that it can take over at any message. `relay.client`
+//! and `relay.server` keep the place in each buffer: `free()` is the number of released bytes, and `advance` releases what has
+//! arrived of the current message, and returns true at its end. `want(n)` says that the scan needs `n` buffered bytes to go on.
 //!
 //! A `tag` here is a message's type byte. The client sends `Q` (Query), `P` (Parse), `B` (Bind), `D` (Describe), `C` (Close), `S`
 //! (Sync), `F` (FunctionCall) and `X` (Terminate). The server sends `Z` (ReadyForQuery), `S` (ParameterStatus), `A`
 //! (notification), `E` (error), `1` (ParseComplete) and `3` (CloseComplete). `relay.pending` has the relayed messages that await
-//! a reply.
+//! a reply. A message's `Subject`, here called `about`, is its lexed statements.
 
 use super::{Session, prepared::needs_translation};
 use crate::{
@@ -61,7 +63,8 @@ impl Session {
             let Some(head) = header(arrived) else { break };
             let (tag, length) = head.map_err(invalid)?;
 
-            // After an error the server skips this message, so it has no effect to follow.
+            // After an error the server skips this message, so it has no effect to follow. The last argument of `client_sent`
+            // says whether a message opens a block.
             if relay.pending.skipping() && !matches!(tag, b'S' | b'X') {
                 relay.client_sent(tag, length, false);
                 continue;
@@ -69,8 +72,8 @@ impl Session {
 
             // Some messages are intercepted by their type or size alone: a FunctionCall, a large statement, and a Query that
             // would continue an implicit transaction whose writes the proxy must follow. The proxy follows writes if local ones
-            // are checked for global locks (`checks_writes`), or if the open local transaction has joined a global one, as by
-            // an xid tag (`is_local`).
+            // are checked for global locks (`checks_writes`), or if the open local transaction has joined a global one, as by an
+            // xid tag (`is_local`). From PostgreSQL 18 on, an implicit transaction stays open after a Query (`survives_query`).
             let has_sql = matches!(tag, b'Q' | b'P' | b'B');
             let is_followed = link.settings.checks_writes || txn.binding.is_local();
             if tag == b'F'
@@ -88,7 +91,8 @@ impl Session {
                 break;
             }
 
-            // Decide by its statements. If it is relayed, follow what it does.
+            // Decide by its statements. If it is relayed, follow what it does. `left_by_relay` keeps the subject of a message at
+            // which the scan has stopped, so that its text is lexed only once.
             let body = body.unwrap_or_default();
             let known = link.left_by_relay.take();
             let about = link.subject_of(tag, body, link.syntax_in_pipeline(), known);
@@ -119,7 +123,8 @@ impl Session {
             } else if tag == b'X' {
                 txn.binding.owners.client_quit();
             } else if tag == b'C' {
-                // No remembered statement has a name over the limit.
+                // A Close of a statement has `S` and the name. The body of one over `SCAN_LIMIT` is empty here, and no remembered
+                // statement has such a long name.
                 link.statements.close_sent(body.strip_prefix(b"S").and_then(|name| name.strip_suffix(&[0])));
             }
 
@@ -165,12 +170,14 @@ impl Session {
                         continue;
                     }
                 }
+                // One more Parse or Close has been answered, without an error.
                 (b'1' | b'3', _) => link.statements.names_answered(1, false),
                 _ => {}
             }
 
-            // Release the message. After an error, take back the Parse and Close messages that the server will skip. `naming`
-            // counts those that await a reply.
+            // Release the message. After an error, the server skips the pending Parse and Close messages up to the next Sync, so
+            // the proxy reverts what it has recorded for them. `naming()` counts the pending ones, and its decrease is the number
+            // skipped.
             let naming = if tag == b'E' { relay.pending.naming() } else { 0 };
             relay.server_sent(tag, length);
             if tag == b'E' {
@@ -234,6 +241,8 @@ impl Session {
         if self.relay.pending.give_up() {
             self.link.recovery.failed();
         }
+
+        // Record that the server has answered everything, but has had no Sync since.
         if self.link.server.has_sent_more() {
             let has_failed = self.link.skips() || self.link.block.has_failed();
             self.link.server.has_flushed(has_failed);
@@ -257,6 +266,7 @@ impl Session {
         link.server.packets.write(&message.frame).await?;
         self.relay.pending.sent(message.tag);
         while self.relay.awaits_server() {
+            // During COPY FROM, the client's data must be forwarded too.
             if self.relay.pending.copying() {
                 self.scan_client()?;
             }
@@ -288,7 +298,8 @@ struct Arrival<'b> {
     rest: &'b [u8],
 }
 
-/// Whether a Query, Parse or Bind may be relayed. If so, its tag and its unchecked write are recorded.
+/// Whether a Query, Parse or Bind may be relayed. If so, its xid tag is recorded, and so is a write that will run without a lock
+/// check.
 fn admit_to_relay(
     link: &Link,
     txn: &mut Transaction,
@@ -304,7 +315,8 @@ fn admit_to_relay(
     {
         return false;
     }
-    // A statement that the proxy has forgotten may read any table.
+    // A read that must be checked for undecided rows is intercepted. A Bind of a statement that the proxy does not know may read
+    // any table.
     if reads.is_enabled()
         && (matches!(about, Subject::Bind(None))
             || about.statements().iter().any(|statement| may_read_tables(link, statement)))

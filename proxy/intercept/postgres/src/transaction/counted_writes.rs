@@ -12,7 +12,7 @@ pub(crate) struct RowVersions {
 }
 
 impl RowVersions {
-    /// More than any search can find.
+    /// Stands for an unknown number. It is more than any search for the changed rows can find.
     pub(crate) const UNKNOWN: Self = Self { created: u64::MAX, removed: u64::MAX };
 }
 
@@ -23,7 +23,8 @@ impl std::ops::AddAssign for RowVersions {
     }
 }
 
-/// What a local transaction has done to large objects.
+/// What a local transaction has done to large objects. An undo can only delete the objects that it has created, so any other
+/// change is refused (`super::large_objects`). A *page* is one row of `pg_largeobject`, which holds a piece of an object.
 #[derive(Debug, Default)]
 pub(crate) struct LargeObjectWrites {
     /// How many it has created at most.
@@ -41,6 +42,7 @@ pub(crate) struct LargeObjectWrites {
 }
 
 impl LargeObjectWrites {
+    /// Whether the transaction has changed any large object. Opening one for writing is no change.
     pub(crate) fn any(&self) -> bool {
         self.created > 0 || self.counted_pages > 0 || self.has_written_open_object || self.has_other_change
     }

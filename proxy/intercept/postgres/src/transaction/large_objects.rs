@@ -1,7 +1,8 @@
 //! Follows what a local transaction does to large objects. An undo can delete one that the transaction has created, as JPA's `@Lob`
 //! does. It cannot restore one that existed before, so every other change is refused.
 //!
-//! Drivers use large objects through FunctionCall messages, which show their effects. For SQL, the row counters of the catalogs do.
+//! Drivers use large objects through FunctionCall messages, which show their effects. The effects of SQL show in the *row
+//! counters*, the server's counts of changed rows, for the catalogs that store large objects.
 
 use super::{counted_writes::LargeObjectWrites, counters::UncapturedChange};
 use crate::error;
@@ -14,6 +15,7 @@ const OWNERS: u32 = 1214;
 /// The flag of `lo_open` for writing.
 const INV_WRITE: u32 = 0x0002_0000;
 
+/// The subject of the error for any other change. The rest of the sentence follows the comma.
 pub(crate) const CHANGES_EXISTING: &str = "a change to a large object that this local transaction has not created, which cannot be undone \
     (store the new content in a new large object, and delete the old one after the commit),";
 
@@ -89,8 +91,9 @@ pub(crate) fn note_counted(
     match change.oid {
         OBJECTS => writes.created += change.versions.created,
         PAGES => {
-            // An insert creates a row version, a delete removes one, and an update does both. So changes beyond the created versions
-            // are deletes, and those beyond the removed versions are inserts.
+            // `counted` is the sum of inserts, updates and deletes. An insert creates a row version, a delete removes one, and an
+            // update does both. So `counted - created` is the deletes, and `counted - removed` is the inserts. For example, 2
+            // inserts and 1 update give 3 counted, 3 created and 1 removed.
             let has_deleted = change.counted > change.versions.created;
             let has_updated_or_deleted = change.versions.removed > 0;
             let has_new_object = writes.created > 0 || all.iter().any(|other| other.oid == OBJECTS);
@@ -100,7 +103,7 @@ pub(crate) fn note_counted(
             writes.has_other_change |= has_deleted || has_updated_or_deleted && !has_new_object;
             return true;
         }
-        // Each new object has an owner.
+        // Each new object adds a row for its owner. So such a change belongs to large objects if the two counts are equal.
         OWNERS if all.iter().any(|other| other.oid == OBJECTS && other.counted == change.counted) => {}
         _ => return false,
     }

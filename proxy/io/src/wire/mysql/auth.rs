@@ -20,7 +20,7 @@ pub enum Legs {
     PlaintextClient,
     /// Only the client's leg.
     PlaintextDatabase {
-        /// Plugins that send the password in clear text are allowed.
+        /// Plugins that send the password in clear text are allowed, although the database's leg then exposes it.
         cleartext: bool,
     },
 }
@@ -28,7 +28,9 @@ pub enum Legs {
 /// The state of an authentication exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Method {
+    /// The name of the current authentication plugin.
     name: Vec<u8>,
+    /// The server's challenge for that plugin.
     nonce: Vec<u8>,
     /// The server has requested full authentication, in which the client sends the password itself.
     whole: bool,
@@ -139,8 +141,9 @@ impl Method {
         FromDatabase::Pass
     }
 
-    /// MariaDB's proof that a self-signed certificate belongs to a server that knows the account. Clients from 11.4
-    /// on demand it by default. None unless `stored` is the hash of a `mysql_native_password`.
+    /// MariaDB's proof that a self-signed certificate belongs to a server that knows the account. Clients from 11.4 on demand it
+    /// by default. It goes into the final OK packet as its info text (`with_info`). `stored` is the account's password hash. The
+    /// result is `None` unless that is the hash of a `mysql_native_password`.
     pub fn certificate_proof(&self, stored: &[u8], certificate: &[u8]) -> Option<Vec<u8>> {
         let digits = stored.strip_prefix(b"*").filter(|_| self.name == b"mysql_native_password")?;
         let hash = atone_sql::decode_hex(digits)?;

@@ -18,7 +18,7 @@ pub const TRANSACTION: u8 = 5;
 /// A change: its type and its data.
 pub type Change = (u8, Vec<u8>);
 
-/// The changes in an OK packet.
+/// The changes in an OK packet. Here and below, `payload` is the packet's bytes, and `ok` is their parsed form.
 pub fn of(payload: &[u8], ok: &OkPacket) -> Vec<Change> {
     if ok.status & STATE_CHANGED == 0 {
         return Vec::new();

@@ -31,7 +31,7 @@ impl Pending {
         self.copying
     }
 
-    /// Whether the last message ends an implicit local transaction.
+    /// Whether the last unanswered message ends an implicit local transaction, as a Sync, a Query and a FunctionCall do.
     pub fn ends_with_sync(&self) -> bool {
         self.sent.back().is_some_and(|tag| matches!(tag, b'Q' | b'F' | b'S'))
     }
@@ -47,7 +47,7 @@ impl Pending {
         std::mem::take(&mut self.skipping)
     }
 
-    /// The number of unanswered Parse and Close messages.
+    /// The number of unanswered Parse and Close messages, which are those that create or remove a name.
     pub fn naming(&self) -> usize {
         self.sent.iter().filter(|tag| matches!(**tag, b'P' | b'C')).count()
     }

@@ -6,7 +6,7 @@
 //!
 //! A job goes from `Queued` to `Sent` to `Reported`, and is removed when the state no longer wants it. After a failure it waits
 //! in `Backoff`, and is then queued again. Without a report in time, it is queued again at once. A `TaskTarget` is the database
-//! that a task needs, with what decides which proxies may get it.
+//! that a task needs, with what decides which proxies may get it. A `SessionId` names one proxy's connection to the leader.
 
 use crate::leader::proxies::{SessionId, TaskTarget};
 use atone_protocol::{BranchId, TaskId, TaskKind, Xid};
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 /// A task without a report is assigned again after this time.
 pub(in crate::leader) const RESEND: Duration = Duration::from_secs(10);
+/// The first pause after a failure. It doubles up to `BACKOFF_MAX`, and jitter takes up to half of it off.
 const BACKOFF: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
@@ -32,7 +33,7 @@ pub(in crate::leader) enum Phase {
     Sent(SessionId),
     /// Waits for a retry.
     Backoff,
-    /// Reported; waits to be applied.
+    /// The proxy has reported the outcome, whose log entry is not applied yet.
     Reported,
 }
 
@@ -49,6 +50,7 @@ pub(in crate::leader) struct Job {
     pub created: Instant,
     /// Why it was postponed, for `atone tx show`.
     pub why: String,
+    /// The pause after its next failure, before the jitter.
     backoff: Duration,
     /// The job's position in its database's queue.
     place: Option<u64>,
@@ -68,8 +70,8 @@ pub(in crate::leader) struct Jobs {
     rng: StdRng,
 }
 
-/// The tasks a transaction needs now. `committing`: a caller waits for its commit. `is_committed` names the
-/// branches that need no Resolve task.
+/// The tasks a transaction needs now. `committing` says that a caller waits for its commit. `is_committed` says whether a branch,
+/// on the given resource, is known to have committed locally.
 ///
 /// An AT branch is an ordinary one, with an undo record. A `Resolve` task finds out whether a branch has committed locally, and
 /// `Forget` deletes its undo record. `Release` and `Discard` deliver or delete a transaction's messages.
@@ -202,6 +204,7 @@ impl Jobs {
         recalled
     }
 
+    /// Removes a job. Returns its proxy and its task if it was assigned.
     fn remove(&mut self, key: Key) -> Option<(SessionId, TaskId)> {
         self.unschedule(key);
         let job = self.table.remove(&key)?;

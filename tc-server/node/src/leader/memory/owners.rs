@@ -3,8 +3,8 @@
 //! An *owner* is the process that has begun a transaction and will decide it, such as an application or a gateway. A transaction
 //! whose owner has been gone for the grace period is *abandoned*, and is rolled back.
 //!
-//! A proxy *announces* an owner while one of its sessions has named it. A *gateway* is a proxy's HTTP listener, which owns the
-//! transactions of its requests.
+//! A proxy *announces* an owner while one of its sessions has named it. It does so over its *stream*, which is its connection to
+//! the leader and has a `SessionId`. A *gateway* is a proxy's HTTP listener, which owns the transactions of its requests.
 
 use crate::leader::proxies::SessionId;
 use atone_protocol::Xid;

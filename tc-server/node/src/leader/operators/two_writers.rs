@@ -1,6 +1,7 @@
 //! Reports the tables that both Seata's client and a proxy write.
 //!
-//! The two lock rows under different keys, so each must wait for the other's transactions in the whole table.
+//! Seata's client is a library that writes its database without a proxy, and takes global locks from this coordinator. It names a
+//! row by another key than a proxy does, so each must wait for the other's transactions in the whole table.
 //! `memory::table_writers` collects the evidence. A table is a *suspect* if a proxy has written it after Seata's client, and it
 //! is not known whether that client is still connected.
 
@@ -10,12 +11,13 @@ use atone_tc_server_management::api::{Problem, SeataClients};
 use tokio::time::Instant;
 
 impl Leader {
-    /// Whether a proxy has written a table of an application that may still use Seata's client for it.
+    /// Whether any table is a suspect.
     pub(crate) fn suspects_two_writers(&self) -> bool {
         self.memory().table_writers.has_suspects()
     }
 
-    /// Decides about those tables, by the clients that all nodes have listed after `asked_at`.
+    /// Decides which suspects really have two writers. `connected` are the Seata clients that all nodes have listed, in answer to
+    /// a request sent at `asked_at`.
     pub(crate) fn resolve_suspected_writers(&self, connected: &SeataClients, asked_at: Instant) {
         self.memory().table_writers.resolve_suspects(connected, asked_at);
     }

@@ -4,9 +4,12 @@
 //! is kept only in the leader's memory. At its deadline it is granted although other reservations are in its way, but it fails if
 //! a global lock is.
 //!
-//! DDL reserves a *fence key* for each of its tables, or one whose table is `FENCE` for the whole resource. A *copy* is a server
-//! of the database that is not its primary. A `Party` is a node of the wait-for graph: a global transaction, or a session
-//! outside any. A *parent* is a row that a foreign key of the statement's rows refers to.
+//! DDL reserves a *fence key* for each of its tables, or one whose table is `FENCE` for the whole resource. A `Party` is a node
+//! of the wait-for graph: a global transaction, or a session outside any. A *parent* is a row that a foreign key of the
+//! statement's rows refers to.
+//!
+//! A reservation has two ids. Its proxy names it by a `Ticket`, and the leader by its `Position`, which is the order of arrival.
+//! A *stream* is one proxy's connection to the leader.
 
 use super::wants;
 use crate::leader::{
@@ -32,7 +35,8 @@ use tokio::time::Instant;
 const REVIEW_INTERVAL: Duration = Duration::from_millis(200);
 /// The same interval for DDL. It is shorter, because DDL waits for whole tables and nothing wakes it.
 const DDL_REVIEW_INTERVAL: Duration = Duration::from_millis(20);
-/// The least wait of DDL on a table in use. Transactions that have only read it, or are inserting, show themselves meanwhile.
+/// DDL on a table in use waits at least this long. That gives the transactions which have only read the table, or are inserting
+/// into it, time to become known to the leader.
 const DDL_SETTLE: Duration = Duration::from_millis(200);
 /// A table is in use if it got a lock within this many milliseconds.
 const IN_USE_MS: u64 = 2_000;
@@ -130,7 +134,7 @@ impl Attempt {
     }
 
     /// Why the reservation fails now, if it does: its own transaction cannot commit, it blocks the holder's undo, the holder's
-    /// rollback is blocked, or its time is up behind a global lock.
+    /// rollback is blocked, or its time is up behind a global lock. `is_free` says that nothing is in its way.
     fn refusal(&mut self, state: &State, memory: &Memory, is_free: bool) -> Option<Refusal> {
         let reservations = &memory.waiters.reservations;
         let own = reservations.get(self.position)?;
@@ -170,7 +174,7 @@ fn reservation_for(
     stream: SessionId,
     reserve: &Reserve,
 ) -> Option<Reservation> {
-    // The sessions of a copy must not hold up those of the primary.
+    // The sessions of a server that is not the database's primary must not hold up those of the primary.
     if !memory.proxies.is_at_primary(stream, &reserve.resource) {
         return None;
     }
@@ -240,7 +244,7 @@ impl Leader {
         });
     }
 
-    /// Ends reservations.
+    /// Ends these reservations of a proxy. The proxies are told if that reopens a table which DDL had closed.
     pub fn release(&self, stream: SessionId, tickets: &[Ticket]) {
         self.with(|state, memory| {
             for ticket in tickets {
@@ -288,7 +292,8 @@ impl Leader {
         }
         let interval = if ddl.is_some() { DDL_REVIEW_INTERVAL } else { REVIEW_INTERVAL };
 
-        // Try once. If it must wait, show that to operators, and enter it in the wait-for graph.
+        // Try once. `waiting` is set if something is still in its way, and `want` is then the key that it waits for. In that
+        // case, show the wait to operators, and enter it in the wait-for graph.
         let (answer, waiting) = self.with(|state, memory| {
             let answer = attempt.decide(state, memory);
             let reservations = &memory.waiters.reservations;
@@ -317,7 +322,7 @@ impl Leader {
             self.with(|state, memory| {
                 if memory.waiters.graph.is_awaited(&guard.connection) {
                     // Another session waits for this one's row locks, and it may be the undo of a parent row that the reservation
-                    // waits for.
+                    // waits for. So the reservation stops waiting for its parents if one is being undone.
                     memory.waiters.reservations.overtake_undo_of_parent(position, state);
                 }
                 // Every cycle has a member that holds something: a global lock, a row lock that another waits for, or a second
@@ -331,6 +336,8 @@ impl Leader {
                     memory.waiters.break_cycles_of(&party, state);
                 }
             });
+
+            // A wakeup that has a refusal ends the wait at once.
             let review = attempt.deadline.min(Instant::now() + interval);
             if let Ok(Some(refusal)) = tokio::time::timeout_at(review, wakeup.woken()).await {
                 return Answer::Refused(refusal);

@@ -1,7 +1,8 @@
 //! The leader's part for Seata's clients: their requests, and the retries of their phase two.
 //!
-//! Such a client writes its database itself, without a proxy, and also carries out phase two. Its branches are of the mode AT
-//! (with an undo record), TCC or XA. The *transport* takes a task to a suitable client, through any node.
+//! Seata is another transaction coordinator, and Atone can serve its clients. Such a client writes its database itself, without a
+//! proxy, and also carries out phase two. Its branches are of the mode AT (with an undo record), TCC or XA. The *transport* takes
+//! a task to a suitable client, through any node.
 
 use super::{obstacle, rollback::truncate_reason, unavailable};
 use crate::leader::{
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 /// How long a rollback waits for its branches. The client gives up after 30 s.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(15);
+/// The pause after a failed attempt of phase two. It doubles up to `MAX_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// AT commits only delete undo records. They are sent at this interval, so that they share packets and log writes.
@@ -27,7 +29,7 @@ const CLEAN_UP_MS: u64 = 100;
 /// An XA branch that its database does not know may not be prepared yet. It is retried for at least this long after its deadline.
 const UNKNOWN_XA_MS: u64 = 60_000;
 
-/// A client's request. It is idempotent, because the client's node has chosen the ids.
+/// A client's request. It is idempotent, because the node that the client is connected to has chosen the ids.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum SeataCall {
     Begin { xid: Xid, name: String, timeout: Duration },
@@ -92,6 +94,7 @@ impl Leader {
         self.answer_for(tenant, request).await
     }
 
+    /// Answers whether a client's keys are free. They also count as locked if a proxy holds any row in one of their tables.
     async fn answer_lock_query(self: &Arc<Self>, tenant: &str, query: Check) -> Answer {
         // The check comes first, because it confirms that this node is still the leader.
         match self.answer_for(tenant, Request::Check(query.clone())).await {
@@ -100,6 +103,7 @@ impl Leader {
         }
     }
 
+    /// Registers a client's branch and takes its locks. A conflict is refused at once, without a wait.
     async fn register_seata(&self, xid: Xid, id: BranchId, new: SeataRegister) -> Answer {
         // Clients retry a conflict every 10 ms, so it must not cost a log write. But if the holder's commit is ahead in the
         // log, the lock is free by the time that this entry is applied.
@@ -115,8 +119,8 @@ impl Leader {
             return Answer::Refused(refusal);
         }
 
-        // The keys of proxies cannot be compared with these. So the branch claims its whole tables against them until its entry
-        // is applied.
+        // The keys of proxies cannot be compared with these. So the branch *claims* its whole tables until its entry is applied,
+        // which makes it conflict with any proxy's rows in them.
         let claim = Claim {
             xid: Some(xid),
             resource: check.resource.clone(),
@@ -129,7 +133,8 @@ impl Leader {
         };
         let new = SeataRegister { resource: check.resource, keys: check.keys, branch: new.branch };
         let answer = self.propose(Entry::SeataRegister(xid, id, new)).await;
-        // These rows are not written through a proxy, so the answer waits for no acknowledgement.
+        // Send the branch to the proxies' copies of the locks, with 0 for "no session". These rows are not written through a
+        // proxy, so the answer does not wait until the proxies have acknowledged it.
         self.with(|state, memory| {
             memory.feed.registered(state, &memory.changes, xid, id, 0);
             memory.table_writers.seata_registered(state, &memory.proxies, xid, id);
@@ -137,7 +142,8 @@ impl Leader {
         answer
     }
 
-    /// The task of a branch that is still due, and the time from which an unknown XA branch counts as finished.
+    /// The task for a branch whose phase two is still due. It comes with the cluster time, in milliseconds, from which an XA
+    /// branch that its database does not know counts as finished.
     fn seata_task(&self, xid: Xid, id: BranchId) -> Option<(SeataTask, u64)> {
         self.node.read(|state| {
             let tx = state.transaction(xid)?;
@@ -159,6 +165,7 @@ impl Leader {
 
     /// Retries phase two until the branch is done or blocked.
     pub(in crate::leader) async fn finish_seata_branch(&self, xid: Xid, branch: BranchId) -> Answer {
+        // `failing` records the failed attempts for operators.
         let failing = self.failing_calls.track((xid, Step::Seata(branch)));
         let mut attempts = 0_u32;
         let mut pause = FIRST_PAUSE;

@@ -42,13 +42,13 @@ pub enum Locks {
 pub struct Locking {
     /// The tables locked.
     pub tables: Vec<Locked>,
-    /// FOR UPDATE.
+    /// The clause is FOR UPDATE, and not FOR SHARE or LOCK IN SHARE MODE.
     pub exclusive: bool,
-    /// SKIP LOCKED: a second run may find other rows.
+    /// It has SKIP LOCKED, so a second run may find other rows.
     pub skips: bool,
     /// Its rows may depend on something that it does not lock: the time, a subquery, or a function that the proxy does not know.
     pub drifts: bool,
-    /// Neither NOWAIT nor SKIP LOCKED.
+    /// It waits for locked rows: it has neither NOWAIT nor SKIP LOCKED.
     pub waits: bool,
     /// It returns one row per table row or join match, with no aggregation.
     pub plain: bool,
@@ -73,7 +73,8 @@ pub struct Locking {
     pub clause: Range<usize>,
     /// The offsets of the parameters.
     pub params: Vec<usize>,
-    /// Each position in an ORDER BY before a LIMIT, with the column of the select list that it stands for.
+    /// Each position in an ORDER BY before a LIMIT, with the column of the select list that it stands for. In `SELECT a, b …
+    /// ORDER BY 2 LIMIT 1`, that is the `2` with the `b`. The key query has another select list, so it cannot use the position.
     pub positions: Vec<(Range<usize>, Range<usize>)>,
     /// Set if all this describes a derived table of a larger read.
     pub nested: Option<Box<Nested>>,
@@ -277,7 +278,7 @@ fn calls_unknown_function(read: Cursor<'_>, known: KnownFunctions<'_>) -> Option
     Some(is_unknown)
 }
 
-/// A source as a table that can be locked. `None` unless it is a whole table.
+/// One item of the FROM clause, as a table that can be locked. `None` unless it is a whole table.
 fn locked(outline: &Outline<'_>, block: &Block, source: &Source) -> Option<Locked> {
     let name = TableName::of(outline.part(source.table().filter(|_| !source.is_partial)?))?;
     let on = match &source.condition {

@@ -1,8 +1,8 @@
-//! Statement analysis: from SQL to a [`Class`], and for a write to a [`Write`].
+//! Analyses MySQL statements: from SQL to a [`Class`], which is the statement's kind, and for a write to a [`Write`].
 //!
-//! Each analysis of a query or write is a function of its [outline](crate::outline), and has a short form that takes the text. For
-//! the basic forms of a write, sqlparser must agree on every name. Nothing is rendered again: conditions and values are passed on
-//! as the original bytes.
+//! Each analysis of a query or write works on the statement's [outline](crate::outline), which is its parsed structure. It also
+//! has a short form that takes the text. For the basic forms of a write, the independent parser `sqlparser` must agree on every
+//! name (`cross_check`). No SQL is generated from a syntax tree: conditions and values are passed on as the original bytes.
 
 mod classify;
 mod commits;

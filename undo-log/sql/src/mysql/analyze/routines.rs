@@ -1,4 +1,5 @@
-//! What a stored procedure or function does, from the tokens of its definition. The result over-approximates.
+//! What a stored procedure or function does, from the tokens of its definition. The result may list more than the routine does,
+//! but never less.
 //!
 //! In a global transaction, the proxy must know each table that a routine writes or locks, and that the routine neither ends the
 //! local transaction nor changes a setting. An error is the reason why that is not certain. A list of words, as in `is(at, "A
@@ -46,8 +47,8 @@ pub struct RoutineEffects {
 }
 
 impl RoutineEffects {
-    /// Reads the output of SHOW CREATE PROCEDURE or FUNCTION, or a CALL statement. The error says what else it may do, and can
-    /// follow "it".
+    /// Reads the output of SHOW CREATE PROCEDURE or FUNCTION, or a CALL statement. The error says what else the routine may do,
+    /// as the rest of a sentence that begins with "it".
     pub fn of(sql: &[u8], mode: SqlMode) -> Result<Self, &'static str> {
         let list = token_list(sql, mode).map_err(|_| UNREADABLE)?;
         let mut body = list.cursor();

@@ -5,8 +5,10 @@
 //!
 //! A *search* is one place where a statement, or stored code that it may run, finds a table's rows by a condition.
 //!
-//! `Searches::Everywhere` means that they cannot be listed, as with dynamic SQL. `stored_code.reach` and `stored_code.reads`
-//! follow a statement through that code, and call a closure with the schema and name of each definition that they enter.
+//! `Searches::Everywhere` means that they cannot be listed, as with dynamic SQL. `stored_code.reach` follows a statement through
+//! that code to the rows that it writes or locks, and `stored_code.reads` to those that it reads. Both ask a closure whether they
+//! may enter a definition, given its schema and name. The closures here always agree, and only take notes. The last argument is
+//! the session's `search_path`, or `None` for any.
 
 use super::Plan;
 use atone_proxy_database::Postgres;
@@ -30,16 +32,17 @@ pub(crate) struct Effects {
     searches: [OnceLock<Arc<FoundSearches>>; 2],
     /// The result of [`Plan::reads`].
     reads: OnceLock<Arc<FoundReads>>,
-    /// The catalog has been checked since the statement was first sent, and so has the code that existed then.
+    /// The snapshot was checked against the database after the statement was first sent. So it contains all code that existed
+    /// then.
     is_confirmed: AtomicBool,
 }
 
 /// The searches of a statement in a session with any `search_path`.
 pub(crate) struct FoundSearches {
     pub searches: Searches,
-    /// It has followed the code of several schemas, so the session's path may rule some out.
+    /// The stored code that was followed is in several schemas, so a session's `search_path` may rule some of it out.
     pub spans_schemas: bool,
-    /// It has followed any code that the session's path could rule out.
+    /// Any stored code was followed that a session's `search_path` could rule out.
     pub depends_on_path: bool,
 }
 
@@ -93,6 +96,8 @@ impl Plan {
             return false;
         }
         let is_known = || self.effects(&backend.side_effects()).reached.only_computes;
+
+        // The snapshot may be older than the function, so it is reloaded, but only once for each plan.
         if !is_known() && !self.has_reloaded_functions.swap(true, Ordering::Relaxed) {
             // If this fails, its functions count as reading and writing anything.
             let _ = Box::pin(backend.refresh_side_effects()).await;
@@ -100,7 +105,8 @@ impl Plan {
         is_known()
     }
 
-    /// How the statement, and the code that it runs, choose the rows that they write or lock.
+    /// How the statement, and the code that it runs, choose the rows that they write or lock. `own` says whether the searches in
+    /// the statement's own text are included.
     pub(crate) async fn searches(&self, backend: &Postgres, own: OwnSearches) -> Arc<FoundSearches> {
         if !self.confirm_code(backend).await {
             let searches = Searches::Everywhere;
@@ -145,7 +151,8 @@ impl Plan {
         self.effects(&backend.side_effects()).is_confirmed.load(Ordering::Relaxed)
     }
 
-    /// The rows that the statement, and the code that it runs, may return or copy. See [`Self::confirm_code`].
+    /// The rows that the statement, and the code that it runs, may return or copy. It uses the current snapshot, which is sure to
+    /// have the statement's code only after [`Self::confirm_code`].
     pub(crate) fn reads(&self, backend: &Postgres) -> Arc<FoundReads> {
         let catalog = backend.side_effects();
         let effects = self.effects(&catalog);
@@ -202,7 +209,8 @@ impl Plan {
         catalog.stored_code.reach(&self.own_code(), own, &|_, _| true, Some(path))
     }
 
-    /// Whether it calls a routine that this snapshot has only in schemas where a session with this path would not find it.
+    /// Whether it calls a routine that this snapshot has only in schemas where a session with this path would not find it. The
+    /// routine that the session means may then be newer than the snapshot, so the caller reloads that.
     pub(crate) fn calls_only_namesakes(&self, catalog: &SideEffects, path: &[String]) -> bool {
         let calls = self.outline.iter().flat_map(|outline| user_calls(outline.cursor()));
         let known = BTreeSet::from_iter(calls.filter(|name| catalog.stored_code.has_routine(name)));

@@ -20,15 +20,16 @@ pub(crate) enum Need {
     /// A fence on the tables that its names lead to: those that running it may write (`Writes`), those that have a named index or
     /// type (`Parts`), or those in a named schema (`Schemas`).
     Fence(Follow),
-    /// A function that is called by a FunctionCall message. It gets a fence whether or not it commits.
+    /// A fence for a function that a FunctionCall message calls, whether or not it commits.
     Call,
-    /// A fence if it is known to write. The query of a cursor WITH HOLD runs inside the COMMIT.
+    /// A fence for a cursor WITH HOLD, if its query is known to write. That query runs inside the COMMIT.
     Cursor,
-    /// A turn in the lock queue, but no fence: the purpose of CONCURRENTLY is to let others keep writing.
+    /// For DDL with CONCURRENTLY: a turn in the queue of DDL statements, but no fence, because the purpose of CONCURRENTLY is to
+    /// let others keep writing.
     Turn,
 }
 
-/// What each statement of a query needs. A procedure is fenced only if it commits.
+/// What each statement of a query needs. A CALL or DO gets `Fence(Writes)` here, but is later fenced only if it commits.
 pub(crate) fn fences_needed(text: &[u8]) -> Vec<Need> {
     if !starts_with(text, "CALL DO CREATE")
         && ![&b"ALTER"[..], b"DROP", b"DECLARE"].iter().any(|word| mentions(text, word))
@@ -82,7 +83,8 @@ fn need(sql: &[u8]) -> Option<Need> {
     })
 }
 
-/// The text to search for names. The string arguments of a CALL are left out.
+/// The text in which the proxy looks for the names that lead to a fence's tables. The string arguments of a CALL are left out:
+/// `CALL note('rollback')` becomes `CALL note ( )`.
 pub(crate) fn naming(text: &[u8]) -> String {
     let calls = starts_with(text, "CALL") && !text.contains(&b'\\');
     let Some(all) = tokens(text, true).ok().filter(|_| calls) else {

@@ -2,7 +2,7 @@
 //! names, and the statements that are prepared in SQL.
 //!
 //! `starts_with(text, "A B")` accepts any one of the words. `mentions` is a search for bytes, which also finds them in strings
-//! and comments.
+//! and comments. The `bool` of `tokens` and `stream` is the value of `standard_conforming_strings` with which the text is lexed.
 
 use crate::statement::first_word::{skip_comments, starts_with};
 use atone_proxy_config::Isolation;
@@ -30,10 +30,12 @@ pub(crate) struct SessionChanges {
     pub(crate) mentions_strings: bool,
     /// The statement's changes to `client_encoding`.
     pub(crate) encoding: Assigned,
-    /// The new value in `SET atone.lock_wait`, or the error for an invalid `atone` setting. A later query confirms the value, since
-    /// a rollback may revert it.
+    /// The statement's change to `atone.lock_wait`. `Ok` has the new value, which is `None` after a RESET or for DEFAULT. `Err`
+    /// is the message for an invalid value of that setting or of `atone.isolation`. A later query confirms the value, since a
+    /// rollback may revert it.
     pub lock_wait: Option<Result<Option<Duration>, String>>,
-    /// By its kind, it may change what names mean or what the session may do.
+    /// The statement's first keyword shows that it may change what names mean or what the session may do, as `SET search_path`,
+    /// `SET ROLE` and DDL do.
     changes_names: bool,
     /// The statement calls `set_config`. The first argument decides whether that changes what names mean.
     calls_set_config: bool,
@@ -69,13 +71,15 @@ pub(crate) struct NamedStatement {
 pub(crate) struct Assigned(Vec<Vec<u8>>);
 
 impl Assigned {
-    /// Whether the setting has this value afterwards if it had it before. Dumps start by setting values that usually hold already.
+    /// Whether a setting that has `value` before the statement still has it afterwards. That is common: a dump starts with
+    /// assignments such as `SET standard_conforming_strings = on`, which usually change nothing.
     pub(crate) fn keeps(&self, value: &str) -> bool {
         self.0.iter().all(|assigned| !assigned.is_empty() && *assigned == plain(value.as_bytes()))
     }
 }
 
 impl SessionChanges {
+    /// Analyses a statement's text. `names_atone` says that the word `atone` occurs outside its comments.
     pub(super) fn of(text: &[u8], names_atone: bool) -> Self {
         const MAY_CHANGE_NAMES: &str = "SET RESET DISCARD CREATE ALTER DROP GRANT REVOKE ROLLBACK CALL DO";
         let says = |word: &str| mentions(text, word.as_bytes());
@@ -115,7 +119,8 @@ impl SessionChanges {
     }
 }
 
-/// Whether a string names a setting whose changes a plan records. The analysis must see such a string.
+/// Whether a string literal names a setting whose changes a plan records, as in `set_config('client_encoding', …)`. A template
+/// would replace that literal with a marker, so the caller analyses the statement's own text.
 pub(crate) fn names_followed_setting(string: &[u8]) -> bool {
     [STRINGS, ENCODING].iter().any(|name| string.len() > name.len() && mentions(string, name.as_bytes()))
 }
@@ -219,7 +224,8 @@ fn keeps_names(text: &[u8]) -> bool {
     one && starts_with(text, "SET RESET") && (own || !names.iter().any(|name| says(name)))
 }
 
-/// Whether the name is an application's custom setting, such as `app.user`, which has no effect on the server.
+/// Whether the name is an application's own custom setting, such as `app.user`, which has no effect on the server. Of the proxy's
+/// settings only `atone.xid` counts as such, because it changes no name.
 fn is_own(name: &[u8]) -> bool {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b"._".contains(b);
     let is_setting_of_proxy = mentions_atone(name) && !name.eq_ignore_ascii_case(b"atone.xid");
