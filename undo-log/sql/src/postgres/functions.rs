@@ -27,7 +27,10 @@ pub(super) fn may_call_writer(tokens: Cursor<'_>) -> bool {
 /// The lower-case names of the functions that the tokens call, and that may be a user's.
 pub fn user_calls(tokens: Cursor<'_>) -> Vec<String> {
     // In `INSERT INTO t (…)` and `INSERT INTO s.t (…)`, the parenthesis opens a column list.
-    let is_table = |at: usize| tokens.follows(at, "INTO") || at > 2 && tokens.follows(at - 2, "INTO");
+    let is_table = |at: usize| {
+        tokens.follows(at, "INTO")
+            || at > 2 && tokens.follows_punct(at, b'.') && tokens.follows(at - 2, "INTO")
+    };
     let calls = tokens.indexes().filter(|at| is_unknown_call(tokens, *at) && !is_table(*at));
     calls.map(|at| tokens.lower_name(at).unwrap_or_default()).collect()
 }
@@ -131,3 +134,19 @@ const BUILTIN: &str = "abs aclexplode acos acosd acosh age any_value array_agg a
     trim_scale trunc ts_headline ts_rank ts_rank_cd tsrange tstzrange txid_current_if_assigned \
     txid_current_snapshot unistr unnest upper upper_inc upper_inf uuidv4 uuidv7 var_pop var_samp variance version \
     websearch_to_tsquery width_bucket xmlagg";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::postgres::lexer::outline;
+
+    #[test]
+    fn only_the_target_of_an_insert_is_no_call() {
+        for target in ["t", "t (a)", "s.t", "s.t (a)", "\"T\" (a, b)"] {
+            for source in ["SELECT f(1)", "VALUES (f(1))", "SELECT * FROM f(1)", "SELECT s.f(1)"] {
+                let sql = format!("INSERT INTO {target} {source}");
+                assert_eq!(user_calls(outline(sql.as_bytes(), true).unwrap().cursor()), ["f"], "{sql}");
+            }
+        }
+    }
+}
