@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const KEYS_PER_BRANCH: u64 = 100_000;
+/// The full run fails if the process ever takes more bytes than this.
 const LIMIT: u64 = 2 << 30;
 
 /// `VmRSS` or `VmHWM`, in bytes.
@@ -22,6 +23,7 @@ fn memory(name: &str) -> Result<u64, Box<dyn Error>> {
     Ok(line.trim_start_matches(':').trim().trim_end_matches(" kB").parse::<u64>()? << 10)
 }
 
+/// A lock key of the size that a BIGINT primary key has: four leading bytes, and the number's eight.
 fn key(n: u64) -> LockKey {
     let value = [&[1, 8, 0, 0][..], &n.to_be_bytes()].concat();
     LockKey::new("shop.orders", "PRIMARY", &value, &n.to_string())

@@ -23,7 +23,8 @@ const BATCH: usize = 512;
 /// The pause after a batch that was not full, in which more transactions gather.
 const DELAY: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// How a batch is sent again, while later transactions wait in the queue.
+/// How a batch is sent again, while later transactions wait in the queue. `Policy` is the type for calls to services, so
+/// `max_concurrency` and `takes_null` have no effect here.
 const RETRIES: Policy = Policy {
     max_attempts: Some(5),
     timeout: TIMEOUT,

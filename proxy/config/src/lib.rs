@@ -1,4 +1,4 @@
-//! The configuration file. Every error names the file and the key, and says how to fix it.
+//! The proxy's configuration file. Every error names the file and the key, and says how to fix it.
 
 #![allow(missing_docs, reason = "only the proxy's own crates use its items")]
 
@@ -47,7 +47,7 @@ use std::{
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// The key `defaults`, which is only checked.
+    /// The key `defaults`. It has only one valid value, so it is checked and not used (`fixed_keys`).
     #[serde(rename = "defaults")]
     _defaults: Option<fixed_keys::Defaults>,
     /// The coordinators' gRPC addresses. If empty, an embedded coordinator runs.
@@ -328,6 +328,8 @@ impl Config {
             {
                 return Err(same_server(other, name));
             }
+
+            // Only the tenant's name is checked here. `None` stands for a proxy without a certificate.
             database.tenant(None)?;
         }
         for gateway in &self.gateways {

@@ -126,7 +126,7 @@ impl<S: Clone + Eq + Hash + Send + Sync + 'static, P: Send + Sync + 'static> Pla
             .shards(SHARDS)
             .weight_capacity(CAPACITY)
             .estimated_items_capacity((CAPACITY / (2 * BYTES_PER_PLAN)) as usize)
-            // The rest is for new plans, and must hold one with the longest template.
+            // Established plans get 85 % of the capacity. The rest is for new plans, and must hold one with the longest template.
             .hot_allocation(0.85)
             .build()
             .expect("the options are constants");
@@ -157,14 +157,16 @@ impl<S: Clone + Eq + Hash + Send + Sync + 'static, P: Send + Sync + 'static> Pla
         plan
     }
 
-    /// A part of a plan that depends on the catalog has been built, or built again after a change of its tables. All such
-    /// parts of the plan now take `catalog_bytes`, which depends on the tables' width and not on the template.
+    /// Updates a plan's size in the cache. Call it when a part of the plan that depends on the catalog has been built, or built
+    /// again after a change of its tables.
+    ///
+    /// `catalog_bytes` is the size of all such parts together. It depends on the tables' width, so the template does not show it.
     pub fn tables_planned(&self, settings: &S, template: Option<&[u8]>, catalog_bytes: u64) {
         self.metrics.table_plans.inc();
         let Some(template) = template else { return };
         let Some(cached) = self.plans.peek(&KeyRef { settings, template }) else { return };
         let key = Key { settings: settings.clone(), template: template.into() };
-        // This fails only if the plan has been evicted meanwhile.
+        // With `true`, the replacement does not count as a use of the plan. It fails only if the plan has been evicted meanwhile.
         let _ = self.plans.replace(key, Cached { catalog_bytes, ..cached }, true);
         self.metrics.bytes.store(self.plans.weight(), Relaxed);
     }

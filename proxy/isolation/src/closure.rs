@@ -1,8 +1,11 @@
-//! Closes tables to the global transactions that do not use them yet, so that the present ones can finish.
+//! Closes tables to the global transactions that do not use them yet, so that the present ones can finish. A session does that
+//! before DDL, for example.
 //!
-//! A closure reserves the tables' fence keys. The leader tells all proxies, whose global transactions then wait before their
-//! first statement on such a table. When it ends, they read their catalogs again. Like any reservation it is advice: it makes
-//! nobody fail, and only a fence or a lock check decides.
+//! A *closure* reserves the tables' fence keys. The leader tells all proxies, whose global transactions then wait before their
+//! first statement on such a table. When the closure ends, the proxies read their catalogs again.
+//!
+//! Like any reservation, a closure is only advice, and makes nobody fail. Safety comes from a *fence*, a real lock on those keys,
+//! or from a check for global locks.
 //!
 //! A *reservation* is a place in the leader's queue for a lock key. A table's *fence key* is the lock key that stands for the
 //! whole table (`fence`). To *drain* a table is to wait for its present users.
@@ -32,7 +35,8 @@ pub enum Users {
 
 /// Keeps tables closed until it is dropped. The table [`atone_protocol::FENCE`] stands for the whole database.
 pub struct Closure {
-    /// The request from which each drain is made. A task holds a copy of it, which is what closes the tables.
+    /// The model for the request of each `drain`. It is never sent itself. The task `keep` holds a copy of it, which is what
+    /// closes the tables.
     reservation: Reservation,
     /// When the tables open again. `None`: only when the closure is dropped.
     reopens: watch::Sender<Option<Instant>>,
@@ -51,6 +55,7 @@ impl Reservation {
         Self { coordinator: self.coordinator.clone(), request }
     }
 
+    /// Sends the reservation to the leader, without waiting for it.
     fn hold(&self) {
         self.coordinator.hold(self.request.clone());
     }
@@ -107,7 +112,7 @@ impl Closure {
             return Ok(());
         }
 
-        // The mode of the fence keys tells the leader whom to wait for.
+        // The mode of the fence keys tells the leader whom to wait for: shared for `Open`, and exclusive for `All`.
         let (keys, shared) = match users {
             Users::Open => (Vec::new(), fence_keys(tables)),
             Users::All => (fence_keys(tables), Vec::new()),
@@ -126,6 +131,8 @@ impl Closure {
     }
 }
 
+/// The fence keys of these tables. With `false`, each is the key for a written table, and not the weaker one for a referenced
+/// table.
 fn fence_keys<'t>(tables: impl IntoIterator<Item = &'t str>) -> Vec<LockKey> {
     tables.into_iter().map(|table| LockKey::fence(table, false)).collect()
 }

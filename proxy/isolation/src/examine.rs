@@ -22,7 +22,8 @@
 //! which changes matter:
 //!
 //! * `Hiding`: those that have deleted or overwritten a row, and so may hide it from a write or locking read.
-//! * `Storable`: all whose values a reader may store, which leaves out only counter updates.
+//! * `Storable`: all changes except updates of declared counters. A reader may store the values that it has read, but expects a
+//!   counter to move.
 //! * `Visible`: the storable ones, and split commits.
 
 #[cfg(test)]
@@ -99,8 +100,8 @@ pub struct Part<'a> {
     pub columns: Option<&'a [String]>,
     pub keys: PartKeys<'a>,
     /// Whether the statement locks the rows that it finds, or only consults them. If it locks them, only the before images count,
-    /// whatever the question's `changes` are: a row that matches after its change is locked, so the statement meets
-    /// its global lock.
+    /// whatever the question's `changes` are. The after images need no check: the statement locks a row whose after image
+    /// matches, and so meets its global lock anyway.
     pub row_use: RowUse,
 }
 
@@ -314,7 +315,8 @@ async fn list(
     }
 }
 
-/// The branches that a read may have seen, with their records, once the view has every decision until now.
+/// The branches that a read may have seen, with their records, once the view has every decision until now. Without a leader, they
+/// come from the undo table.
 pub(crate) async fn confirmed_suspects(
     undecided: &UndecidedRows,
     question: &Question<'_>,
@@ -413,6 +415,7 @@ impl<'a> Part<'a> {
         Self { keys: PartKeys::Listed(keys), ..Self::whole(keys[0].table()) }
     }
 
+    /// This part's table, keys and columns, in the form in which the view takes them.
     pub(crate) fn row_set(&self) -> RowSet<'_> {
         let keys = match &self.keys {
             PartKeys::All => RowKeys::All,
@@ -448,7 +451,8 @@ impl<'a> Part<'a> {
                 == Some(&shape.name)
     }
 
-    /// Whether the statement may depend on a change of one of this table's rows.
+    /// Whether the statement may depend on `effect`, a branch's change of one row. `shape` is the undo record's description of
+    /// that row's table.
     pub(crate) fn has_met(
         &self,
         condition: &Condition<'_>,
@@ -464,6 +468,7 @@ impl<'a> Part<'a> {
         prove_harmless(condition, versions, shape, effect).is_none()
     }
 
+    /// This part's condition with the values of one run, as the proof needs it.
     pub(crate) fn condition(&self, constants: &dyn Constants) -> Condition<'a> {
         match self.conditions {
             Some(rows) => Condition::new(rows, self.columns, constants),

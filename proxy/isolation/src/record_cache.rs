@@ -3,9 +3,9 @@
 //! A statement asks only for the records of branches that the *view*, the proxy's copy of the global locks, has: the undecided
 //! ones, and those that have ended lately. So a record is dropped when the view forgets its branch.
 //!
-//! Without new branches, the view remembers an ended one for ever, and a decoded record of 100,000 narrow rows takes about 45
-//! MiB. So a record of many rows is also dropped a minute after its branch's end. That is safe: without the record, any row of
-//! the branch counts as read.
+//! The view forgets an ended branch only as new ones arrive, so it may remember one for ever. But a decoded record of 100,000
+//! narrow rows takes about 45 MiB. So a record of many rows is also dropped a minute after its branch's end. That is safe:
+//! without the record, any row of the branch counts as read.
 
 use atone_protocol::{BranchId, Xid};
 use atone_proxy_io::memory::{self, BUDGET};
@@ -23,9 +23,9 @@ use tokio::sync::OwnedMutexGuard;
 /// The cache may take the memory budget divided by this.
 const BUDGET_DIVISOR: usize = 2;
 
-/// The size of the cache under a small budget. It shrinks if others need the room.
+/// The least capacity of the cache, however small the budget is. The cache still shrinks if others need the room.
 const MIN_CACHE_BYTES: u64 = 64 << 20;
-/// The size of the largest record that is cached.
+/// A record that was read from the database is cached only up to this size.
 const MAX_RECORD_BYTES: u64 = MIN_CACHE_BYTES / 8 * 7;
 const EXPECTED_RECORDS: usize = 1_000;
 /// A record with more rows than this is *large*, and is dropped `LARGE_RETENTION` after its branch's end.
@@ -90,6 +90,7 @@ impl memory::Cache for RecordCache {
     }
 
     fn shrink_to(&self, bytes: usize) {
+        // Lowering the capacity evicts records. It is restored at once, so that the cache can grow again.
         self.records.set_capacity(bytes as u64);
         self.records.set_capacity(capacity());
     }
@@ -148,6 +149,7 @@ impl RecordCache {
         self.oversized.contains_key(&branch)
     }
 
+    /// Adds a record, without a check of its size. A record that was read from the database goes through `insert_stored`.
     pub(crate) fn insert(&self, xid: Xid, branch: BranchId, record: Arc<UndoRecord>) {
         let is_large = record.rows.len().max(record.changes.len()) > LARGE_ROWS;
         let needs_room = is_large || RecordSize.weight(&branch, &record) > LARGE_BYTES;
@@ -158,7 +160,7 @@ impl RecordCache {
         self.queue().push_back(Cached { xid, branch, is_large, ended_at: None });
     }
 
-    /// Adds a record that was read from the database, or notes that it is too large to be read again.
+    /// Adds a record that was read from the database, or marks it as `oversized` if it is too large for the cache.
     pub(crate) fn insert_stored(&self, xid: Xid, branch: BranchId, record: Arc<UndoRecord>) {
         if RecordSize.weight(&branch, &record) > MAX_RECORD_BYTES {
             self.oversized.insert(branch, ());

@@ -13,8 +13,10 @@ impl Undo<'_> {
     /// Chooses the time zone for a record without an environment, if an expression of its MySQL tables depends on the zone.
     ///
     /// If the server keeps that expression's result in a row or an index, a wrong zone could damage the index without any error.
-    /// The undo is then blocked, unless an operator has `forced` it. Otherwise it runs in the zone that the record has for its
-    /// triggers, or else in the server's default.
+    /// The undo is then blocked, unless an operator has `forced` it with `--restore`.
+    ///
+    /// An undo that is not blocked runs in `record.time_zone`, the writer's zone, which a record may have if its undo fires a
+    /// trigger. Without that, it runs in the server's default zone. `entries` has the definitions of the record's tables.
     pub(crate) async fn assume_time_zone(
         &mut self,
         record: &UndoRecord,
@@ -51,6 +53,7 @@ impl Undo<'_> {
         environment: &Environment,
     ) -> Result<(), Stop> {
         for (at, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.depends_on_session()) {
+            // A row's first image is its state before the branch. A row that the branch has inserted has none.
             let images = record.rows.iter().zip(record.first_images());
             let restored = Vec::from_iter(
                 images.filter(|(row, _)| row.table as usize == at).filter_map(|(_, first)| first),

@@ -1,7 +1,11 @@
 //! Phase two: deletes undo records after a commit, or restores rows after a rollback. It is idempotent, and
 //! any proxy that serves the database can run it on its service connections.
 //!
-//! [`outbox`] delivers the messages whose transactions have committed.
+//! Start at `runner`, which takes the coordinator's tasks. It calls `restore` for an undo, `forget` to delete undo records, and
+//! `xa` for a prepared XA branch. `maintenance` has the background tasks.
+//!
+//! [`outbox`] delivers the messages that applications have published in the table `atone.outbox`, once their transactions have
+//! committed.
 
 #![allow(missing_docs, reason = "only the proxy's own crates use its items")]
 // The compiler follows nested futures to prove that they are `Send`.

@@ -14,6 +14,7 @@ pub(crate) struct Order {
     pub remedy: Remedy,
     /// The digest of the rows which an operator has seen, if the order holds only for those.
     pub digest: Option<String>,
+    /// Who has given the order, and why. It is empty for an order that was made from a `Remedy` alone.
     pub operator: Operator,
 }
 
@@ -32,7 +33,8 @@ impl Order {
         }
     }
 
-    /// The branch's entry in `atone.resolutions`.
+    /// The branch's entry in the table `atone.resolutions`. `direct_writes` describes the first rows that were changed without
+    /// the proxy.
     pub(crate) fn summary(&self, direct_writes: String) -> Summary {
         Summary { remedy: self.remedy, operator: self.operator.clone(), direct_writes }
     }

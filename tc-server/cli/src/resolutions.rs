@@ -71,6 +71,7 @@ struct How {
 }
 
 impl How {
+    /// The chosen way to treat the branch's rows. `None` for `--retry`, `--gone` and `--give-up`, which have no preview.
     fn remedy(&self) -> Option<RemedyName> {
         let named = [
             (self.restore, RemedyName::Restore),
@@ -94,7 +95,8 @@ impl How {
 }
 
 impl Resolve {
-    /// Resolves one named branch at once, or else previews or confirms a plan. Also returns whether a branch has stayed blocked.
+    /// Resolves one named branch at once, or else previews or confirms a plan. Returns the answer to print, and whether a branch
+    /// has stayed blocked after a confirmed plan.
     pub(super) fn run(&self, server: &Server) -> Result<(Shown, bool), CallError> {
         let by = self.who.name();
         let how = self.how.resolution().filter(|_| !self.preview && self.confirm.is_none());
@@ -122,6 +124,8 @@ impl Resolve {
     }
 }
 
+/// Formats a plan: its preview with the code that confirms it, or its result once it is `applied`. A branch's `obstacle` says why
+/// it stays blocked, and is otherwise empty.
 fn plan(plan: &api::ResolutionPlan) -> String {
     if plan.branches.is_empty() {
         return "no such rollback is blocked\n".to_owned();

@@ -28,7 +28,7 @@ pub struct Config {
     pub join: bool,
     /// The gRPC addresses of all nodes, in the same order on each. With them the cluster forms by itself.
     pub members: Vec<String>,
-    /// The memory for older finished transactions. The leader's value applies to all nodes.
+    /// The memory for remembering older finished transactions, in MiB. The leader's value applies to all nodes.
     pub retention_mib: NonZeroU32,
     /// The HTTP address for operators and monitoring, as `host:port`.
     pub http: String,
@@ -83,7 +83,8 @@ pub struct SeataConfig {
     pub tenant: String,
     /// The most connections to this node.
     pub max_connections: NonZeroU32,
-    /// The registration in Nacos. It is off without this section.
+    /// The registration in Nacos, a service registry in which Seata's clients find their coordinator. It is off without this
+    /// section.
     pub nacos: Option<NacosConfig>,
 }
 
@@ -170,7 +171,8 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// The prefix of these keys in messages. An embedded coordinator's keys are in the proxy's file.
+    /// The prefix of this configuration's keys in error messages. An embedded coordinator's keys are in the proxy's file, where
+    /// `http` is called `coordinator_http`.
     #[doc(hidden)]
     pub fn prefix(&self) -> &'static str {
         if self.embedded { "coordinator_" } else { "" }

@@ -1,4 +1,4 @@
-//! Converts transactions, locks and waits to their API types.
+//! Converts transactions, locks and waits to the types of the operators' HTTP API.
 //!
 //! A `Record` has what only the leader's memory knows of a transaction, such as its sessions, its past waits and its calls.
 
@@ -98,7 +98,7 @@ pub(super) fn details(
     }
 }
 
-/// The reads of a transaction that have met undecided rows.
+/// The *dependencies* of a transaction: its reads that have met undecided rows, each with the `writer` of those rows.
 fn dependencies(state: &State, xid: Xid) -> Vec<api::Dependency> {
     let show = |read: &Dependency| {
         let status = read.writer.and_then(|writer| state.status(writer));
@@ -191,6 +191,7 @@ pub(super) fn wait(wait: &Wait) -> api::Wait {
 /// Adds the reason why a branch's phase two is delayed. It comes from the leader's memory, not from the
 /// replicated state.
 pub(super) fn add_delay_reasons(branches: &mut [api::Branch], leader: &LeaderRef, xid: Xid) {
+    // These are the statuses of a branch whose phase two is still to be done.
     let pending = ["registered", "restoring", "keeping"];
     for branch in branches.iter_mut().filter(|branch| pending.contains(&branch.status.as_str())) {
         if let Some(why) = branch.branch.parse().ok().and_then(|id| leader.delay_reason(xid, id)) {
@@ -209,7 +210,8 @@ fn lock(row: &LockRow<'_>) -> api::Lock {
     }
 }
 
-/// A lock with its holder and waiters. `waits` are the waits for this key, of which those for this holder are shown.
+/// A lock with its holder and waiters. `waiting` counts the waiters of each lock. `waits` are the waits for this key, of which
+/// only those that this holder blocks are listed.
 pub(super) fn held_lock(row: &LockRow<'_>, waiting: &Waiting<'_>, waits: &[Wait], now: Now) -> api::HeldLock {
     let waiters = waits.iter().filter(|wait| wait.blockers.iter().any(|by| by.xid == Some(row.xid)));
     api::HeldLock {

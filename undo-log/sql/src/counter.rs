@@ -16,7 +16,7 @@ use std::cmp::Ordering;
 /// The words of a cast to a number.
 const CAST_WORDS: &str = "AS SIGNED UNSIGNED INTEGER INT INT2 INT4 INT8 SMALLINT BIGINT NUMERIC DECIMAL";
 
-/// One item of a SET list.
+/// One item of a SET list in one run of its statement, when the parameters are known.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Assignment {
     /// The column, without quotes or table.

@@ -3,13 +3,19 @@
 //! | Module | Job |
 //! |---|---|
 //! | [`mysql`], [`postgres`] | The lexer and the statement analysis of one dialect |
-//! | [`outline`] | The blocks, tables, conditions and clauses of a statement, from which all its analysis follows |
+//! | [`outline`] | The query blocks, tables, conditions and clauses of a statement, from which all its analysis follows |
 //! | [`template`] | A statement without its values and comments, which is analysed once for all its runs |
 //! | [`carrier`] | The xid in a statement's comments, attributes or settings |
 //! | [`condition`] | The conditions by which a statement chooses each table's rows |
 //! | [`stored_code`] | The tables in which a statement chooses rows, through views, routines and triggers |
 //! | [`table`] | Tables, keys and rows, for both dialects |
 //! | [`redact`] | Statements formatted for operators |
+//! | `shape` | A statement without its values, by which reports group statements |
+//! | `alter` | The DDL that undo records survive, and that may thus run while branches are undecided |
+//! | `control` | The calls of `atone_*` functions and the assignments of the xid, which the proxy executes itself |
+//! | `counter` | The UPDATEs that only add to columns |
+//! | `secret` | The part of an xid that the proxy hides from the server |
+//! | `token` | The tokens that both lexers produce |
 //!
 //! The crate has no I/O, clock, randomness or async code.
 

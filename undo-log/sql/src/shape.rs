@@ -73,7 +73,8 @@ impl Shape {
     }
 }
 
-/// The first table after a verb. A shape only labels a statement, of which it may see just the start, so it has no outline.
+/// The first table after a verb. `write` starts at that verb. This looks only at the next few words, and does not use the full
+/// analysis of `crate::outline`. A shape only labels a statement, and may have just its first tokens.
 fn written_table(write: Cursor<'_>) -> Option<String> {
     let keyword = if write.is(0, "LOAD") { "TABLE" } else { "FROM" };
     let before_table = if write.is(0, "DELETE LOAD") { write.find(keyword)? } else { 0 };

@@ -1,4 +1,8 @@
-//! The stored format of an undo record. Every record is written in today's version, and [`migrate`] reads the earlier ones.
+//! The stored format of an undo record. Every record is written in the current version, and [`migrate`] reads the earlier ones.
+//!
+//! A record has three main lists, which refer to each other by index. `tables` has each table's columns and key, its `Shape`.
+//! `rows` has each written row once, with its table and its after image. `changes` has each write of a row, with its before
+//! image. `UndoRecord` describes these and the other parts.
 
 use super::reader::Reader;
 use super::{Change, CounterTable, DecodeError, Environment, Shape, UndoRecord, migrate};
@@ -148,7 +152,7 @@ fn consistent(record: &UndoRecord) -> bool {
     let rows = record.rows.iter().all(|r| {
         record.tables.get(r.table as usize).is_some_and(|s| fits(&r.after, s) && r.key.len() == s.key.len())
     });
-    // A move leads from one row to another of the same table.
+    // A *move* is an UPDATE of the key. It leads from one entry of `rows` to another of the same table, and has a before image.
     let moves = |c: &Change| {
         let table = |row: u32| record.rows.get(row as usize).map(|r| r.table);
         c.moved_to.is_none_or(|to| to != c.row && table(to) == table(c.row) && c.before.is_some())

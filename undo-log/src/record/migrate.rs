@@ -1,6 +1,7 @@
-//! Reads the undo records that earlier releases have stored, as records of today.
+//! Reads the undo records that earlier releases have stored, and converts them to the current `UndoRecord`.
 //!
-//! Each version has appended a part to the body, so a part that a version lacks is empty. None has an environment.
+//! Each version has appended a part to the body, so a part that a version lacks is empty. None of these versions has an
+//! *environment*, the writer's session settings on which the tables' expressions depend.
 //!
 //! | Version | Adds |
 //! |---|---|
@@ -12,6 +13,9 @@
 //! | 7 | The counters |
 //! | 8 | The large objects |
 //! | 9 | The writer's time zone |
+//!
+//! *Orphans* are rows that the undo restores although their foreign keys do not hold. A new row among them was such a missing
+//! parent, and the undo deletes it without its children. `UndoRecord` describes the other parts.
 
 use super::reader::Reader;
 use super::{Change, UndoRecord};

@@ -4,8 +4,8 @@
 //!
 //! * `cut` predicts the key that an INSERT really stores.
 //! * `stores_exactly` tells whether an undo can write an old value back.
-//! * The `holds_…` methods tell whether a column of a history table accepts what a trigger inserts there. An undo fires the
-//!   trigger with the row's old values, and must not fail on them.
+//! * The `holds_…` methods tell whether a column of another table, such as a history of changes, accepts what a trigger inserts
+//!   there. An undo fires the trigger with the row's old values, and must not fail on them.
 
 /// More characters than the text of any number, date or time has.
 const SCALAR_LENGTH: u64 = 70;
@@ -183,7 +183,8 @@ impl ColumnLimits {
             (Range::Decimal(digits), Range::Integers(_, high)) => {
                 is_signed && high.to_string().len() <= digits as usize
             }
-            // With fewer decimals, rounding may carry into a further digit.
+            // This column may have fewer decimals, and rounding may then carry into a further digit: 9.99 becomes 10.0. So it
+            // needs more digits before its point than the other.
             (Range::Decimal(digits), Range::Decimal(other)) => is_signed && other < digits,
             // Two strings whose lengths count the same unit, characters or bytes.
             (Range::Length(own), Range::Length(length))

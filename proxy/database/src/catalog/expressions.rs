@@ -11,7 +11,8 @@ pub const TIME_ZONE: &str = "time_zone";
 /// The settings that an undo on PostgreSQL takes from the writer. They only decide how values are converted, so they give no rights.
 pub const COPIED_SETTINGS: [&str; 3] = ["TimeZone", "DateStyle", "IntervalStyle"];
 
-/// MySQL: a generated column, index, CHECK or copying trigger whose result may depend on the session.
+/// MySQL: a generated column, index or CHECK whose result may depend on the session. It can also be a trigger that maintains a
+/// copy or a sum in another table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ZonedExpression {
     /// The quoted name of the column, index, constraint or trigger.
@@ -46,7 +47,7 @@ pub(crate) enum Role {
     Indexed,
     /// It rejects a row for which the result is false.
     Check,
-    /// A trigger writes the result to a copy or a sum.
+    /// A trigger writes the result to a copy or a sum in another table (`super::triggers::copies`).
     Copied,
 }
 

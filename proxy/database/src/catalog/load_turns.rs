@@ -6,7 +6,7 @@ use std::{
 };
 use tokio::sync::{Mutex, MutexGuard};
 
-/// Tables share this many locks.
+/// The number of locks. The hash of a table chooses one, so different tables may share a lock.
 const LOCKS: usize = 64;
 /// After this wait a session reads the table itself, so that a stuck query delays the others only briefly.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -1,7 +1,10 @@
 //! Notices a schema change without reading a table's definition again.
 //!
-//! Each server has a cheap value that changes with the definition: the schema version. An entry remembers the version
-//! that was read just before its definition was last read or confirmed. While the version is the same, so is the table.
+//! Each server has a cheap value that changes with the definition: the *schema version*. On MySQL it is the number of table
+//! definitions that the server has loaded. On PostgreSQL it is made of the `xmin` of the table's catalog rows.
+//!
+//! An *entry* is the proxy's cached definition of a table. It remembers the version that was read just before its definition was
+//! last read or confirmed. While the version is the same, so is the table.
 
 use foldhash::quality::FixedState;
 use std::{
@@ -15,7 +18,7 @@ use tokio::sync::Mutex;
 /// While its version stays the same, a cached entry is renewed for this long without reading the definition.
 pub(crate) const MAX_AGE: Duration = Duration::from_secs(60);
 
-/// A digest of the server's answer.
+/// A schema version, as a digest of the server's answer to the query for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Version(u64);
 
@@ -39,7 +42,8 @@ impl Version {
 #[derive(Debug, Default)]
 pub struct Confirmed {
     version: AtomicU64,
-    /// MySQL: the server's count of opened tables at that time. It changes whenever the version does, and also at other times.
+    /// MySQL: the server's `Opened_tables` at that time, which is cheaper to read than the version. It changes whenever the
+    /// version does, and also at other times.
     opened: AtomicU64,
     /// PostgreSQL: lets concurrent branches share one query for this table's version.
     pub(crate) query: SharedVersion,

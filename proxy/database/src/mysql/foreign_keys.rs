@@ -13,7 +13,7 @@ const ON_DELETE_SET_NULL: u32 = 2;
 const ON_DELETE: u32 = 1 | ON_DELETE_SET_NULL;
 const ON_UPDATE: u32 = 4 | 8;
 
-/// The foreign keys in both directions.
+/// The foreign keys from and to the table `named`, given as schema and name.
 pub(super) async fn of_table(
     conn: &mut Conn,
     mariadb: bool,
@@ -26,7 +26,7 @@ pub(super) async fn of_table(
 pub(super) struct Link {
     pub child: (String, String),
     pub parent: (String, String),
-    /// It cascades to the child.
+    /// A DELETE or UPDATE of the parent writes the child, as by CASCADE or SET NULL.
     pub writes: bool,
 }
 
@@ -161,12 +161,16 @@ struct Key {
     child: (String, String),
     parent: (String, String),
     columns: Vec<(String, String)>,
+    /// A DELETE of the parent writes the child, by deleting it or by setting its columns.
     on_delete: bool,
+    /// That DELETE sets the child's columns, as SET NULL does, and does not delete it.
     sets_null: bool,
+    /// An UPDATE of the referenced columns writes the child.
     on_update: bool,
 }
 
-/// Sorts foreign keys by direction. A self-reference counts as both.
+/// Sorts foreign keys by direction, into the table's `parents` and `children`. A self-reference counts as both. The `oid` is 0,
+/// because only PostgreSQL has one.
 fn sorted(keys: impl Iterator<Item = Key>, named: (&str, &str)) -> ForeignKeys {
     let mut found = ForeignKeys::default();
     let here = |end: &(String, String)| (end.0.as_str(), end.1.as_str()) == named;

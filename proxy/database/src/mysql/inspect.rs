@@ -43,6 +43,7 @@ impl Tx {
                     pending.push((at, expression));
                     bytes(value)
                 }
+                // Only PostgreSQL's values have this form.
                 Formatted::Printed(..) => bytes(value),
             });
         }

@@ -1,5 +1,4 @@
-//! Rows whose parent is missing, because they were written with foreign key checks off, and the new rows that
-//! become their parents.
+//! Finds the rows whose foreign keys do not hold, because they were written with foreign key checks off.
 //!
 //! A row without its parent is an *orphan*, and a new row that such rows already reference is an *adopter*. The server's foreign
 //! key checks would refuse the undo of a write to either. So phase one finds them, and the undo record lists them.
@@ -28,13 +27,15 @@ pub(super) fn parent_query(table: &Table, parent: &Parent, row: &Row) -> Option<
     )
 }
 
-/// The query for the rows of its own table that have the value by which this row is referenced.
+/// The query for the rows of `table` that have the same values as `row` in the columns that the foreign key `reference` points
+/// to.
 pub(super) fn same_value_query(table: &Table, reference: &Reference, row: &Row) -> Option<String> {
     let name = (table.schema.clone(), table.name.clone());
     matching(table, row, &name, reference.columns.iter().map(|(_, own)| (own, own)).collect())
 }
 
-/// The query for the rows of `other` that equal this row in these pairs of its column and theirs. None for a NULL.
+/// The query for the rows of the table `other` that have this row's values. Each of the `pairs` has a column of `table`, and the
+/// column of `other` that must equal it. `None` if one of the values is NULL.
 fn matching(
     table: &Table,
     row: &Row,

@@ -7,7 +7,7 @@
 //! comments count too. The result over-approximates.
 //!
 //! The result is the statement's *reach*. A *lock name* is a table's name in lock keys, which for a partition is that of its
-//! root.
+//! root. The objects that users have created have OIDs from 16384 on.
 
 use super::Postgres;
 use super::owner_function::others_functions;
@@ -42,7 +42,8 @@ const WITH: &str = concat!(
 const PROCEDURES: &str = "SELECT pronamespace, proname, NULL, NULL, body FROM routine WHERE prokind = 'p'";
 
 /// The objects for `Follow::Writes`: tables, routine bodies, foreign keys, and the targets of triggers, cascades, inheritance,
-/// views, rules, defaults and SQL-standard bodies. In `way`, reaching the object `here` adds the name of the object `there`.
+/// views, rules, defaults and SQL-standard bodies. The subquery `way` has those targets as pairs: a statement that reaches the
+/// object `here` also gets the name of the object `there`.
 const WRITES: &str = "SELECT space, name, locked, NULL, '' FROM rel \
     UNION ALL SELECT pronamespace, proname, NULL, NULL, concat(body, ' ', proconfig) FROM routine WHERE oid >= 16384 \
     UNION ALL SELECT c.space, c.name, NULL, p.locked, '' FROM pg_constraint k JOIN rel c ON c.oid = k.conrelid \
@@ -98,8 +99,8 @@ pub(super) struct CatalogObject {
 }
 
 impl Postgres {
-    /// Whether this CALL or DO may end its local transaction. Uses the cached procedures if it calls one of
-    /// them.
+    /// Whether this CALL or DO may end its local transaction. That is so if the word `commit` or `rollback` is in its text, or in
+    /// a procedure that it reaches.
     #[dyn_future]
     pub async fn commits(&self, text: &str) -> Result<bool, BackendError> {
         // The called name is the last word before the first parenthesis. If no cached procedure has it, the cache is reloaded.

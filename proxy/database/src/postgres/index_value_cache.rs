@@ -7,8 +7,9 @@ use atone_undo_log::images::postgres::IndexValues;
 use quick_cache::sync::Cache;
 use std::sync::Arc;
 
-/// Maximum cached results per table, and the maximum size of their inputs.
+/// The most cached results of one table.
 const CAPACITY: usize = 1000;
+/// The most bytes that the inputs of a cached result may have.
 const LONGEST: usize = 256;
 /// Maximum number of cached tables.
 const TABLES: usize = 1000;

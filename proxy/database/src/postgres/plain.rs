@@ -15,6 +15,9 @@
 //!
 //! A *flag* is a boolean column of a catalog row. The flags are found by their type, and not by their names. So a flag that a
 //! future release adds is noticed.
+//!
+//! A type's *send function* gives its values in binary format. In the queries, `tree` has the OIDs of the table and its
+//! partitions. The caller puts that WITH clause in front.
 
 use crate::catalog::entry::Unlisted;
 use atone_undo_log::images::postgres::Nesting;
@@ -26,7 +29,7 @@ const EXACT_TYPES: &str = "boolsend int2send int4send int8send float4send float8
     date_send time_send timetz_send timestamp_send timestamptz_send interval_send uuid_send byteasend bit_send varbit_send \
     inet_send cidr_send macaddr_send macaddr8_send point_send lseg_send box_send pg_lsn_send";
 
-/// Those of the types that keep every value, and send it as text in UTF-8.
+/// The send functions of the types that keep every value, and send it as text in UTF-8.
 const TEXT_TYPES: &str = "textsend varcharsend bpcharsend namesend charsend enum_send json_send jsonb_send tsvectorsend \
     hstore_send ltree_send";
 
@@ -77,8 +80,11 @@ macro_rules! powerless_children {
 /// The names of the child tables of such foreign keys.
 pub(super) const POWERLESS_CHILDREN: &str = concat!("SELECT c.relname::text ", powerless_children!());
 
-/// What the tables in `tree` have beyond the list: its consequence, and a text that can follow "it has". The encodings that are listed
-/// convert each character to UTF-8 and back.
+/// One row for each thing that the tables in `tree` have beyond the list. The first column is its consequence: `statements`,
+/// `storage`, `refusal`, or `encoding`, which is a refusal if a column may have text. The second is a text that can follow "it
+/// has", or the encoding's name.
+///
+/// The encodings that are listed convert each character to UTF-8 and back.
 pub(super) const PROPERTIES: &str = concat!(
     "SELECT 'encoding', getdatabaseencoding()::text WHERE getdatabaseencoding() NOT IN ('UTF8',  'EUC_CN', 'EUC_KR') \
      AND getdatabaseencoding() !~ '^(LATIN([1-9]|10)|WIN(125[0-8]|866|874)|ISO_8859_[5-8]|KOI8[RU])$' \
@@ -122,6 +128,7 @@ pub(super) const PROPERTIES: &str = concat!(
 /// A row of [`TYPES`].
 struct Type {
     kind: String,
+    /// The OIDs of the types that it is made of: an array's element, a domain's base, a range's subtype, or a composite's fields.
     parts: Vec<u32>,
     send: Option<String>,
     /// It is a domain inside another type, and old values may violate its constraint.

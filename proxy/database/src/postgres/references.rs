@@ -1,11 +1,12 @@
 //! Reads the rows on the other side of a foreign key, during an undo.
 //!
 //! An undo that suppresses triggers also turns off the server's checks of foreign keys, and must check them itself. It also must
-//! not delete a row that has gained children. The methods implement those of `crate::Tx`.
+//! not delete a row that has gained children. `Tx` is the undo's transaction, and the methods here are the PostgreSQL side of
+//! those of `crate::Tx`.
 //!
 //! A `Parent` is a foreign key of the row's own table, and a `Reference` is one of another table that references it. Both have
 //! pairs of the referencing and the referenced column. `Tx::runner` locks a table, and gives the role under which its statements
-//! run.
+//! run. A `Query` lists the types of its result in `columns`.
 
 use super::{
     BackendError, Entry,
@@ -28,6 +29,7 @@ impl Tx {
         entry: &Entry,
         row: &Row,
     ) -> Result<Option<String>, BackendError> {
+        // `suppressible_foreign_keys` is set only if the undo can turn off the server's checks, and make them itself.
         let (Some(keys), Ok(table), Some(layout)) =
             (&entry.suppressible_foreign_keys, &entry.table, &entry.as_postgres().layout)
         else {
@@ -145,8 +147,8 @@ impl Tx {
     }
 }
 
-/// The condition that a child row, other than the row itself, references a row. Also the columns that supply
-/// its parameters.
+/// The SQL condition that the row `child` references a given row of `table`, and is not that row itself. The given row's values
+/// are its parameters. The list has the column of `table` for each parameter, in order.
 fn pointing(table: &Table, reference: &Reference) -> Option<(String, Vec<usize>)> {
     let mut columns = Vec::new();
     let mut is = |name: &str, at: usize| {

@@ -1,8 +1,10 @@
 //! The schema version of a PostgreSQL table: the row versions of its catalog rows.
 //!
 //! DDL rewrites those rows, which changes their `xmin`. So an equal version shows cheaply that a cached table entry is still
-//! right. A table's *surroundings* are the other objects on which its entry depends. A *simple* table has no place for code,
-//! apart from defaults and triggers.
+//! right.
+//!
+//! A table's *surroundings* are the other objects on which its entry depends, such as its types. A *simple* table can run no
+//! user-defined code, except in its defaults and triggers. `t_is_simple!` is the SQL condition for that, on `pg_class t`.
 
 use super::{Postgres, batch::Request, code_sql::t_is_simple, pool::Session};
 use crate::{BackendError, Entry, Version};
@@ -10,8 +12,9 @@ use atone_protocol::dyn_future;
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 use tokio_postgres::{Error, Row, types::Type};
 
-/// The row versions of the rows of a small catalog that belong to `pg_class c`. The last condition is never evaluated. It makes
-/// the planner expect each row to be costly, so that it uses the index and does not scan the catalog.
+/// SQL for the `xmin` of each row in `$catalog` whose `$column` is the OID of `pg_class c`. The call of `to_tsvector` is never
+/// evaluated, because no OID is 0. The catalog is small, and that call makes the planner expect each row to be costly, so that it
+/// uses the index and does not scan the catalog.
 macro_rules! xmins {
     ($catalog:literal, $column:literal) => {
         concat!(
@@ -68,7 +71,8 @@ macro_rules! version_of {
 
 /// The OID `$1`, and the version of that table.
 pub(super) const QUERY: &str = concat!("SELECT $1, ", version_of!("$1"));
-/// The OID and version of each of the tables named in `$1`. It aborts the transaction unless all are simple.
+/// The OID and version of each of the tables named in `$1`, for an undo that sends its statements together and cannot wait for a
+/// check. It aborts the transaction unless all are simple.
 ///
 /// It also aborts unless each belongs to the role `$2`. If that is NULL, each owner must be one of the roles `$3`, or have the service
 /// account's privileges anyway.
@@ -154,16 +158,17 @@ impl Postgres {
                 None => self.version_since(entry, locked).await,
             };
 
-            // The table must have the same columns, keys, triggers and foreign keys, and need the same proofs of its undo
-            // (`unlisted`). `self_contained` means that a write has no side effects, so `>=` lets a table lose those, but not
-            // gain any.
+            // The table must have the same columns, keys, triggers and foreign keys. `unlisted` must be equal too: it has the
+            // unusual types and properties for which a commit first tries the undo (`super::plain`). `self_contained` means that
+            // a write has no side effects, so `>=` lets a table lose those, but not gain any.
             let same = |now: &Entry| {
                 (&now.name, &now.as_postgres().layout) == (&entry.name, &entry.as_postgres().layout)
                     && now.acts_like(entry)
                     && now.as_postgres().unlisted == entry.as_postgres().unlisted
                     && now.as_postgres().self_contained >= entry.as_postgres().self_contained
             };
-            // The version does not cover types, privileges and other tables' names. Only a recent entry has those right.
+            // The version does not cover types, privileges and other tables' names. So `entry` is compared with the cache's
+            // current entry, which is recent enough to have those right.
             if self
                 .entry(oid)
                 .await?

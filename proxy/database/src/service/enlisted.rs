@@ -1,7 +1,8 @@
 //! `atone.enlisted`: the tables that may have global locks, for lock checks while no coordinator can be reached.
 //!
-//! A proxy records a table before it registers a branch with keys there. A local writer reads the record while it holds its
-//! row locks. If its table is missing then, none of its rows has a global lock, and none can get one before its commit.
+//! A proxy *records* a table, by a row in `atone.enlisted`, before it registers a branch with keys there. A *local writer*, which
+//! writes outside any global transaction, reads those rows while it holds its row locks. If its table is missing then, none of
+//! its rows has a global lock, and none can get one before its commit.
 
 use super::Backend;
 use crate::{BackendError, own_tables::UNDO_LOG, shared_query::SharedQuery};
@@ -15,8 +16,9 @@ use std::{
 };
 
 const TABLE: &str = "atone.enlisted";
+/// The most tables in `Enlisted::recorded`.
 const CAPACITY: usize = 10_000;
-/// How often the table is looked for, if it could not be created.
+/// How long a failed attempt to record a table counts as done, if `atone.enlisted` does not exist.
 const MISSING_FOR: Duration = Duration::from_secs(10);
 
 pub(super) struct Enlisted {
@@ -53,8 +55,8 @@ impl Backend {
             self.syntax().renew_enlisted
         );
 
-        // A record expires after `RETIRE_AFTER`, so it is renewed after half that time. If `atone.enlisted` does not exist, no
-        // local writer relies on it, and the failure is harmless.
+        // A record expires after `RETIRE_AFTER`, which is an hour, so it is renewed after half that time. If `atone.enlisted`
+        // does not exist, no local writer relies on it, and the failure is harmless.
         let lasts = match self.change(&insert).await {
             Ok(_) => RETIRE_AFTER / 2,
             Err(error) if self.has_table(TABLE).await? => return Err(error),

@@ -6,6 +6,16 @@
 //! The *outbox* holds messages until they are delivered to their *target*. A message is `waiting` for the decision of its global
 //! transaction, `ready` for delivery, or `gave_up` until an operator retries it. A *lane* is a sequence of messages that must be
 //! delivered in order. The *barrier* table has the tokens of calls that a service has handled already.
+//!
+//! The *outbox task* is the proxy's background task that delivers the messages. The SQL here is built from the dialect's
+//! `Syntax`:
+//!
+//! * `now` is the server's time in microseconds.
+//! * `outbox_by("name")` is the outbox table, to be searched by that index. `by_index` starts a statement that must use indexes.
+//! * `insert` has the texts before and after an INSERT that skips an existing key.
+//!
+//! `self.text` and `self.literal` both turn a string into a safe SQL expression. Only `text` is safe under any session's
+//! settings.
 
 mod claims;
 
@@ -35,7 +45,7 @@ use tokio::sync::Notify;
 const POLICY_TTL: Duration = Duration::from_secs(5);
 /// The most rows that one statement of the background work reads.
 const CHUNK: usize = 500;
-/// The most signalled lanes that wait for the outbox task. It finds further ones by itself.
+/// The limit of `Messaging::signalled`. Further signals are dropped, and the outbox task finds those lanes by itself.
 pub const MAX_SIGNALLED: usize = 10_000;
 
 /// What a database has enabled, and the state that its sessions share with its outbox task.
@@ -181,7 +191,7 @@ impl Backend {
     }
 
     /// The statement with which a session publishes a message. With an `xid`, the message waits for that transaction's decision.
-    /// A delayed message counts as created when it is due, so it holds up no other until then.
+    /// With a `delay`, its `created_at` is the time at which it is due, so it holds up no other message until then.
     pub fn outbox_insert(&self, message: &Message, xid: Option<Xid>, delay: Duration) -> String {
         let Message { id, target, key, payload, traceparent, .. } = message;
         let Syntax { now, insert: (before, after), .. } = self.syntax();
@@ -201,7 +211,8 @@ impl Backend {
         )
     }
 
-    /// Applies the outcome of a global transaction to its messages. Returns the primary that it ran on.
+    /// Applies the outcome of a global transaction to its messages. Returns the identity of the primary that it ran on, by which
+    /// the leader can ignore work on a wrong server.
     pub async fn settle_messages(&self, xid: &str, settlement: Settlement) -> Result<Arc<str>, BackendError> {
         const WAITING: &str = "state = 'waiting'";
         const UNKNOWN: &str = "state = 'gave_up', last_error = 'the outcome of its transaction is unknown'";
@@ -221,7 +232,7 @@ impl Backend {
         Ok(primary)
     }
 
-    /// Some of the transactions that messages wait for.
+    /// The xids that the first `CHUNK` waiting messages wait for.
     pub async fn awaited_xids(&self) -> Result<BTreeSet<String>, BackendError> {
         let (by_index, table) = (self.syntax().by_index, (self.syntax().outbox_by)("due"));
         let sql = format!(

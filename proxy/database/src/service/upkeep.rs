@@ -1,13 +1,15 @@
 //! Decides which background work a database needs from this proxy, and whether a probe of its primary can be skipped.
 //!
-//! A probe is a new login, which costs a server far more than a query. One proxy probes each second while global transactions use
-//! the database. The others, and all proxies of a database that none uses, only check that a pooled connection gets an answer.
+//! A *probe* finds out which server is the primary. It is a new login, which costs a server far more than a query. One proxy
+//! probes each second while global transactions use the database. The others, and all proxies of a database that none uses, only
+//! check that a pooled connection gets an answer.
 //!
 //! The *maintainer* is the one proxy that the leader has chosen for a database's background work. A *heartbeat* is an UPDATE of
-//! `atone.coordinators` that changes its row only if no such work is due.
+//! `atone.coordinators`, the table in which the database records its coordinator cluster. It changes its row only if no
+//! background work is due.
 //!
-//! A database is *quiet* while its heartbeats succeed. `Backend::unverified` is set while this proxy has not been able to compare
-//! the coordinator's log with the database. It then skips nothing.
+//! A database is *quiet* while its heartbeats succeed. Each proxy compares the coordinator's log with the database, to notice a
+//! restore from a backup. `Backend::unverified` is set while this proxy has not been able to do that. It then skips nothing.
 
 use super::{Backend, Side};
 use crate::BackendError;
@@ -83,6 +85,8 @@ impl Backend {
             return false;
         }
         self.upkeep.set(Work::Elsewhere);
+
+        // This proxy stops counting the undo table, so it drops its statistics of that.
         self.metrics.undo(None);
         matches!(tokio::time::timeout(CHECK_TIMEOUT, self.check_pooled()).await, Ok(Ok(())))
     }
@@ -110,7 +114,8 @@ impl Backend {
         if self.read_only {
             return self.select::<1>("SELECT 1").await.map(|_| true);
         }
-        // Without a leader all tasks run, so that the proxies can tell each other which of them still has one.
+        // Without a leader this proxy runs all background tasks, so that the proxies can tell each other which of them still has
+        // one.
         let Some(log) = coordinator.log_position().filter(|_| coordinator.connected()) else {
             self.take_upkeep();
             self.check_pooled().await?;

@@ -1,13 +1,15 @@
-//! Whether global transactions use a database. Only then does its primary need a probe every second, which
-//! costs a new connection each time.
+//! Whether global transactions have used a database lately.
+//!
+//! A *probe* finds out which server is the database's primary, and costs a new connection each time. Only a database in use needs
+//! one every second (`super::upkeep`).
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
-/// A database counts as used for this long. It covers the time from a session's check of the primary until that session has
-/// joined its global transaction. It also spares steady traffic the probe that follows a pause.
+/// A database counts as used for this long after `note_use`. That covers the time from a session's check of the primary until
+/// that session has joined its global transaction. It also spares steady traffic the probe that follows a pause.
 const USED_FOR: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
@@ -17,7 +19,7 @@ pub(super) struct Usage(Mutex<State>);
 struct State {
     /// When the last use was noted.
     used: Option<Instant>,
-    /// A probe was skipped, so the known primary may be out of date.
+    /// A probe was skipped, so the known primary may be out of date. It must be probed again before a session relies on it.
     stale: bool,
 }
 

@@ -1,7 +1,8 @@
-//! Recognizes the failures that GraphQL and JSON-RPC report with the status 200.
+//! Recognizes the failures that GraphQL and JSON-RPC report with the HTTP status 200, so that the gateway rolls the request's
+//! global transaction back.
 //!
-//! A response counts as failed only if it has no result at all. A client that gets a result beside an error takes that part
-//! for done, so a rollback would mislead it. For the same reason a batch fails only if each of its responses does.
+//! A response counts as failed only if it has no result at all. A client that gets a result beside an error assumes that this
+//! part has been done, so a rollback would mislead it. For the same reason a batch fails only if each of its responses does.
 
 use serde::{
     Deserialize,

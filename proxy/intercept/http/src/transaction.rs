@@ -1,4 +1,5 @@
-//! Runs one HTTP request in its own global transaction. The client gets no response before the decision.
+//! Runs one HTTP request in its own global transaction, for the *gateway*, the reverse proxy in front of an application. The
+//! client gets no response before the decision.
 //!
 //! The request first waits for its *turn*, a place within `max_concurrency`. Each *attempt* then begins a transaction, forwards
 //! the request with the xid, and commits or rolls back according to the response. An attempt that has lost a conflict with
@@ -41,7 +42,7 @@ const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
 /// so the retry is not chosen again.
 const MAX_SENIORITY: Duration = Duration::from_secs(20);
 const STATUS: HeaderName = HeaderName::from_static("atone-status");
-/// Who decides, in the transaction's timeline.
+/// The name under which the gateway begins and decides transactions. Operators see it in a transaction's timeline.
 const DECIDER: &str = "the gateway";
 
 /// Serves a request whose route is called `name`. The work runs in its own task, so that the transaction is decided even if the
@@ -78,6 +79,8 @@ async fn serve(
     done: &mut oneshot::Sender<Response>,
 ) -> Option<(Outcome, Response)> {
     let config = &gateway.config;
+
+    // Choose the route's `success` rules, which say what a response's body must contain for a commit.
     let applies = |rule: &&Success| rule.routes.is_empty() || routing::find(&rule.routes, &request).is_some();
     let rules = Vec::from_iter(config.success.iter().filter(applies).cloned());
 
@@ -107,12 +110,14 @@ async fn serve(
     };
 
     // Run attempts until one commits or may not be repeated. The coordinator allows a retry only if the failed attempt is wholly
-    // undone, and its writes have failed only because of other transactions. After several losses, `precedence` lets the request
-    // run alone.
+    // undone, and its writes have failed only because of other transactions. `losses` counts those failed attempts. After
+    // several, `precedence` lets the request run alone.
     let first = Instant::now();
     let mut losses = 0;
     loop {
         let attempt = async {
+            // The xid carries the option `strict`, with which a write that has failed because of Atone prevents the commit. The
+            // `false` leaves the option unset, and the next call sets it as configured.
             let age = first.elapsed().min(MAX_SENIORITY);
             let xid = gateway.coordinator.new_xid(age, false).with_strict_option(Some(config.strict));
             let attempt = Attempt { xid, name, client, is_retry: losses > 0 };
@@ -135,8 +140,8 @@ async fn serve(
 /// request is forwarded at once, and gets its place only before its last frame.
 type Turn = oneshot::Receiver<OwnedSemaphorePermit>;
 
-/// Reads a request's body and then waits for its turn, so that a slow upload keeps nobody waiting. `None` if the body
-/// breaks off.
+/// Reads a request's body and then waits for its turn, so that a slow upload keeps nobody waiting. The `Replay` gives the request
+/// for each attempt. `None` if the body breaks off.
 async fn admit(gateway: &Gateway, request: Request<Body>) -> Option<(Replay, Turn)> {
     let config = &gateway.config;
     let mut request = if config.retries > 0 || config.max_concurrency.is_some() {
@@ -216,8 +221,8 @@ async fn transact(
         ResponseVerdict::Unreadable(reason) => {
             (Outcome::UpstreamFailed, fail(gateway, xid, StatusCode::BAD_GATEWAY, &reason).await)
         }
-        // Only an attempt with writes is retried, and it was undone. If the retry succeeds without a branch, the application may
-        // have answered from a cache with the response of the undone attempt. So that success is not trusted.
+        // A retry follows an attempt that has written and was undone, so it should write too. If it succeeds without a branch,
+        // the application may have answered from a cache, with the response of the undone attempt. That success is not trusted.
         ResponseVerdict::Succeeded if is_retry && gateway.coordinator.has_branches(xid).await != Ok(true) => {
             let reason = "the request was undone, and its retry reports success without a write";
             (Outcome::CommitRefused, fail(gateway, xid, StatusCode::CONFLICT, reason).await)

@@ -1,4 +1,7 @@
-//! Counts the writing requests that matched no route, for `atone coverage`. A forgotten route is otherwise silent.
+//! Counts the writing HTTP requests that matched no route, for the report of `atone coverage`.
+//!
+//! A *route* of the HTTP gateway names the requests that get a global transaction. A request whose route was forgotten runs
+//! without one, and nothing else would show that.
 
 use atone_protocol::{
     activity::truncate,

@@ -1,11 +1,12 @@
 //! Client sessions in the MySQL protocol, for MySQL and MariaDB.
 //!
-//! Each client has its own connection to the server. Outside a global transaction, commands and replies are relayed as
-//! bytes, and writes are checked for global locks. In one, every statement is a read, is protected, or is refused.
+//! Each client has its own connection to the server. Outside a global transaction, commands and replies are relayed as bytes, and
+//! writes are checked for global locks. In a global transaction, every statement is a read, is refused, or is *protected*: a
+//! global rollback takes its changes back.
 //!
 //! # Floors
 //!
-//! A module imports only from the floors below its own.
+//! The modules are layered in *floors*, listed here from the top. A module imports only from the floors below its own.
 //!
 //! 1. `frontend`: accepts a client, and starts its session.
 //! 2. `session`: the loop, which finds a command's plan and route, and the driver, which runs it as often as necessary.

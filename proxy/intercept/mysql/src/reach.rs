@@ -4,7 +4,8 @@
 //! those do not tell, as for dynamic SQL, the reach is the whole database.
 //!
 //! The catalog's `writers` are the stored functions, and the views that call one or lock rows. `had_writing_views` says whether
-//! the last load found any such view. Usually there is none, and a read without a call then needs no lookup.
+//! the catalog has found any such view when it last loaded that list. Usually there is none, and a read without a call then needs
+//! no lookup.
 
 use super::{
     link::{End, Link},
@@ -31,6 +32,7 @@ pub(crate) async fn calls_writers(link: &mut Link, sql: &Sql) -> Result<bool, En
 
 /// What a read may do through the stored functions and views that it names.
 pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect, End> {
+    // The text may have been lexed under guessed settings. This gives it as the server will read it.
     let sql = link.certain_sql(sql).await?;
 
     // Names that are not UTF-8 cannot be looked up, so they may mean anything.
@@ -45,6 +47,8 @@ pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect
     // If the catalog cannot be read, a call counts as a write. A read without one goes on, so that reads continue while the
     // service account is disconnected.
     let unknown = if by_view { SideEffect::Nothing } else { SideEffect::Writes };
+
+    // With `None` the default schema is unknown, and with `false` a cached list may be used.
     let Ok(mut writers) = link.mysql.writers(names, None, false).await else {
         return Ok(unknown);
     };
@@ -69,7 +73,7 @@ pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect
 pub(crate) async fn reach_of(link: &mut Link, statement: &Statement) -> Result<Reach, End> {
     let settings = match link.settings.current() {
         Some(known) => known.clone(),
-        // This client would see the settings query in its transaction's tracked state.
+        // This client uses `session_track_transaction_info`, so it would see a query for the settings in its transaction's state.
         None if link.state.is_tracked() && !link.state.autocommits() => {
             return Ok(reach_without_query(link, &statement.sql).await);
         }
@@ -78,8 +82,8 @@ pub(crate) async fn reach_of(link: &mut Link, statement: &Statement) -> Result<R
     Ok(reach_by(link, &settings, statement).await)
 }
 
-/// The reach of a statement that has run, under the session's real settings. `None` if those equal the predicted ones that it was
-/// `planned` with, so that the planned reach holds.
+/// Finds the reach again for a statement that has run, and was `planned` with predicted settings. Returns `None` if the session's
+/// real settings equal those, so that the planned reach holds. Otherwise it returns the reach under the real settings.
 pub(crate) async fn reach_unless(link: &Link, planned: &Settings, statement: &Statement) -> Option<Reach> {
     match link.settings.current() {
         Some(now) if std::ptr::eq(&**now, planned) || now.fingerprint() == planned.fingerprint() => None,
@@ -113,8 +117,9 @@ pub(crate) async fn reach_by(link: &Link, settings: &Settings, statement: &State
         return Reach::only([].into());
     }
 
-    // `objects` has only the names that may be tables, views or routines. In Oracle mode a function is called without
-    // parentheses, so there every name counts. A name outside ASCII can be looked up only if it is UTF-8.
+    // `objects` has only the names that may be tables, views or routines. Settings are `unreadable` if they rule out capture, as
+    // MariaDB's Oracle mode does. In that mode a function is called without parentheses, so under such settings every name
+    // counts. A name outside ASCII can be looked up only if it is UTF-8.
     let names = if settings.unreadable.is_none() { plan.objects() } else { plan.names() };
     let names = names.filter(|names| settings.is_utf8() || names.all.iter().all(|n| n.is_ascii()));
     let Some(names) = names else { return Reach::Everything };

@@ -26,7 +26,7 @@ struct Compression {
     received: BytesMut,
     /// The unread content of one packet.
     plain: Bytes,
-    /// Packets that the stream has not taken yet.
+    /// Compressed packets that the socket has not taken yet. The next write or flush sends them first.
     unsent: Bytes,
 }
 
@@ -35,7 +35,7 @@ impl Transport {
         Self { socket, compression: None }
     }
 
-    /// Compresses from now on. `received` has been read from the stream already.
+    /// Compresses from now on. `received` has the compressed bytes that were read from the socket already.
     pub(crate) fn compress(&mut self, algorithm: Algorithm, received: BytesMut) -> io::Result<()> {
         let codec = Codec::new(algorithm)?;
         let (plain, unsent) = (Bytes::new(), Bytes::new());

@@ -1,4 +1,4 @@
-//! A target's SASL mechanism and account.
+//! The SASL mechanism and account with which the coordinator logs in to a Kafka *target*, a broker that its configuration names.
 
 use rsasl::prelude::{Mechname, SASLClient, SASLConfig, Session};
 use std::io;
@@ -12,6 +12,8 @@ pub(crate) struct Login {
 }
 
 impl Login {
+    /// Checks the target's key `sasl` (`mechanism`), and its user and password (`account`). `Ok(None)` if neither is given, so
+    /// the target needs no login.
     pub(crate) fn new(
         mechanism: Option<&str>,
         account: Option<(String, String)>,

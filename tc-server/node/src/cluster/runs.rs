@@ -1,10 +1,11 @@
 //! `data_dir/runs`: each period of leadership ("run") of a single-node cluster, with the log index at its
 //! start.
 //!
-//! A single node has no peers to detect that it was restored from an old backup. Instead, proxies and
-//! databases record a run and the index it reached, and this list shows whether that run wrote this log. The
-//! list must have no gaps: a run is stored before any proxy sees it, and the file is deleted once other nodes
-//! may lead.
+//! A single node has no peers to detect that it was restored from an old backup. Instead, proxies and databases record the id of
+//! a run, and the log index that it has reached. This list shows whether this log has come from that run. For example, a backup
+//! from before the run lacks its id.
+//!
+//! The list must have no gaps: a run is stored before any proxy sees it, and the file is deleted once other nodes may lead.
 
 use atone_protocol::log_position::LogPosition;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 const FILE: &str = "runs";
-/// Limited, because the whole list is sent in a header of each stream.
+/// The most runs in the file. It is limited, because the whole list is sent in a header of each stream.
 const KEPT: usize = 100;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -41,8 +42,8 @@ pub(super) fn store(directory: &Path, now: LogPosition) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Deletes the file. It is called when the node leads a larger cluster. That always happens before it is a single node again,
-/// because it must remove the others.
+/// Deletes the file. It is called when the node leads a cluster of several nodes, whose runs the list would lack. A node becomes
+/// single again only by removing the others as their leader, so it has always deleted the file by then.
 pub(super) fn forget(directory: &Path) -> io::Result<()> {
     let file = directory.join(FILE);
     if !file.exists() {

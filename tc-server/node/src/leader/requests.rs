@@ -1,4 +1,5 @@
-//! Handlers for the requests of proxies and operators. Answers come only from applied entries.
+//! Handlers for the requests of proxies and operators. Answers come only from Raft log entries that have been applied to the
+//! state.
 //!
 //! This file dispatches them, and handles the two that wait for global locks. A *Register* takes the locks of a branch before its
 //! local commit. A *check* takes none, and only waits until its keys are free. A *fence* is a shared lock on a whole table or
@@ -7,9 +8,8 @@
 //! `Leader::with` locks the replicated state and the leader's memory. `linearize` confirms that this node still leads, so that a
 //! read of the state after it is current. A transaction is *rollback-only* if it is undecided, but can no longer commit.
 //!
-//! A table must be *enlisted* before a branch can lock rows in it, so that all proxies check ordinary writes to it. A *claim*
-//! stands for a branch's locks until its entry is applied (`memory::table_claims`). `State::others` gives the holders that
-//! conflict with a request.
+//! A table must be *enlisted* before a branch can lock rows in it, so that all proxies check ordinary writes to it.
+//! `State::others` gives the holders that conflict with a request. In a request, `keys` are exclusive and `shared` are shared.
 
 pub(super) mod begin;
 pub(super) mod callbacks;
@@ -146,7 +146,8 @@ struct WaitGuard {
     since: Instant,
 }
 
-/// Checks and readers number themselves separately. This bit keeps their ids apart in the wait-for graph.
+/// Checks and the reads that wait for a writer's decision both enter the wait-for graph as readers, but number themselves
+/// separately. A check's id gets this bit, which keeps them apart.
 const OF_CHECKS: u64 = 1 << 63;
 
 impl Drop for WaitGuard {
@@ -220,7 +221,8 @@ impl Leader {
             Request::Commit { xid, by, .. } => self.commit(xid, &by).await,
             Request::Rollback { xid, reason, by, wait } => self.rollback(xid, reason, &by, wait).await,
             Request::Target(request) => self.answer_target("", request).await,
-            // For a join, "active" is only advice, since the Register decides. So it needs no linearizable read.
+            // A session that joins a transaction needs no linearizable read for "active". If that is outdated, its Register fails
+            // later.
             Request::StatusForJoin { xid } => match self.known_status(xid) {
                 Some((TxStatus::Active, reason)) => Answer::Status(TxStatus::Active, reason),
                 Some(_) | None => self.status_of(xid).await,
@@ -257,7 +259,7 @@ impl Leader {
         }
     }
 
-    /// The active transaction with this prefix. Only a linearizable read shows that the leader knows of none.
+    /// The active transaction whose xid starts with this prefix. Only a linearizable read shows that the leader knows of none.
     async fn find_active(&self, prefix: XidPrefix) -> Answer {
         let find = || {
             self.node.read(|state| {
@@ -284,7 +286,8 @@ impl Leader {
         }
         let deadline = Instant::now() + wait.min(MAX_WAIT_WITH_ROW_LOCKS);
 
-        // Keep Seata's clients out of the branch's tables until its locks are in the state.
+        // Keep Seata's clients out of the branch's tables until its locks are in the state. Until then, a *claim* in the leader's
+        // memory stands for those locks (`memory::table_claims`).
         let _claim = match self.claim_tables_for_proxy(xid, &resource, &keys, &shared, deadline).await {
             Ok(claim) => claim,
             Err(refusal) => return Answer::Refused(refusal),
@@ -306,9 +309,9 @@ impl Leader {
             }
         };
 
-        // Propose it at once, unless that would overtake a waiter. A conflict with an active holder sends it to the queue.
-        // `queued` says whether anybody waits at all, and `behind` has the branch's lock requests if it must queue behind a
-        // waiter.
+        // Propose the entry at once, unless that would overtake a waiter. It goes to the lock queue in two cases: it must wait
+        // `behind` an earlier request for its keys, or the proposal meets an active holder. `queued` says whether any request is
+        // in the queue at all.
         let queued = self.memory().waiters.len() > 0;
 
         // The renewal of a fence, which is a request for it without a wait, must not queue behind the requests that the fence

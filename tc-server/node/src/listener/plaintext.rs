@@ -1,4 +1,7 @@
 //! The plaintext error for a client whose connection is refused. Otherwise it would see only a broken connection.
+//!
+//! The error is in the protocol of the port's `Audience`: gRPC for `Peers`, which are proxies and nodes, and HTTP for
+//! `Operators`.
 
 use super::Audience;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -1,4 +1,5 @@
-//! Accepts the connections that `[seata]` allows.
+//! Accepts the connections of applications that use the client library of Apache Seata, within the limits of the section
+//! `[seata]`.
 
 use super::connection;
 use super::relay::Seata;

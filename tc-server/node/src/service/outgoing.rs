@@ -1,8 +1,9 @@
 //! Collects the events and pushed messages for one proxy, and decides when the next frame is sent.
 //!
 //! An *event* is one change of the global locks, with which a proxy updates its *view*, its copy of those locks. A *pushed*
-//! message is one that the leader initiates, such as a task. A proxy with a *lease* on its view must acknowledge each new branch
-//! before that is registered.
+//! message is one that the leader initiates, such as a task. A *frame* is one message on the proxy's stream, with events, pushed
+//! messages and answers. A proxy with a *lease* may rely on its view without asking the leader. In return it must acknowledge
+//! each new branch before that is registered.
 //!
 //! There are three speeds, and all keep the order:
 //!
@@ -25,7 +26,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// On a network, the next awaited event of a transaction is a few round trips away. A shorter delay would often just miss it.
+/// How long an event that is not awaited waits for a frame to share. On a network, the next awaited event of a transaction is a
+/// few round trips away. A shorter delay would often just miss its frame.
 const MAX_DELAY: Duration = Duration::from_millis(25);
 /// This many events and messages are worth a frame.
 const MAX_DEFERRED: usize = 256;
@@ -101,8 +103,9 @@ impl Outgoing {
             // `Reported` names the columns that a branch has changed, and `Unreserved` ends a reservation. Without these, the
             // view assumes that all columns have changed, or that a key is still reserved. Both are safe.
             Change::Reported(..) | Change::Unreserved(_) => false,
-            // A commit's release can wait, unless it is the transaction's second in this database. A read must be repeated if
-            // several branches of one database commit while it runs. Late news of them would hit later reads too.
+            // The release of a committed branch can wait, unless another branch of its transaction in this database is queued
+            // already. A read must be repeated if the view learns of such a commit of several branches while the read runs. If
+            // the news came late, reads that began after the commit would be repeated too.
             Change::Released((xid, _), Outcome::Committed) => self.events.iter().any(|earlier| {
                 matches!(earlier.kind(), EventKind::Changed(at, Change::Released((of, _), _)) if of == xid && at == resource)
             }),
@@ -158,7 +161,7 @@ impl Outgoing {
         }
     }
 
-    /// Removes everything, for the next frame.
+    /// Removes everything, for the next frame. `has_answers` says that the frame also answers requests of the proxy.
     pub(crate) fn take(&mut self, has_answers: bool) -> (Vec<SharedEvent>, Vec<ToProxy>) {
         self.count_frame(has_answers);
         self.is_awaited = false;

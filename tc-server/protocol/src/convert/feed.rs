@@ -1,4 +1,4 @@
-//! Conversion of the feed's messages.
+//! Converts the feed's messages to their protobuf types (`wire`), and back.
 //!
 //! The *feed* is the stream of events by which the leader keeps a proxy's copy of the global locks up to date. The domain types
 //! are documented in `crate::feed`.

@@ -58,7 +58,8 @@ impl Heartbeats {
 }
 
 impl Node {
-    /// Sends heartbeats whenever this node leads, forever. It belongs on [`super::Peers::runtime`].
+    /// Sends heartbeats whenever this node leads, forever. The caller must run it on [`super::Peers::runtime`], the network
+    /// threads.
     #[dyn_future]
     pub async fn send_heartbeats(&self) {
         let metrics = self.metrics();
@@ -96,7 +97,8 @@ impl Node {
         }
     }
 
-    /// Sends one heartbeat to the node `to`, and records its time of sending if the node accepts it.
+    /// Sends one heartbeat to the node `to`, and records its time of sending if the node accepts it. `vote` is openraft's name
+    /// for the leader's term and id.
     async fn send_heartbeat(&self, to: u64, address: String, vote: Vote) {
         let request = PeerRequest::Heartbeat(vote);
         let message = PeerMessage { cluster: self.identity.cluster, from: self.identity.node, to, request };

@@ -1,4 +1,7 @@
-//! openraft's view of another node, and the requests of elections. `replication` sends entries, and `snapshot_transfer` snapshots.
+//! Implements the network traits of the `openraft` library, through which this node sends requests to another node.
+//!
+//! This file has the requests of elections and of leadership transfers. `replication` sends log entries, and `snapshot_transfer`
+//! sends snapshots.
 
 use super::TypeConfig;
 use super::identity::Identity;
@@ -19,15 +22,18 @@ const BACKOFF: Duration = Duration::from_millis(150);
 /// Why a request has no usable reply.
 pub(super) type NoReply = Unreachable<TypeConfig>;
 
-/// openraft's network.
+/// Makes a `Peer` for each node that openraft wants to reach.
 pub(super) struct Network {
+    /// The ids of this node and of its cluster.
     pub identity: Identity,
     pub peers: Arc<Peers>,
 }
 
 /// One other node.
 pub(super) struct Peer {
+    /// The ids of this node, the sender, and of its cluster.
     identity: Identity,
+    /// The id of the other node.
     node: u64,
     pub peers: Arc<Peers>,
     pub address: String,

@@ -94,7 +94,8 @@ pub struct NewSaga {
 /// What sagas and TCC branches need besides their transactions.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct CallbackData {
-    /// The headers of unfinished transactions: by TCC branch, and under `None` for all steps of a saga.
+    /// The headers that clients have given for the calls of unfinished transactions: by TCC branch, and under `None` for all
+    /// steps of a saga.
     pub(super) headers: BTreeMap<Xid, BTreeMap<Option<BranchId>, Arc<Headers>>>,
     /// The ids and outcomes of sagas that are no longer retained in full, so that a repeated request still finds them.
     pub(super) ended_sagas: EndedSagas,
@@ -183,14 +184,15 @@ impl Transaction {
         match self.decision {
             // Its decision may have been lost when the cluster was rebuilt, so nothing happens until an operator decides.
             None if self.is_in_doubt() => Vec::new(),
-            // `undo_order` is an index that only a large rollback of nothing but AT branches has. So there is nothing to call.
+            // Only a rollback of many branches that are all AT branches has an `undo_order`. Such a transaction has nothing to
+            // call.
             Some(_) if self.undo_order().is_some() => Vec::new(),
             // Before the decision, only a saga has work: the action of its first step that has not succeeded.
             None => match self.saga_steps().find(|(_, b)| b.kind.needs_action()) {
                 Some((_, step)) if step.status == BranchStatus::Blocked => Vec::new(),
                 Some((id, _)) if self.rollback_only.is_none() => vec![Step::Call(id, Operation::Action)],
-                // All actions have succeeded, or the saga is rollback-only. The commit then rolls it back. A transaction without
-                // saga steps gets no `Commit`.
+                // All actions have succeeded, or the saga is rollback-only. Both get a `Commit`, which rolls a rollback-only saga
+                // back. A transaction without saga steps gets no `Commit`.
                 _ => self.saga_steps().take(1).map(|_| Step::Commit).collect(),
             },
             Some(Decision::Commit) => tcc(Operation::Confirm).chain(self.seata_steps()).collect(),
@@ -281,7 +283,8 @@ impl State {
             Some(_) | None => {}
         }
 
-        // `register` makes an AT branch, so the kind is set afterwards.
+        // `register` makes an AT branch, so the kind is set afterwards. The branch has no key to sign an undo record (`None`),
+        // and no exclusive or shared locks.
         let reply = self.register(xid, id, (resource, lineage, None), Vec::new(), Vec::new());
         if let (Reply::Registered(_), Some(branch)) = (&reply, self.branch_mut(xid, id)) {
             branch.kind = kind;

@@ -10,10 +10,11 @@ use crate::{
 };
 use std::borrow::Cow;
 
-/// The name of an unterminated construct.
+/// The error of the lexer's steps: the name of an unterminated construct, such as "string".
 type Open = &'static str;
 
-/// The tokens of one statement. Long lists are abridged; see [`crate::token::LISTED`].
+/// The tokens of one statement. A list of over [`crate::token::LISTED`] elements is abridged: it may lack elements that differ
+/// from earlier ones only in their literals.
 ///
 /// `standard` is `standard_conforming_strings`. Leading semicolons are dropped, as the server drops empty
 /// statements.
@@ -29,7 +30,7 @@ pub fn token_list<'a>(
     tokens(sql.as_ref(), standard).map(|all| TokenList::new(sql, all, Dialect::Postgres))
 }
 
-/// The outline of a text.
+/// Lexes a text, and gives its outline: its query blocks, tables, conditions and clauses.
 pub fn outline<'a>(
     sql: impl AsRef<[u8]> + Send + Sync + 'a,
     standard: bool,

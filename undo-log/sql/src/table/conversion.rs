@@ -1,4 +1,8 @@
-//! Which changes of a column's type an undo record survives. The undo and the test for additive DDL both decide by it.
+//! Which changes of a column's type an undo record survives.
+//!
+//! For example, a PostgreSQL column may change from `int4` to `int8` while a branch is undecided. The undo then converts the
+//! record's 4-byte values to 8 bytes. `crate::alter` asks here too, to decide whether an `ALTER TABLE` is *additive*, and so may
+//! run while branches are undecided.
 
 use super::{ColumnKind, Storage};
 
@@ -7,7 +11,7 @@ use super::{ColumnKind, Storage};
 pub enum Conversion {
     /// The value stays as it is.
     None,
-    /// MySQL: at least this many fractional digits.
+    /// MySQL: the value's text is padded with zeros to at least this many fractional digits.
     Fraction(usize),
     /// PostgreSQL: an integer of this many bytes.
     Integer(usize),
@@ -16,8 +20,8 @@ pub enum Conversion {
 }
 
 impl Conversion {
-    /// The conversion from the type in the undo record (`then`) to the column's current type (`now`, with its `storage`). `None`
-    /// if the current type is not the same or a wider one.
+    /// The conversion from the type in the undo record (`then`) to the column's current type (`now`). `storage` gives the current
+    /// number of fractional digits. Returns `Option::None` if the current type is neither the same nor a wider one.
     pub fn between(then: &ColumnKind, now: &ColumnKind, storage: Storage) -> Option<Self> {
         Some(match (then, now) {
             // A DECIMAL or a time may have got more fractional digits, so that `1.5` must become `1.50` to equal the column's

@@ -1,7 +1,8 @@
 //! Queries that are derived from a statement once, and get its values for each run.
 //!
-//! The builders in this folder copy parts of a statement, and put a literal in place of each `?`. To build a query for all
-//! runs, a plan gives them the *numbered markers* `?0`, `?1` and so on as those literals. The result is cut at the markers:
+//! The builders in this folder copy parts of a statement, and put a literal in place of each `?`. A statement's plan needs a
+//! query for all its runs, so it gives the builders the *numbered markers* `?0`, `?1` and so on as those literals. The result is
+//! cut at the markers:
 //!
 //! | step | text |
 //! |---|---|

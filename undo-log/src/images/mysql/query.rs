@@ -24,10 +24,11 @@ use std::{collections::HashSet, fmt::Write as _, ops::Range};
 /// Maximum rows per query.
 pub(super) const ROWS_PER_QUERY: usize = 500;
 
-/// The clause for shared locks that SKIP LOCKED or NOWAIT may follow. Each server ignores the other's spelling.
+/// The clause for shared locks that SKIP LOCKED or NOWAIT may follow. MySQL runs only the first version comment, and MariaDB only
+/// the second.
 pub(super) const SHARED: &str = "/*!80000 FOR SHARE */ /*M! LOCK IN SHARE MODE */";
 
-/// The most rows that are read with a query each.
+/// The most rows that `image_of_rows` reads with a query each.
 const MAX_SINGLE_LOOKUPS: usize = 32;
 
 /// The statement's WITH clause, if any, to put before a query.
@@ -54,7 +55,8 @@ pub(super) fn select_list(table: &Table) -> String {
     list
 }
 
-/// The expressions of an image, given an SQL expression for each column.
+/// The same expressions as in `select_list`, for a row that need not be in the table. `spelled` gives the SQL for the value of
+/// the column with an index.
 pub(super) fn image_of(table: &Table, spelled: &dyn Fn(usize) -> String) -> Vec<String> {
     let columns = table.columns.iter().enumerate().map(|(at, c)| c.kind.expression_of(spelled(at)));
     columns.chain(key::weight_expressions_of(table, spelled)).collect()
@@ -175,7 +177,8 @@ fn literals_of_keys(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<Vec<String
     keys.iter().map(|key| literals(table, key)).collect()
 }
 
-/// Locks and reads rows by key literals.
+/// The queries that lock and read rows by their keys, given as one SQL literal for each key column. It serves any rows with such
+/// keys, and not only inserted ones.
 pub fn image_of_inserts(table: &Table, keys: &[Vec<String>]) -> Vec<String> {
     keys.chunks(ROWS_PER_QUERY).map(|keys| by_keys(table, &select_list(table), keys)).collect()
 }
@@ -245,11 +248,12 @@ pub fn is_named_by(table: &Table, row: &Row, key: &[String]) -> bool {
     key.len() == table.key.parts.len() && table.key.parts.iter().zip(key).all(spells)
 }
 
-/// The queries that lock the rows with these keys with SKIP LOCKED, and read no data. `created` is the output of SHOW CREATE
-/// TABLE. None if a key value is damaged.
+/// The queries with which the service account *holds* undecided rows: it locks them, so that a client's statement with SKIP
+/// LOCKED passes them. The queries have SKIP LOCKED themselves, and read no data. `created` is the output of SHOW CREATE TABLE.
+/// None if the table has no key, or a key value is damaged.
 ///
-/// It locks their entries in the other indexes too. A read through such an index would keep its lock on the entry of a
-/// row that it skips, and so hold up the row's undo.
+/// The queries lock the rows' entries in the other indexes too. A read through such an index would keep its lock on the entry of
+/// a row that it skips, and so hold up the row's undo.
 pub fn hold_rows(table: &Table, created: &str, keys: &[Vec<Datum>], exclusive: bool) -> Option<Vec<String>> {
     if table.is_keyless() {
         return None;

@@ -1,4 +1,6 @@
 //! The parts of which image queries are made: table names, key conditions, and pieces of the statement with its values.
+//!
+//! An *image query* reads rows exactly as they are stored, for their before and after images (`super::query`).
 
 use super::{
     Literal,
@@ -51,7 +53,7 @@ pub(super) fn splice_at(sql: &str, part: Range<usize>, places: &[usize], params:
     text
 }
 
-/// The literals of a row's key values.
+/// The literals of a row's key values. `None` if a value's bytes are not valid for its column's type.
 pub(super) fn literals(table: &Table, key: &[impl AsRef<[u8]>]) -> Option<Vec<String>> {
     table
         .key
@@ -72,8 +74,9 @@ pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec
         sql.push_str(qualifier);
         push_identifier(sql, &table.columns[part.column].name);
     };
-    // A qualified condition joins those of the client. If one of them is `column = 'text'` too, MySQL compares the two literals with
-    // each other, and fails unless they have the same collation. It does not do that for `<=>`, or for an IN of several values.
+    // A condition with a `qualifier` is added to the client's own conditions. If both have `column = 'text'` for one column,
+    // MySQL compares the two literals with each other, and fails unless they have the same collation. It does not do that for
+    // `<=>`, or for an IN of several values.
     let needs_null_safe =
         |part: &KeyPart| !qualifier.is_empty() && table.columns[part.column].kind.is_mysql_text();
     // A key of one column uses IN. A TIMESTAMP needs a second comparison for each value, so it takes the form below.
@@ -88,7 +91,7 @@ pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec
         }
         return sql + ")";
     }
-    // MariaDB does not use an index for (a, b) IN (…).
+    // Any other key gets `(a = 1 AND b = 2) OR (…)`, because MariaDB does not use an index for `(a, b) IN (…)`.
     for (at, key) in keys.iter().enumerate() {
         sql.push_str(if at == 0 { "(" } else { " OR (" });
         for (at, (part, literal)) in by.parts.iter().zip(key).enumerate() {
@@ -96,7 +99,8 @@ pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec
             push_name(&mut sql, part);
             sql.push_str(if needs_null_safe(part) { " <=> " } else { " = " });
             if let Some(seconds) = literal.strip_prefix("FROM_UNIXTIME") {
-                // When clocks go back, the session's local time may name another instant.
+                // The literal of a TIMESTAMP is `FROM_UNIXTIME(seconds)`. When clocks go back, that local time may name another
+                // instant, so the seconds are compared too.
                 sql.extend([literal, " AND UNIX_TIMESTAMP("]);
                 push_name(&mut sql, part);
                 sql.extend([") = ", seconds]);

@@ -15,8 +15,8 @@
 //!   `lower(email)`.
 //!
 //! A `Fragment` is a query with markers that each run fills in. `TableKeys` has what the catalog says about a table's keys. A
-//! *derived* key is one on generated columns or expressions. `across` selects the encoding of a value that is compared across a
-//! foreign key. A table's `insert_order` has the columns that an INSERT without a column list fills.
+//! *derived* key is one on generated columns or expressions. A table's `insert_order` has the columns that an INSERT without a
+//! column list fills.
 
 use super::extra_columns::{Columns, rewrite_locking_read};
 use super::{
@@ -134,8 +134,10 @@ impl ExpectedRows {
         Self::of_outline(Arc::new(outline(sql.to_owned(), standard).ok()?), standard, class)
     }
 
-    /// `None` for a statement that waits for no rows, or whose tables are unknown. The `sql` that the other methods take must be the
-    /// outline's text.
+    /// Analyses a write or locking read. `outline` is its parsed template, and `standard` is `standard_conforming_strings`.
+    /// Returns `None` for a statement that waits for no rows, or whose tables are unknown.
+    ///
+    /// The `sql` that the other methods take must be the outline's text.
     pub fn of_outline(outline: Arc<Outline<'static>>, standard: bool, class: &Class) -> Option<Self> {
         let intent = match class {
             Class::Write(write) => match write.verb {
@@ -188,8 +190,8 @@ impl ExpectedRows {
         matches!(self.class, Class::Locking(_))
     }
 
-    /// The rows that a write will store, if the server must compute some of their unique keys. `None` too if that would repeat
-    /// something that cannot run twice.
+    /// The rows that a write will store, as SQL from which the server computes their unique keys. `None` if the proxy can compute
+    /// those keys itself, or if the SQL would repeat something that must not run twice.
     pub fn proposed_rows(&self, sql: &str, keys: &TableKeys<'_>) -> Option<ProposedRows> {
         let Class::Write(write) = &self.class else { return None };
         let block = self.outline.main_block().ok()??;
@@ -209,7 +211,7 @@ impl ExpectedRows {
             return None;
         }
 
-        // A column list with a field, such as `(address.city)`, has no names.
+        // Give up if the INSERT has a column list whose names could not be read, as with a field such as `(address.city)`.
         if insert.columns.is_some() && self.columns.is_empty() {
             return None;
         }
@@ -357,8 +359,9 @@ impl ExpectedRows {
         KeySources { intent: self.intent, matched, assigned }
     }
 
-    /// The query for the rows that match, which waits for no row lock. It ends with the columns of [`Locking::rewrite`]. `None`
-    /// if the condition cannot be evaluated twice.
+    /// The query for the rows that match, which waits for no row lock. It ends with the columns that the proxy adds to a locking
+    /// read ([`Locking::rewrite`]). For each table, `keys` has the key parts to return, or `None` for the whole row. `None` if
+    /// the condition cannot be evaluated twice.
     pub fn query(&self, sql: &str, keys: &[Option<KeyParts<'_>>]) -> Option<Fragment> {
         match &self.class {
             Class::Locking(Some(locking)) => self.unlocked(
@@ -382,6 +385,8 @@ impl KeySources {
         layout: &Layout,
         arguments: Arguments<'_, '_>,
     ) -> (GivenKeys, bool) {
+        // `canonical` gives a key's value as lock keys have it, if `row` has all its columns. `across` is true for a value that
+        // is compared across a foreign key, which has an encoding of its own.
         let canonical = |key: &Key, row: &Row, across| {
             let is_given = !key.parts.is_empty() && key.parts.iter().all(|part| row.0[part.column].is_some());
             is_given.then(|| layout.canonical(table, key, row, &Folds::default(), across))?
@@ -427,7 +432,8 @@ impl MatchedKey {
     fn rows(&self, table: &Table, key: &Key, arguments: Arguments<'_, '_>) -> Option<Vec<Row>> {
         let combinations: usize = self.alternatives.iter().map(Vec::len).product();
         let mut rows = Vec::with_capacity(combinations);
-        // Read the number as digits in a mixed radix, of which each picks one part's value.
+        // Each number stands for one combination. With 2 values for `a` and 3 for `b`, the number 5 picks `a[5 % 2]` and `b[5 / 2
+        // % 3]`.
         for mut combination in 0..combinations {
             let mut row = Row::of_nulls(table);
             for (part, values) in key.parts.iter().zip(&self.alternatives) {

@@ -5,7 +5,9 @@
 //! triggers too, so their writes must not make it fail.
 //!
 //! A rule returns an *obstacle*: the reason for refusing the application's write, as a text that can follow "it". `Fired` is one
-//! trigger as one write fires it, and `own` is the trigger's own table.
+//! trigger as one write fires it. Its `firing.by_undo` has the events that the write's undo fires, and is empty for a write
+//! outside a global transaction. `own` is the trigger's own table, and `entry` is that table's cached definition with its
+//! triggers.
 
 use super::Fired;
 use crate::catalog::entry::Entry;
@@ -64,7 +66,8 @@ pub(super) fn unsuitable_table(fired: &Fired<'_>) -> Option<String> {
     })
 }
 
-/// The names of the copies that a trigger writes. A copy is right after a rollback only if the undo fires all of its triggers.
+/// The names of the copies that a trigger writes: those of its targets in which some trigger of its table does more than append.
+/// A copy is right after a rollback only if the undo fires all of its triggers.
 pub(super) fn maintained_copies<'a>(
     entry: &'a Entry,
     own: &'a Table,
@@ -92,8 +95,9 @@ pub(super) fn possible_duplicate(fired: &Fired<'_>) -> Option<String> {
         let TriggerWriteKind::Insert { columns, values } = &write.kind else { return None };
         let name = target(table, &write.table);
 
-        // There is no duplicate if the earlier row has been deleted: by this trigger, or by the trigger of the DELETE that is
-        // being undone. A cascade has fired no such trigger.
+        // There is no duplicate if the earlier row has been deleted. This trigger may delete it itself. Or this is an INSERT
+        // trigger that fires for the undo of a DELETE, whose own trigger has deleted the row. That does not hold if a cascade has
+        // deleted the row of the trigger's table, because a cascade fires no trigger.
         let deletes = |other: &Trigger| {
             other
                 .writes()

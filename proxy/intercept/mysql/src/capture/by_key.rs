@@ -31,7 +31,7 @@ use std::time::Instant;
 /// Longer statements gain little, and may not fit into one packet with their queries.
 const MAX_LENGTH: usize = 16 << 10;
 
-/// The result of trying one of the two short paths.
+/// The result of trying one of the two shortcuts.
 #[expect(
     clippy::large_enum_variant,
     reason = "it is only returned, and a box would cost each write an allocation"
@@ -116,7 +116,8 @@ pub(crate) async fn capture_by_key(
     let table = branch.table(&plan.entry);
     let description = table_of(&plan.entry)?;
 
-    // Build the multi-statement. The after image's query clears the write's warnings, and only a repeatable write can get them back.
+    // Build the multi-statement. The after image's query clears the write's warnings, and only a second run could get them back.
+    // So that query is added only if the write can run again. `Batch` has the write with the queries before it.
     let reads_after_image = job.autocommit && write.verb == Verb::Update && job.is_repeatable();
     let key = plan.named.as_ref().filter(|_| reads_after_image);
     let after_query =
@@ -124,7 +125,9 @@ pub(crate) async fn capture_by_key(
     let Some(mut batch) = Batch::new(link, job) else { return Ok(Shortcut::NeedsSteps) };
     batch.payload.extend(after_query.iter().flat_map(|query| "\n; ".bytes().chain(query.bytes())));
 
-    // Run it. In autocommit, also get the server's count of opened tables, which shows the commit cheaply that no DDL has run.
+    // Run it. In autocommit, also get the server's count of opened tables. An unchanged count is a cheap proof for the commit
+    // that no DDL has run. `split` takes the results from the write's own onward, so the last one left in `leading` is the before
+    // image.
     let (mut leading, opened) = link.server.run_counting_opens(&batch.payload, job.autocommit).await?;
     let from_write = batch.split(link, &mut leading);
     let Some(Replies { before_rows, ok, payload, after_image }) = Replies::read(leading.pop(), from_write)?
@@ -195,6 +198,8 @@ pub(crate) async fn capture_locked_row(
         return Ok(Shortcut::NeedsSteps);
     };
     refuse_too_large(&link.resource, branch, 1, row.row.size())?;
+
+    // The write runs as it is, without a rewritten text (`None`), and generates no keys (`false`).
     let ran = send_write(link, job, None, false).await?;
     // The write names the row by key, but the rest of its condition may not hold. It then matches nothing, and no image is kept.
     let captured = Vec::from_iter((rows_matched(&link.server, write.verb, &ran.ok) > 0).then_some(row));

@@ -49,13 +49,15 @@ fn referenced_values(table: &Table, key: &Reference, rows: &[Captured]) -> Optio
 }
 
 /// Watches these rows and, to any depth, the children that their change would reach. `watch.0` has one element for each table,
-/// with its rows `before` and `after` the statement.
+/// with its rows `before` and `after` the statement. A `Reference` has the `child` table as schema and name, and pairs of the
+/// child's and the parent's `columns`.
 pub(crate) async fn watch_with_children(
     link: &mut Link,
     branch: &mut Branch,
     watch: &mut Watch,
     written: Vec<Written>,
 ) -> Result<(), WriteError> {
+    // The statement's own rows may get any values, so `add` gets `false` for its argument `only_null`.
     for Written { entry, rows, effect } in &written {
         let at = watch.table(entry);
         watch.0[at].add(rows, effect, false);
@@ -85,7 +87,7 @@ pub(crate) async fn watch_with_children(
             }
             let child = child.ok_or_else(altered)?;
 
-            // Without queries, this only checks that no temporary table hides the child table.
+            // Without queries and without a BEGIN (`false`), this only checks that no temporary table hides the child table.
             first_queries(link, &[&child], false, &[]).await?;
             let rows = lock_children(&mut link.server, &child, key, &values).await?;
             if !rows.is_empty()
@@ -98,7 +100,7 @@ pub(crate) async fn watch_with_children(
             }
 
             // Watch the children, and queue them as parents in turn. If the parent is only deleted, its `effect` has no columns.
-            // A column of the child can then only become NULL, which the last argument of `add` says.
+            // A column of the child can then only become NULL, so `only_null` is true.
             let at = watch.table(&child);
             watch.0[at].add(&rows, &passed_on, effect.columns.is_empty());
             watch.0[at].cascaded.extend(rows.iter().map(|row| row.key.bytes.clone()));
@@ -123,7 +125,10 @@ async fn lock_children(
     Ok(images::read(server, table, &queries).await?)
 }
 
-/// After the statement: finds the children whose own key a cascade has changed, under their parents' new values.
+/// After the statement: finds the children whose own primary key a cascade has changed. A read by their old keys misses them, so
+/// they are looked up by their parents' new values.
+///
+/// For example, ON UPDATE CASCADE turns the line `(7, 1)` into `(8, 1)` when its order's id changes from 7 to 8.
 pub(crate) async fn find_moved_children(
     link: &mut Link,
     branch: &mut Branch,

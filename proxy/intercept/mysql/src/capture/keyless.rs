@@ -1,12 +1,17 @@
 //! Finds the rows that an INSERT adds to a table without a key.
 //!
-//! The undo deletes a row that equals the image, so a wrong image would delete another row. The evaluated values are the images
-//! only if the form of each literal proves it, and the server gives no warning. Otherwise they only say where to look: the
-//! service account reads that part of the table before and after the statement. If rows are missing there, the server has stored
-//! other values, and larger parts are searched for uncommitted rows.
+//! The undo deletes a row that equals the image, so a wrong image would delete another row. Before the INSERT runs, the server
+//! computes the values of its rows, the *evaluated values*. A column may still store something else, such as a string that is cut
+//! off. So the images are found in one of three ways:
 //!
-//! The *evaluated values* are those that the server has computed for the INSERT's rows before it runs. They are in
-//! `Probes::rows`. `Visibility::Latest` includes uncommitted rows, and `Visibility::Committed` does not.
+//! * The evaluated values are the images, if the form of each literal proves that it is stored unchanged, and the server gives no
+//!   warning.
+//! * Otherwise the service account reads the rows with those values before and after the statement, and takes the difference.
+//! * If that finds too few rows, the server has stored other values. Larger parts of the table are then searched for uncommitted
+//!   rows.
+//!
+//! The evaluated values are in `Probes::rows`, and `Probes::given` says which columns they are for. `Visibility::Latest` includes
+//! uncommitted rows, and `Visibility::Committed` does not.
 
 use super::{
     compare::{read_as_service, unverified},
@@ -73,7 +78,7 @@ impl Baseline {
             Self::Existing(rows) => Some(rows),
         };
 
-        // Search by all values, then without the strings, which may have been cut off, and then in the whole table.
+        // Search by all values, then only by the numbers, because strings may have been cut off, and then in the whole table.
         let mut queries = vec![
             query_by(probes, |_| true),
             query_by(probes, |kind| *kind == ColumnKind::Number),
@@ -81,8 +86,9 @@ impl Baseline {
         ];
         queries.dedup();
         for query in queries.chunks(1) {
-            // Only the first query may have been run before the INSERT. For any other, the earlier state is the committed rows
-            // with this branch's changes. The new rows are the copies that exceed it.
+            // `existing` is the first query's result from before the INSERT, if it was read. Without it, the earlier state is the
+            // committed rows with this branch's changes. The new rows are the `surplus`: with three equal rows after and one
+            // before, two are new.
             let before = match existing.take() {
                 Some(rows) => rows,
                 None => {

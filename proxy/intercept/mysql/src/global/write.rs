@@ -42,8 +42,11 @@ pub(crate) async fn write_in_global(
     let autocommit = link.state.autocommits();
     let job = Job { plan: &plan, statement, shared: &input.sql.plan, settings: &input.settings, autocommit };
 
-    // Enlist the tables that it writes. If it reads no other table, the transaction notes that it uses only this one. A write
-    // that also reads other tables is refused if it could miss the rows of a prepared branch of its own global transaction.
+    // Enlist the tables that it writes. `tx.used` has the tables on which the local transaction may hold metadata locks, and
+    // stays exact only if the write reads no other table.
+    //
+    // A write that does read other tables cannot see the rows of a prepared XA branch of its own global transaction. It is
+    // refused if it could miss such rows. `may_prepare` says that the database's mode allows XA branches.
     enlist(link, &plan).await;
     let write = &plan.write;
     if !write.has_query && write.join.is_none() && write.rows.query.is_none() {
@@ -54,8 +57,8 @@ pub(crate) async fn write_in_global(
         return Box::pin(stop_write(link, tx, stopped, autocommit)).await;
     }
 
-    // Run it. Most writes are checked for global locks only by phase one. `super::claim` says which are checked at once. Its
-    // check returns `None` if the write must run again.
+    // Run it. Most writes are checked for global locks only by phase one. Some are checked at once, such as a write with SKIP
+    // LOCKED by which a worker takes jobs (`super::claim`). `run_and_check` returns `None` if the write must run again.
     let is_checked_at_once = is_checked_at_once(link, job, tx.has_written(), rerun).await?;
     let place = Place::of(autocommit, tx);
     let mut branch = tx.take_branch();
@@ -89,8 +92,9 @@ pub(crate) async fn write_in_global(
         }
     };
 
-    // An autocommit write is in no XA transaction, so phase one would be too late to prepare it. So if phase one might find that
-    // its undo would not be exact (`may_be_refused`), that is checked now. After a refusal, the write runs again in an XA branch.
+    // Phase one refuses a branch whose undo would not be exact. Such a branch can be prepared as an XA branch instead, but an
+    // autocommit write is in no XA transaction. So if phase one might refuse it (`may_be_refused`), that check runs here already.
+    // After a refusal, the write runs again in an XA branch.
     let may_need_xa = may_repeat && link.resource.backend.mode().may_prepare() && may_be_refused(&branch);
     let mut result = match checked {
         Ok(mut ran) if may_need_xa => {
@@ -99,7 +103,7 @@ pub(crate) async fn write_in_global(
         checked => checked,
     };
 
-    // Reply, or run it without capture if it has turned out too large or otherwise unsuitable for that.
+    // Reply, or run it in an XA branch, without capture, if it has turned out too large or otherwise unsuitable for that.
     if matches!(&result, Err(WriteError::Refused(why)) if runs_uncaptured(&link.resource, why)) {
         tx.branch = (!autocommit).then_some(branch);
         if autocommit {
@@ -145,9 +149,13 @@ async fn check_before_phase_one(
     branch: &mut Branch,
     ran: &mut Ran,
 ) -> Result<(), WriteError> {
+    // The queries below would clear the write's warnings and its `ROW_COUNT()`.
     if ran.diagnostics.is_none() {
         ran.diagnostics = Some(save_diagnostics(&mut link.server, ran).await?);
     }
+
+    // The after images are kept in the branch, so that they are read only once. With `true`, the branch also gets the server's
+    // count of opened tables.
     let after = match branch.specific.last_statement.after.take() {
         Some(after) => after,
         None => read_after_images(&mut link.server, branch, true).await?,
@@ -168,12 +176,15 @@ async fn enlist(link: &Link, plan: &RunPlan) {
     for entry in joined.iter().map(|target| &target.entry).chain([&plan.entry]) {
         link.resource.enlist(&entry.name).await;
     }
+
+    // Enlist the child tables that its foreign keys cascade to.
     for (key, _) in joined.iter().flat_map(|target| target.effect.cascades(&target.entry)) {
         link.resource.enlist(&key.child.1).await;
     }
 }
 
-/// Reports why a write has no plan.
+/// Handles a write that has no plan for its capture, for the reason `no`. A join that changes only temporary tables is relayed. A
+/// write that cannot be captured runs in an XA branch, if the database's mode allows that. Otherwise the client gets an error.
 pub(crate) async fn refuse_unplanned(
     link: &mut Link,
     tx: &mut Transaction,

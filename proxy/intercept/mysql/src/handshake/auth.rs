@@ -1,9 +1,12 @@
 //! Relays authentication packets until the server accepts or rejects the client. If only one of the two
 //! connections is secure, a full password is re-encoded in between (`wire::mysql::auth`).
 //!
-//! The server sees the proxy's address and connection, which *mask* the client's. Where that could admit a client wrongly, the proxy
-//! checks the account itself: before the exchange if the user name decides, and otherwise after the server's OK. For a MariaDB client
-//! on TLS, it also adds a proof of its certificate to that OK.
+//! The server sees the proxy's address and connection, which *mask* the client's. Where that could admit a client wrongly, the
+//! proxy checks the account itself. It does so before the exchange if all accounts with this user name admit the client, or none
+//! does. Otherwise it checks after the server's OK, when the account is known.
+//!
+//! For a MariaDB client on TLS, the proxy also adds to that OK a proof of its own certificate, made from the account's password
+//! hash.
 //!
 //! The two connections are the *legs*. `Method` follows the authentication plugin, and chooses an action for each packet:
 //!
@@ -37,6 +40,7 @@ pub(crate) const HANDSHAKE_LIMIT: usize = 1 << 20;
 /// One authentication exchange, at connect or for COM_CHANGE_USER.
 pub(crate) struct AuthExchange<'a> {
     pub frontend: &'a Frontend,
+    /// Where the client's connection comes from.
     pub origin: Origin,
     pub client: &'a mut Packets,
     /// The next sequence id towards the client.
@@ -78,8 +82,8 @@ pub(crate) fn legs(frontend: &Frontend, client: &Packets, database: &Packets) ->
 }
 
 impl AuthExchange<'_> {
-    /// Sends the frames in `request`, and runs until the server or the proxy ends the exchange. `user` starts with
-    /// the zero-terminated user name.
+    /// Sends the frames in `request`, which is the handshake response or a COM_CHANGE_USER, and runs until the server or the
+    /// proxy ends the exchange. `user` starts with the zero-terminated user name.
     pub(crate) async fn run(mut self, request: &[u8], user: &[u8]) -> io::Result<AuthOutcome> {
         let frontend = self.frontend;
         let check = AccountCheck {
@@ -91,7 +95,8 @@ impl AuthExchange<'_> {
         let must_check_account = check.masking.any();
         let needs_certificate_proof = self.client.is_tls() && frontend.mysql.is_mariadb();
 
-        // Look at the accounts with this user name. That decides if all of them admit the client, or none.
+        // Look at the accounts with this user name. That settles the check if all of them admit the client, or none does. A
+        // `Login` has an account's password hash, which the proof needs.
         let precheck = if must_check_account || needs_certificate_proof {
             check.before().await
         } else {

@@ -10,7 +10,8 @@
 //! then deletes.
 //!
 //! `Duplicate` and `MissingParent` each describe one such key error, and their `find` gives its suspects. `tx.write_mark` is the
-//! moment before the write began. `Rerun` decides whether the statement can run again.
+//! moment before the write began, so a branch that was undone after it still counts. `Rerun` decides whether the statement can
+//! run again.
 
 use super::rerun::Rerun;
 use crate::capture::Job;
@@ -47,7 +48,7 @@ const NO_PARENT: [u16; 2] = [1216, 1452];
 pub(crate) enum AfterRun {
     /// The statement's result is valid.
     Stands,
-    /// The local transaction has been begun again, without the statement.
+    /// The run has been taken back by beginning the local transaction again. The caller must run the statement again.
     RunAgain,
     /// The caller must roll back.
     Failed(MissError),
@@ -80,7 +81,8 @@ pub(crate) async fn check_key_error(
 ) -> Result<AfterRun, End> {
     let entry = &job.plan.entry;
 
-    // An undecided branch may have deleted the missing parent. A write that gives its parents has waited for them already.
+    // An undecided branch may have deleted the missing parent. A write whose text or parameters give its parents' keys has waited
+    // for them already.
     if NO_PARENT.contains(&error.code) && !gives_its_parents(job) {
         let finding =
             MissingParent::new(entry, None).find(&link.resource.undecided, tx.xid(), tx.write_mark).await;
@@ -210,8 +212,9 @@ pub(crate) async fn check_skipped_duplicates(
 ) -> Result<AfterRun, End> {
     let Ok(table) = &entry.table else { return Ok(AfterRun::Stands) };
 
-    // The capture leaves two kinds of unique index to check here. One is on an expression or a generated column (a `derived` key
-    // that is locked `WithRow`) whose value the write may change. The other is on plain columns that an UPDATE assigns.
+    // The capture leaves two kinds of unique index to check here. A `computed` one is on an expression or a generated column
+    // whose value the write may change. The table lists those among its `derived` keys, as `Locked::WithRow`. A `plain` one is on
+    // ordinary columns that an UPDATE assigns.
     let computed = table.derived.iter().filter(|index| index.locked == Locked::WithRow);
     let computed = computed.filter(|index| write.verb == Verb::Insert || index.follows(&write.assigned));
     let is_assigned =
@@ -229,7 +232,7 @@ pub(crate) async fn check_skipped_duplicates(
     Ok(AfterRun::Stands)
 }
 
-/// Waits for the holders of the row that a write may have met.
+/// Waits for the undecided branches that may have written the row which a write has met as a duplicate. `None` needs no wait.
 async fn await_duplicate(
     link: &mut Link,
     tx: &mut Transaction,

@@ -7,6 +7,9 @@
 //!   confirmed.
 //! * *Long data* is a parameter value that the client sends ahead of an execution, with COM_STMT_SEND_LONG_DATA.
 //! * A session is *tracked* if the client uses `session_track_transaction_info`, and so would see the proxy's own queries.
+//! * A statement's *diagnostics* are its warnings, `ROW_COUNT()` and `FOUND_ROWS()`. The proxy's own queries overwrite them on
+//!   the server, so the proxy saves the client's. `server.found` has the saved `FOUND_ROWS()`.
+//! * The server's *identity* is a text that tells it from other servers, such as its replicas.
 //! * `End` as an error means that the session ends. A `ClientError` goes to the client, and the session continues.
 
 use super::isolation_level::{NamedLevel, level_query};
@@ -59,8 +62,11 @@ const MAX_ATTEMPTS: usize = 50;
 
 /// Both sockets of a session, and what the proxy knows of the server's side of it.
 pub(crate) struct Link {
+    /// What all sessions of this database share, whatever their protocol.
     pub resource: Arc<Resource>,
+    /// The service account's access to the database, with the cached catalog.
     pub mysql: Arc<MySql>,
+    /// What its MySQL sessions share besides, such as the plan cache.
     pub frontend: Arc<Frontend>,
     pub client: Packets,
     pub server: ServerConnection,
@@ -71,8 +77,10 @@ pub(crate) struct Link {
     pub transaction_start: TransactionStart,
     /// The client has got the OK for a BEGIN that the server has not seen yet. See [`Self::defer_begin`].
     pub(super) has_deferred_begin: bool,
+    /// Reports the session's failed and committed writes to the coordinator.
     pub write_log: Arc<WriteLog>,
-    /// The session's failed runs, and the turn that a starved statement gets (`atone_proxy_isolation::starvation`).
+    /// Counts the session's failed runs. A statement that has failed too often gets a *turn*, in which others wait for it
+    /// (`atone_proxy_isolation::starvation`).
     pub turn: Turn,
     /// The plan of the client's current command.
     pub(super) running: Arc<Plan>,
@@ -399,7 +407,8 @@ impl Link {
         if !sql.is_guessed() {
             return Ok(sql.clone());
         }
-        // A statement that starts like a write is checked in any mode, and that confirms the predicted settings.
+        // Predicted settings suffice for a statement that starts like a write. It is checked under any `sql_mode`, and that check
+        // confirms the prediction.
         if sql.plan.is_write()
             && !sql.plan.may_be_multi_statement()
             && let Some(predicted) = self.predicted_settings()
@@ -431,7 +440,8 @@ impl Link {
         }
     }
 
-    /// Whether the session or its transaction may have been set to a level at which a write's queries take no locks.
+    /// Whether the session or its transaction may have been set to a level below REPEATABLE READ. At such a level, the subqueries
+    /// of a write take no locks.
     pub(crate) async fn may_be_read_committed(&mut self, settings: &Arc<Settings>) -> io::Result<bool> {
         let levels = &mut self.settings.isolation;
         let mariadb = self.mysql.is_mariadb();
@@ -478,7 +488,7 @@ impl Link {
         checked.map_err(|error| ClientError::lock_check(xid, &error))
     }
 
-    /// Sends KILL QUERY for this session, through the service account.
+    /// A function that sends KILL QUERY for this session, through the service account.
     pub(crate) fn interrupter(&self) -> Interrupt {
         let identity = self.server.identity().cloned().unwrap_or_default();
         let mysql = self.mysql.clone();
@@ -552,7 +562,8 @@ impl Link {
         self.diagnostics.statement_left(Some(diagnostics.outside(self.server.capabilities())));
     }
 
-    /// Pings the server to learn whether the local transaction is still open after this error.
+    /// Pings the server to learn whether the local transaction is still open after the error with this `code`. An ERR packet has
+    /// no status flags.
     pub(crate) async fn is_open_after(&mut self, code: u16) -> Result<bool, End> {
         let QueryResult::Ok(mut ok, payload) = self.server.ping().await? else { return Err(End::Done) };
 

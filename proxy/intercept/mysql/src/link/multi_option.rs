@@ -1,7 +1,7 @@
 //! The server's multi-statement option.
 //!
-//! The proxy sends multi-statements of its own to save round trips, so it enables the option even for a client that has
-//! not. It leaves the option on until the client could notice.
+//! The proxy sends multi-statements of its own to save round trips, so it enables the option even for a client that has not. It
+//! leaves the option on until the client could notice, for example by sending a multi-statement that the server should reject.
 
 /// Whether the client wants multi-statements, and whether the server's connection allows them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

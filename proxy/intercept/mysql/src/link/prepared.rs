@@ -6,14 +6,19 @@
 //! A prepared write is refused if the schema or `sql_mode` may have changed, because the server would run its old
 //! meaning.
 //!
-//! A *handle* is an id of the proxy for a statement that several tagged texts share (`super::handles`). An *epoch* is a counter
-//! of possible changes to the settings (`super::session_settings`). The *context* epoch counts those of the default schema and of
-//! `sql_mode`. Most methods take the `payload` of a command, and work on the statement that it names. `attributes` says whether
-//! commands carry query attributes.
+//! Texts that differ only in their xid tag *share* one statement on the server (`super::handles`). The client gets a *handle* for
+//! each text, which is a statement id of the proxy. The shared statement has only one set of parameter types and long data. They
+//! belong to its *user*, the handle that has used it last.
 //!
-//! *Long data* is a parameter value that the client sends in pieces before the execution, with COM_STMT_SEND_LONG_DATA. The
-//! *user* of a shared statement is the handle that has used it last. A `head` is the start of a command that has not been read in
-//! full. In each command that names a statement, bytes 1 to 4 are the statement's id.
+//! An *epoch* is a counter of possible changes to the settings (`super::session_settings`). The *context* epoch counts those of
+//! the default schema and of `sql_mode`.
+//!
+//! Most methods take the `payload` of a command, and work on the statement that it names. `attributes` says whether commands
+//! carry query attributes.
+//!
+//! *Long data* is a parameter value that the client sends in pieces before the execution, with COM_STMT_SEND_LONG_DATA. A `head`
+//! is the start of a command that has not been read in full. In each command that names a statement, bytes 1 to 4 are the
+//! statement's id.
 
 use super::{
     command::Command,
@@ -64,6 +69,7 @@ pub(crate) struct Statements {
     handles: Handles,
     /// The number of bytes of long data that are kept for all statements.
     long_data: usize,
+    /// What that long data has taken from the proxy's memory budget.
     long_data_memory: Charge,
     /// The last statement prepared, unless that failed.
     last: Option<u32>,
@@ -89,6 +95,7 @@ struct Prepared {
     control: Option<Control>,
     /// What the statement's comments carry, such as its tag.
     carried: Carried,
+    /// The parameter types of the last execution that has sent any.
     types: Vec<ParamType>,
     /// The server has not seen `types`, because the execution that sent them was refused.
     types_unsent: bool,
@@ -109,7 +116,8 @@ struct Extended {
     id: u32,
 }
 
-/// Whether the proxy has made a command name no statement. That is so for the close of a handle whose statement has others.
+/// Whether the proxy has replaced the command's id by `NO_STATEMENT`. `Statements::resolve` does that for the close of a handle
+/// whose statement has other handles.
 pub(super) fn names_no_statement(payload: &[u8]) -> bool {
     params::statement_id(payload) == Some(NO_STATEMENT)
 }
@@ -194,7 +202,9 @@ impl Statements {
         !self.handles.is_full()
     }
 
-    /// The statement that a tagged text can share, and the epochs at which it was prepared. `now` is what its columns follow from.
+    /// The id of the statement that a tagged text can share, and the epochs at which it was prepared. `now` has the current
+    /// definitions behind its result columns. The proxy repeats the server's earlier reply to the prepare, so those must be
+    /// unchanged.
     pub(crate) fn find_shared(
         &self,
         text: &[u8],
@@ -245,20 +255,24 @@ impl Statements {
     }
 
     /// The server's id of the shared statement, if that must be prepared again before this command, because other handles have
-    /// run it with other types.
+    /// run it with other types. MySQL would convert a parameter to its earlier type, so that after a number `'02134'` becomes
+    /// 2134.
     pub(super) fn outdated_by(&self, head: &[u8], attributes: bool) -> Option<u32> {
         let (id, types) = self.coming_types(head, attributes)?;
 
-        // The server's types are *inherited* unless this handle has made all executions so far.
+        // `is_inherited` says that the server's types may come from another handle. They cannot if this one has made all
+        // executions so far.
         let is_inherited = self.known.get(&id)?.typed_by != params::statement_id(head);
         (is_inherited && self.handles.has_seen_other_types(id, &types)).then_some(id)
     }
 
-    /// Follows an execution or long data that names a handle.
+    /// Records the parameter types with which a shared statement is about to run, and updates `typed_by`. It does nothing unless
+    /// the command names a handle.
     pub(super) fn note_handle_types(&mut self, head: &[u8], attributes: bool) {
         let Some((id, types)) = self.coming_types(head, attributes) else { return };
 
-        // A fresh statement has not run with any type yet, so this handle is the first to give it types.
+        // A fresh statement has not run with any type yet, so this handle is the first to give it types. Every type differs from
+        // the empty list.
         let is_fresh = !self.handles.has_seen_other_types(id, &[]);
         self.handles.note_types(id, &types);
         self.known.entry(id).and_modify(|prepared| {
@@ -365,7 +379,8 @@ impl Statements {
         Some(self.get(payload)?.long.iter().map(Option::is_some).collect())
     }
 
-    /// The proxy refused a COM_STMT_PREPARE, so there is no last statement.
+    /// The proxy has refused a COM_STMT_PREPARE, so MariaDB's id -1 must name no statement. The server has not seen the failure,
+    /// and would take its previous one.
     pub(crate) fn refused(&mut self) {
         self.last = Some(NO_STATEMENT);
     }

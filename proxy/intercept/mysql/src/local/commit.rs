@@ -1,8 +1,13 @@
 //! The commit of local writes, after their lock check: by the client's statement, or by the proxy for one that autocommits.
 //!
-//! The check waits until none of the written rows has a global lock (`super::check`). The `entries` say what was written. An
-//! autocommit statement runs in a transaction of the proxy, and the last packet of its reply is held back until that has
+//! A *local write* is a write outside any global transaction. Its check waits until none of the written rows has a global lock
+//! (`super::check`). The `entries` say what was written.
+//!
+//! An autocommit statement runs in a transaction of the proxy, and the last packet of its reply is held back until that has
 //! committed.
+//!
+//! A statement's *diagnostics* are its `ROW_COUNT()` and its warnings. The proxy's `COMMIT` would overwrite them, so they are
+//! saved first. A `Rerun` decides whether a statement may be rolled back and run again.
 
 use super::{
     check::{LockVerdict, check_statement, check_writes},
@@ -108,7 +113,8 @@ pub(crate) async fn check_and_commit(
         }
     }
 
-    // The statement may have changed the settings that the next one is parsed with. They are then queried with the COMMIT.
+    // The statement may have changed the settings that the next one is parsed with. They are then queried with the COMMIT, unless
+    // the session has never queried them. `identity`, the text that identifies the server, is known from the first such query on.
     let unsettled = link.server.identity().is_some() && link.settings.may_have_changed();
     let queries = [COMMIT, SETTINGS_QUERY];
     let mut results = left.query(&mut link.server, &queries[..1 + usize::from(unsettled)]).await?;
@@ -121,6 +127,9 @@ pub(crate) async fn check_and_commit(
         Some(QueryResult::Ok(commit, payload)) => {
             link.state.server_replied(commit.status);
             link.state.transaction_ended();
+
+            // Replace the saved diagnostics by this statement's. `combined` gives its OK packet as if it had autocommitted, with
+            // the GTID of the COMMIT.
             link.diagnostics.statement_discarded();
             left.known().into_iter().for_each(|diagnostics| link.autocommit_left(diagnostics));
             Checked::Passed(reply.map_or_else(Vec::new, |(ok, own)| combined(ok, own, Some(&payload))))
@@ -133,7 +142,8 @@ pub(crate) async fn check_and_commit(
     })
 }
 
-/// Checks and commits a statement whose reply was relayed except for the last packet.
+/// Checks and commits an autocommit statement whose reply was relayed except for the last packet, `end`. `held` is the part of
+/// the reply that is still buffered, and `failed` says that `end` is an error. The statement does not run again.
 pub(crate) async fn finish_relayed(
     link: &mut Link,
     tx: &mut Transaction,
@@ -145,8 +155,7 @@ pub(crate) async fn finish_relayed(
     finish_or_repeat(link, tx, entries, held, end, failed, &mut Rerun::default()).await.map(drop)
 }
 
-/// Like `finish_relayed`, but the statement may run again. `held` is the part of its reply that is still buffered, and `failed`
-/// says that the last packet is an error.
+/// Like `finish_relayed`, but the statement may run again. The caller must run it if the result is `Attempt::Repeat`.
 pub(crate) async fn finish_or_repeat(
     link: &mut Link,
     tx: &mut Transaction,
@@ -178,6 +187,7 @@ pub(crate) async fn finish_or_repeat(
     let reply =
         match check_and_commit(link, tx, entries, ok.as_ref().map(|ok| (ok, end)), left, rerun).await? {
             Checked::Passed(reply) if ok.is_some() => reply,
+            // The last packet of a result set gets the status flags that it would have after an autocommit.
             Checked::Passed(_) => ended_outside(end, failed, deprecate_eof),
             Checked::Repeat => return Ok(Attempt::Repeat),
             // The error either replaces the buffered reply or ends the rows already sent.

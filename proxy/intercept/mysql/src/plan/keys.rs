@@ -31,7 +31,8 @@ use atone_undo_log::images::{
     mysql::{Fragments, KeyChange, KeyValue, Literal, NewPart, key_literal, naming_literal},
 };
 
-/// A write while its table plan is built. Its values are not known, so numbered markers stand for them.
+/// A write while its table plan is built. Its values are not known, so the numbered `markers` `?0`, `?1` and so on stand for
+/// them.
 pub(crate) struct Text<'a> {
     pub sql: &'a str,
     pub write: &'a Write,
@@ -58,7 +59,7 @@ impl Run<'_> {
 pub(crate) struct InsertedKeys {
     /// For each row, the source of each key part.
     rows: Vec<Vec<KeySource>>,
-    /// The key expressions to evaluate before it, each with the index of its column.
+    /// The key expressions that the server evaluates before the INSERT runs, each with the index of its column.
     expressions: Vec<(Fragments, usize)>,
 }
 
@@ -136,8 +137,8 @@ impl InsertedKeys {
         key_given(table, column, given, text.settings).map(KeySource::Constant)
     }
 
-    /// The key parts of each row in one run. This is a guard: it fails if the column would convert a value in a way that is not
-    /// modelled, such as a number for a date.
+    /// The key parts of each row in one run. This is a guard: it fails if the column would convert a value in a way that the
+    /// proxy cannot predict, such as a number for a date.
     pub(crate) fn keys(&self, table: &Table, run: &Run<'_>) -> Result<Vec<Inserted>, NoPlan> {
         let part = |(source, part): (&KeySource, &KeyPart)| match source {
             KeySource::Constant(given) => Ok(given.clone()),
@@ -273,7 +274,8 @@ impl AssignedKey {
                         "the statement computes its key column {name}; give a plain value"
                     ));
                 }
-                // Each run gives the part its literal.
+                // The image query cannot compute this type, such as ENUM. The part stays `Kept` here, and `change` fills in each
+                // run's literal.
                 None => {}
             }
             values.push((part, value.clone()));
@@ -302,7 +304,7 @@ impl AssignedKey {
                 run.plain(value).map(|given| key_literal(name, &table.columns[column].kind, &given));
             change.plain &= table.storage(column) != Storage::Year && matches!(literal, Some(Ok(_)));
 
-            // The plan has left this assigned part open, because it has no expression for it. So it needs the run's literal.
+            // This part is assigned, so `Kept` means that the plan has no expression for it. It needs the run's literal.
             if change.parts[*part] == NewPart::Kept {
                 change.parts[*part] = NewPart::Literal(literal.ok_or_else(no_value)??);
             }

@@ -32,9 +32,10 @@
 //! * **Settings** that change what a text means are part of the cache's key: see `Settings::plan_context`.
 //! * **A table plan** records the catalog entries that it was built from, and is used only while the catalog returns the same
 //!   ones (`table_plans`).
-//! * **Values** are never seen while a plan is built, so it cannot depend on them. Where a value decides something, the plan
-//!   has a *guard*, or value check: a test that each run makes. For example, `WHERE id = ?` names one row only if the value is compared as the
-//!   index compares, and an INSERT whose key is a value that the column would convert is captured by comparison.
+//! * **Values** are never seen while a plan is built, so it cannot depend on them. Where a value decides something, the plan has
+//!   a *guard*, or value check: a test that each run makes. For example, `WHERE id = ?` names one row only if the value is
+//!   compared as the index compares, and another guard notices an INSERT whose key the column would convert. Such an INSERT is
+//!   captured *by comparison*: a wider set of rows is read before and after it.
 //!
 //! A statement without a template, such as a multi-statement or a bulk insert, takes the same steps. Its plan is built from its
 //! whole text, and is dropped afterwards. Planning takes no row lock, and sends nothing on the client's connection.

@@ -3,13 +3,18 @@
 //! Where a statement uses views or routines, the check covers the tables that its names can reach through them. If those are
 //! uncertain, it covers all tables.
 //!
-//! The result is a `Reading`: the rows that the statement reads, and whether it can run again. The two flags of `Reading::new`
-//! say that it `calls` functions which may write, and that it `repeats` harmlessly. *The variable* below is `@atone_isolation`,
-//! by which a session chooses its level.
+//! The result is a `Reading`: the rows that the statement reads, and whether it can run again. In `Reading::new(xid, rows, calls,
+//! repeats)`, `calls` says that it calls functions which may write, and `repeats` that it can run again harmlessly. *The
+//! variable* below is `@atone_isolation`, by which a session chooses its level.
 //!
-//! A statement's `ReadKind` says how it returns rows: a plain `Read`, one that `Locks`, one that `Keeps` its result in the
-//! session as by INTO, a statement that `Copies` rows as CALL and CREATE TABLE … AS may, an EXECUTE (`Executes`), or `Other`.
-//! `RowsRead` has the rows themselves, as conditions on tables or as whole tables. A write's *sources* are the other rows that it
+//! A statement's `ReadKind` says what it does with the rows that it reads:
+//!
+//! * `Read` returns them, and can run again. `Locks` also locks them.
+//! * `Keeps` changes the session, as `SELECT … INTO` does, so a second run would not be the same.
+//! * `Copies` may store them, as `CALL` and `CREATE TABLE … AS` do.
+//! * `Executes` is an `EXECUTE`, and `Other` returns no table rows.
+//!
+//! `RowsRead` describes the rows, as conditions on tables or as whole tables. A write's *sources* are the other rows that it
 //! reads.
 
 use super::halt::Halt;
@@ -85,9 +90,12 @@ impl Reads {
         }
     }
 
-    /// Remembers the moment before a transaction's first statement, in `mark`. Its snapshot is later than that. Every session
-    /// needs the mark, because it may turn `read_committed` on within the transaction.
+    /// Remembers the moment before a transaction's first statement, in `mark`. The transaction's snapshot is later than that, so
+    /// only a branch that is undone after the mark can be in it. Every session needs the mark, because it may turn
+    /// `read_committed` on within the transaction.
     pub(crate) async fn note_mark(&self, link: &Link, mark: &mut Moment) {
+        // In an open transaction (`true`), the statement is the first if it directly follows the BEGIN. `await_mark` makes a
+        // proxy that has just started wait for its first leader.
         if !link.state.in_transaction() || link.transaction_start.is_first(true) {
             let undecided = &link.resource.undecided;
             *mark = if self.enabled { undecided.await_mark().await } else { undecided.mark() };
@@ -106,7 +114,8 @@ pub(crate) async fn plan_check(
     statement: &Statement,
 ) -> Result<Option<Reading>, Halt> {
     let command = &statement.command;
-    // A client that tracks its transaction's state would see the query for the settings in it.
+    // Query the settings before a BEGIN, if the client uses `session_track_transaction_info`. Inside the transaction, the client
+    // would see that query in the tracked state.
     if link.state.is_tracked()
         && link.state.autocommits()
         && statement.plan().starts_with(&["BEGIN", "START"])
@@ -174,7 +183,8 @@ pub(crate) async fn plan_check(
         return Ok(Some(reading));
     }
 
-    // Find out what the statement returns, under the session's real settings.
+    // Find out what the statement returns, under the session's real settings. `level` is the server's own isolation level for the
+    // transaction, which is distinct from Atone's.
     let settings = link.settings().await?;
     let level = link.named_level(&settings).await.map_err(End::from)?;
 
@@ -280,7 +290,8 @@ pub(crate) async fn plan_check(
         kind == ReadKind::Copies || kind == ReadKind::Keeps || writes && (calls || assigns);
     let repeats =
         !link.has_long_data(command) && command.code() != command::STMT_BULK_EXECUTE && !has_lasting_effect;
-    // A global transaction refuses a query whose functions may write a protected table, and need not wait for that.
+    // A global transaction refuses a query whose functions may write a table that is not in `exclude_tables`. Such a query need
+    // not wait for writers first.
     let is_refused = calls && xid.is_some() && kind == ReadKind::Read && {
         let mut planner = link.frontend.planner(&settings, Scope::Global);
         planner.accept_routines(&link.resource.rules);
@@ -295,8 +306,11 @@ pub(crate) async fn plan_check(
     Ok(Some(Reading { writes, waits_first, level, ..Reading::new(xid, rows, calls, repeats) }))
 }
 
-/// What a CALL reads, if that does not depend on the settings which an earlier procedure may have changed. A procedure cannot change
-/// its caller's schema, and a text in ASCII without strings means the same in every mode and character set.
+/// Plans the check of a CALL without a query for the settings, which an earlier procedure may have changed. `None` unless the
+/// settings are unknown, and the CALL does not depend on them.
+///
+/// Two facts allow that. A procedure cannot change its caller's schema. And a text in ASCII without strings means the same in
+/// every mode and character set.
 async fn reading_of_call(
     link: &mut Link,
     xid: Option<Xid>,

@@ -15,7 +15,9 @@ use atone_proxy_io::{
 
 /// What COM_CHANGE_USER needs from the handshake.
 pub(crate) struct Authenticated {
+    /// Where the client's connection comes from.
     pub origin: Origin,
+    /// The authentication plugin of the last exchange, with the server's nonce.
     pub method: Method,
 }
 
@@ -25,9 +27,12 @@ pub(crate) async fn reset_connection(
     tx: &mut Transaction,
     command: &Command,
 ) -> Result<bool, End> {
+    // Turn multi-statements off again if only the proxy has turned them on. The reset rolls back any open transaction.
     link.server.give_back_multi_statements().await?;
     tx.binding.open_branch.roll_back(&mut link.client);
     let was_reset = tx.relay(link, command).await?;
+
+    // Any session setting may have changed, so the proxy must query them again.
     if was_reset {
         link.settings.note_effect(scan::Effect::Everything, Some(&command.payload));
     }
@@ -42,14 +47,15 @@ pub(crate) async fn change_user(
     last: &mut Authenticated,
     command: &Command,
 ) -> Result<bool, End> {
-    // User, password and schema are separated by NUL bytes.
+    // Refuse `atone` as the default schema, because it is reserved for the proxy. User, password and schema are separated by NUL
+    // bytes.
     let schema = |w: &[u8]| w.eq_ignore_ascii_case(b"\0atone\0");
     if command.payload.windows(7).any(schema) {
         return link.fail(&error::reserved_schema()).await.map(|()| false);
     }
 
     // The command already carries its plugin's response. Some plugins send the password in a form that is not safe or not usable
-    // unless both connections have TLS.
+    // if only one of the two connections (`legs`) is secure.
     let plugin = greeting::plugin_of_change_user(&command.payload).unwrap_or_default();
     let method = Method::new(plugin, last.method.nonce());
     if !method.first_may_pass(legs(&link.frontend, &link.client, &link.server.packets)) {

@@ -1,11 +1,14 @@
-//! Keeps the [secret](atone_sql::secret) part of a tag's xid out of an intercepted message, once the tag has been applied. The
-//! server would show it in its logs and in `pg_stat_activity`.
+//! Overwrites the [secret](atone_sql::secret) part of an xid in an intercepted message, once the session has read that xid.
+//!
+//! Whoever has a whole xid can join or roll back its transaction, and the server would show it in its logs and in
+//! `pg_stat_activity`.
 
 use crate::statement::{Statement, Subject};
 use atone_proxy_io::wire::postgres::{Bind, HEADER, Message};
 use atone_sql::secret::{self, Secrets, masked};
 
-/// The message for the server, if it differs from the client's.
+/// The message with its secrets overwritten, or `None` if it has none. `about` has the statements that the message names. Their
+/// text is masked already, so a Query or Parse only gets that text.
 pub(crate) fn without_secrets(message: &Message, about: &Subject) -> Option<Message> {
     let frame = if let Subject::Bind(Some(statement)) = about {
         masked(&message.frame, &secrets_of_bind(message, statement)?)
@@ -18,7 +21,8 @@ pub(crate) fn without_secrets(message: &Message, about: &Subject) -> Option<Mess
     Some(Message { tag: message.tag, frame: frame.into() })
 }
 
-/// The secret in the parameter of `set_config('atone.xid', $1, true)`. If the statement has the xid as data too, it stays.
+/// Where a Bind has the secret, in the parameter of `set_config('atone.xid', $1, true)`. `None` if the statement may use the xid
+/// as data too, which must not change.
 fn secrets_of_bind(message: &Message, statement: &Statement) -> Option<Secrets> {
     let settings = &statement.carried().settings;
     if settings.is_empty() {

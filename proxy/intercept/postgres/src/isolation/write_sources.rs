@@ -37,7 +37,8 @@ pub(crate) struct Sources {
     rows: Option<TableUses>,
 }
 
-/// Waits for the writers of the rows that a statement will read. `None`: there is nothing to check.
+/// Waits for the writers of the rows that a statement will read. The caller must `check` the result after the statement has run.
+/// `None` means that there is nothing to check. `reads` knows whether the session may have set `atone.isolation`.
 pub(crate) async fn await_sources(
     link: &mut Link,
     txn: &mut Transaction,
@@ -57,8 +58,8 @@ pub(crate) async fn await_sources(
         return Ok(None);
     }
 
-    // Only if some table has undecided changes does it matter whether the proxy's catalog has all the code that the statement
-    // runs.
+    // The proxy's cached catalog may lack some of the views, routines and triggers that the statement runs. That matters only if
+    // some table has undecided changes, so only then is the cache confirmed.
     if !link.resource.undecided.seems_quiet(
         link.resource.undecided.mark(),
         txn.binding.reads_as(),
@@ -77,7 +78,8 @@ pub(crate) async fn await_sources(
     }
 
     // Find the session's level and the moment before the snapshot. The settings are queried only if the session may have changed
-    // its level, or if an older snapshot would matter. They are `atone.isolation`, `atone.lock_wait` and `transaction_isolation`.
+    // its level, or if an older snapshot would matter. They are `atone.isolation`, `atone.lock_wait` and `transaction_isolation`,
+    // in columns 0 to 2.
     let place = Place::before_statement(link);
     let may_query = may_query_before(link, txn, statement);
     let now = link.resource.undecided.mark();
@@ -98,7 +100,8 @@ pub(crate) async fn await_sources(
         return Ok(Some(Sources { since, rows: None }));
     }
 
-    // Reserve the rows that it writes first. A later wait for them would leave the mark older than the undos in that time.
+    // First reserve the rows that the statement writes, which may have to wait. If that wait came after the mark is taken, the
+    // undos during it would count against the statement. `limit: 0` means all rows.
     let keeps_snapshot = txn.reads.may_keep_snapshot() && link.block.is_open();
     Box::pin(reserve(link, txn, &Execution { limit: 0, ..execution.clone() })).await?;
     let rows = Box::pin(source_rows(link, txn, execution, since)).await?;
@@ -109,7 +112,8 @@ pub(crate) async fn await_sources(
         locks: RowLocks::None,
     };
 
-    // A check that reports an earlier undo has not waited for anybody, so it is repeated once with a new mark.
+    // `await_writers` returns a new mark if a writer was undone since `check.since`. It may then not have waited for anybody, so
+    // it is repeated once with that mark.
     for _ in 0..2 {
         let Some(mark) = check.await_writers(link, txn).await? else { break };
         check.since = mark;
@@ -125,7 +129,8 @@ pub(crate) async fn await_sources(
     Ok(Some(Sources { since: if is_fresh { later } else { since }, rows: Some(rows) }))
 }
 
-/// The rows that a statement reads. If a table of the same name has changed since `since`, the server must confirm the names.
+/// The rows that a statement reads. The proxy resolves table names by a cache, which may be wrong. That matters if another table
+/// with one of those names has changed since `since`, so the server is then asked to confirm the names.
 async fn source_rows(
     link: &mut Link,
     txn: &mut Transaction,
@@ -179,13 +184,16 @@ impl Sources {
         let rows = match self.rows {
             Some(rows) => rows,
             None => {
-                // No query of the proxy may bring a Sync, which would commit the statement.
+                // `source_rows` may send a query. The batch must know that the statement has run, so that this query brings no
+                // Sync, which would commit the statement.
                 link.batch.statement_queued();
                 Box::pin(source_rows(link, txn, execution, self.since)).await?
             }
         };
         let check =
             RowsRead { rows: &rows, execution: Some(execution), since: self.since, locks: RowLocks::Held };
+
+        // `Some` means that a writer was undone. With `false`, the error says that the statement could not be repeated.
         match check.await_writers(link, txn).await? {
             Some(_) => Err(ClientError::undone(ISOLATION, false).into()),
             None => Ok(()),

@@ -3,6 +3,12 @@
 //! A client opens an *explicit* block with BEGIN. The proxy opens an *internal* one where the server would treat several statements
 //! as a block, or where a statement must not commit before its check. Without a block, the statements up to a Sync form an
 //! *implicit* transaction, which `batch` follows.
+//!
+//! The client's *batch* is its messages up to a Sync or a simple Query. The *relay* is the session's fast path, which forwards
+//! the messages that the proxy need not intercept.
+//!
+//! `Block` also finds the message that may take the block's snapshot. The session notes that moment, because the snapshot may
+//! still show a change that is undone later.
 
 use crate::statement::BlockRole;
 use atone_proxy_branch::ClientError;
@@ -99,7 +105,7 @@ impl Block {
         self.aborted.as_ref()
     }
 
-    /// The client runs a statement or Query.
+    /// Moves `position` when the client runs a statement or Query. `role` says what that means for the start of a block.
     pub(crate) fn statement_received(&mut self, role: BlockRole) {
         self.position = match (self.position, role) {
             // A Query with several statements has no single first one.
@@ -127,7 +133,8 @@ impl Block {
         self.position != Position::Other && !self.has_parsed || role == BlockRole::Several && self.is_idle()
     }
 
-    /// A ReadyForQuery has arrived that does not end the client's batch, or that the relay has passed on.
+    /// Records the status of a ReadyForQuery that does not end the client's batch, or that the relay has passed on. `None` keeps
+    /// the old status.
     pub(crate) fn reported(&mut self, status: Option<u8>) {
         self.status = status.unwrap_or(self.status);
     }
@@ -138,7 +145,9 @@ impl Block {
         self.relay_drained(false);
     }
 
-    /// All relayed messages have been answered. `implicit`: the status may show an implicit transaction as open.
+    /// Derives `kind` from the status, once all relayed messages have been answered. An open transaction counts as an explicit
+    /// block, unless the caller knows it to be `implicit`. From PostgreSQL 18 on, an implicit transaction can stay open after a
+    /// simple Query.
     pub(crate) fn relay_drained(&mut self, implicit: bool) {
         self.kind = if self.is_idle() || implicit { Kind::None } else { Kind::Explicit };
     }

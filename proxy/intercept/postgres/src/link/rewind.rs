@@ -1,4 +1,7 @@
 //! The two ways to take a statement back, which frees its row locks, so that it can run again unnoticed.
+//!
+//! The methods only *queue* messages in the session's `Pipeline`, which sends them later. The client gets none of the replies to
+//! the savepoint commands.
 
 use super::{pipeline::Pipeline, reply_action::ReplyAction};
 
@@ -20,6 +23,7 @@ impl Rewind {
     pub(crate) fn roll_back(self, pipeline: &mut Pipeline) {
         self.queue("ROLLBACK TO SAVEPOINT", pipeline);
         if self == Self::Transaction {
+            // `poison` queues a message that makes the server's transaction fail. The Sync then rolls it back.
             pipeline.poison();
             pipeline.sync();
         }

@@ -1,11 +1,12 @@
 //! The snapshot of a block at REPEATABLE READ or SERIALIZABLE, when a branch has been undone since it was taken.
 //!
-//! In one database a rollback leaves such a snapshot valid. Here the undo is a later write, which fails the statement or
-//! stays invisible to it. If the client has read nothing yet, the block can begin anew. Otherwise a write or locking read
-//! that may miss a restored row fails with a serialization error.
+//! The snapshot may include a branch's undecided change. The undo of that change is a later write, unlike a database's own
+//! rollback. So a statement either fails on the restored row, or does not see it. If the client has read nothing yet, the block
+//! can begin anew. Otherwise a write or locking read that may miss a restored row fails with a serialization error.
 //!
 //! A *block* is a transaction between BEGIN and COMMIT. The proxy opens an *internal* one where the client has none. A *mark* is
-//! a moment in the history of undecided branches. `snapshot_mark` is one from before the snapshot.
+//! a point in the order in which this proxy has learned of registrations and undos. `txn.snapshot_mark` is a mark from before the
+//! snapshot.
 
 use crate::{
     error,
@@ -16,7 +17,8 @@ use crate::{
 };
 use atone_proxy_isolation::missed_rows::MissCheck;
 
-/// Returns a row only at REPEATABLE READ and SERIALIZABLE. Its value is NULL if the transaction has written.
+/// Asks whether the transaction keeps one snapshot. It returns a row only at REPEATABLE READ and SERIALIZABLE. The row's value is
+/// NULL if the transaction has written.
 const KEPT: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NULL THEN 'unwritten' END \
     WHERE pg_catalog.current_setting('transaction_isolation') IN ('repeatable read', 'serializable')";
 
@@ -36,7 +38,8 @@ pub(crate) async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Re
         return Ok(true);
     };
 
-    // Otherwise begin the transaction again, if it has done nothing yet. Its portals must then be bound again.
+    // Otherwise begin the transaction again, if it has done nothing yet. The rollback destroys its portals, so `portals` has the
+    // Binds that create them again.
     let may_begin =
         txn.is_at_start(link) && kept.iter().all(Option::is_some) && !link.batch.has_unknown_portals();
     let Some(portals) = link.binds().filter(|_| may_begin) else { return Ok(false) };
@@ -53,7 +56,8 @@ pub(crate) async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Re
 }
 
 /// Call it if a branch that concerns the next statement has been undone since its block began. Renews the snapshot if possible.
-/// Otherwise it fails if the statement may miss a restored row.
+/// Otherwise it fails if the statement may miss a restored row. `check` is the statement's check for missed rows, which has its
+/// conditions.
 pub(crate) async fn check_old_snapshot(
     link: &mut Link,
     txn: &mut Transaction,

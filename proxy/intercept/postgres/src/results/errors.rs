@@ -1,4 +1,8 @@
 //! Decides what the client sees of a server error. The proxy's own queries and its extra columns raise errors that would only confuse.
+//!
+//! A *rewritten* statement has the extra columns with which the proxy captures its rows. After an error the server *skips* the
+//! client's messages until the next Sync, and `link.recovery` follows that. `link.fail` gives the client a server's error, and
+//! `link.refuse` one of the proxy.
 
 use super::prediction::mispredicted;
 use crate::{
@@ -25,7 +29,8 @@ const REVALIDATION: &str = "RevalidateCachedQuery";
 /// What a refusal names if the server keeps no row counters. Without them, capture cannot be proven complete.
 pub(crate) const UNCOUNTED: &str = "a session whose track_counts is off";
 
-/// Puts the right error into the reply, and starts skipping. `unfinished` is the first rewritten statement that has not completed.
+/// Puts the right error into the reply, and starts skipping. It does nothing unless the round trip `ran` has had an error.
+/// `unfinished` is the first rewritten statement that has not completed.
 pub(crate) fn explain_error(
     link: &mut Link,
     txn: &mut Transaction,
@@ -36,7 +41,8 @@ pub(crate) fn explain_error(
     let fault = Fault::read(error.body());
 
     // A statement that the proxy keeps prepared may be outdated or gone: its result type has changed (0A000), it does not exist
-    // (26000), a name or privilege fails (class 42), or the server reports an internal error (class XX).
+    // (26000), a name or privilege fails (class 42), or the server reports an internal error (class XX). So the session stops
+    // reusing such statements.
     if [NOT_SUPPORTED, "26000", "42", "XX"].iter().any(|state| fault.state.starts_with(state)) {
         link.statements.stop_sharing();
         link.statements.own.forget_reused();
@@ -45,7 +51,8 @@ pub(crate) fn explain_error(
     // The client's own statement has failed. Its error stays in the reply, unless the proxy's rewriting has caused it.
     if *is_forwarded {
         let failure = match unfinished.filter(|_| txn.binding.is_bound()) {
-            // The client has not prepared this statement before, so it would not expect the server's error.
+            // The proxy has reused a prepared statement of its own, whose result type DDL has changed. The client has not
+            // prepared that statement, so it would not expect the server's error.
             Some(running) if running.is_reused && fault.routine == REVALIDATION => {
                 backend_of(&link.resource).forget_tables();
                 Some(mispredicted(txn, &running.execution.statement))
@@ -54,11 +61,15 @@ pub(crate) fn explain_error(
             None => None,
         };
         let Some(failure) = failure else {
+            // The proxy has sent a rewritten statement in place of the client's Parse, so the error's position must be moved to
+            // the client's text.
             if ran.fails_withheld_parse {
                 link.withheld_parse_failed(error);
             }
             return link.recovery.failed();
         };
+
+        // Replace the server's error, which is at the end of the reply.
         link.reply.bytes.truncate(link.reply.bytes.len().saturating_sub(error.frame.len()));
         return link.refuse(&failure);
     }
@@ -70,13 +81,14 @@ pub(crate) fn explain_error(
         return link.fail(&error.frame);
     }
 
-    // The query that confirms a predicted table fails if the prediction was wrong. No write has run, so the client gets no error
-    // here.
+    // The proxy may have predicted which table a name means. The query that confirms that fails if the prediction was wrong. No
+    // write has run, so the client gets no error here.
     if ran.writes.is_empty() && txn.targets.confirmation_failed() {
         return;
     }
 
-    // Some of the proxy's queries fail on purpose, to report a read that has written or counters that are off.
+    // Some of the proxy's queries fail on purpose, to report that a read has written a table, which `disproved` names, or that
+    // `track_counts` is off. The client's last CommandComplete is then removed, so that its statement fails.
     let disproof = disproved(&fault.message).map(error::written_by_read);
     match disproof.or_else(|| says_uncounted(&fault.message).then(|| error::unprotected(UNCOUNTED))) {
         Some(failure) => {
@@ -91,7 +103,7 @@ pub(crate) fn explain_error(
     }
 }
 
-/// The construct that has made the server reject the extra columns.
+/// What the statement is, in words for a refusal, if the error shows that the server has rejected the proxy's extra columns.
 fn uncapturable(fault: &Fault) -> Option<String> {
     let says = |words: &str| fault.message.contains(words);
     Some(match fault.state.as_str() {

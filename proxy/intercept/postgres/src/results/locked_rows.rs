@@ -25,8 +25,10 @@ pub(crate) struct LockedRows {
     pub failure: ClientError,
 }
 
-/// Checks the rows that a read has locked, and in a global transaction adds them to the branch. `rerun`: whether the read
-/// can run again, or why not. If it can, the rows that others hold are returned instead of waited for.
+/// Checks the rows that a read has locked, and in a global transaction adds them to the branch.
+///
+/// `rerun` is `Ok` if the read can run again, and otherwise has the reason why not. If it can, this may return the rows that
+/// others hold, instead of waiting for them. `Ok(None)` means that the read need not run again.
 pub(crate) async fn check_locked_rows(
     link: &mut Link,
     txn: &mut Transaction,
@@ -35,13 +37,15 @@ pub(crate) async fn check_locked_rows(
     rerun: Result<(), &'static str>,
 ) -> Result<Option<LockedRows>, ClientError> {
     // `bound`: the session is in a global transaction. `overflow` has the tables with more rows than the proxy has kept.
+    // `requested` has the tables whose returned rows have only their key columns.
     let bound = txn.binding.is_bound();
     if bound && !overflow.is_empty() {
         let limit = link.resource.max_rows;
         return Err(ClientError::too_large(&format!("the read would lock over {limit} rows (max_rows)")));
     }
 
-    // Find each row's key. Where there is none, its whole table is checked.
+    // Find each row's key. Where there is none, its whole table is checked. A row's `target` is the OID of the table that the
+    // statement has named, and `found` is that of the table or partition which stores the row.
     let resource = link.resource.clone();
     let mut whole_tables = BTreeSet::new();
     let mut keyed_rows = Vec::new();
@@ -59,6 +63,9 @@ pub(crate) async fn check_locked_rows(
             whole_tables.insert(entry.name.clone());
             continue;
         };
+
+        // `folds` has the lowercase forms of `citext` key values, which only the server can compute. With `false`, the values of
+        // expression indexes are not computed, as they would be for written rows.
         let of_table = || rows.iter().filter(|row| row.target == *oid);
         let folds = folds_of(&link.resource, requested, &entry, of_table(), false)
             .await

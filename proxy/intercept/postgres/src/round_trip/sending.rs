@@ -1,6 +1,8 @@
-//! Runs the queue, and fails or rolls back the local transaction in order with it.
+//! Sends the queued messages to the server, and reads their replies. It also fails or rolls back the local transaction, after the
+//! messages that were queued before.
 //!
-//! Atone's errors abort the server's transaction too, so that client and server agree on its state.
+//! The *queue* is `link.pipeline`, which has the client's messages and the proxy's own. Atone's errors abort the server's
+//! transaction too, so that client and server agree on its state.
 //!
 //! After an error, `link.skips()` is true: the client has that error, and its messages are skipped until its Sync. To *poison*
 //! the pipeline is to queue a message that makes the server's transaction fail.
@@ -23,12 +25,13 @@ pub(crate) async fn exchange(link: &mut Link, txn: &mut Transaction) -> Result<O
     record_results(link, txn, ran).await
 }
 
-/// Like [`send`], unless the queue executes nothing. A Parse, Bind or Describe may wait behind one of the proxy's queries.
+/// Like [`send`], but does nothing if the queue executes no statement. A Parse, Bind or Describe may stay queued, and wait behind
+/// one of the proxy's queries.
 pub(crate) async fn send_statements(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     if link.pipeline.only_prepares() { Ok(()) } else { send(link, txn).await }
 }
 
-/// Runs the queue, together with the client's Sync if that comes next.
+/// Runs the queue, together with the client's Sync if that comes next and commits nothing. That saves a round trip.
 pub(crate) async fn send_last(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     if !link.may_sync_early() {
         return send(link, txn).await;
@@ -55,8 +58,8 @@ pub(crate) async fn query_after_queue(
     Ok(exchange(link, txn).await?.held)
 }
 
-/// Sends the error with which a stage has stopped, and makes the local transaction fail as a server error would. An error of an
-/// earlier message takes precedence.
+/// Sends the client the error with which a stage of its statement has stopped, and makes the local transaction fail as a server
+/// error would. An error of an earlier message takes precedence.
 pub(crate) async fn report(link: &mut Link, txn: &mut Transaction, stop: Stop) -> Result<(), End> {
     // `Ok` is the server's ErrorResponse. `Err` is the proxy's error, which is recorded only if the client really gets it.
     let response = match stop {
@@ -74,6 +77,8 @@ pub(crate) async fn report(link: &mut Link, txn: &mut Transaction, stop: Stop) -
         return Ok(());
     }
     let response = response.unwrap_or_else(|failure| link.error_response(&failure).into());
+
+    // The offset `usize::MAX` appends the error, and removes nothing from the reply so far.
     txn.fail_at(link, usize::MAX, &response).await
 }
 

@@ -1,8 +1,13 @@
 //! The intercepted messages that name a prepared statement: Parse, Bind, Describe and Close.
 //!
 //! Statements that differ only in their xid tag can *share* one statement on the server. The client's name for it is then a
-//! *handle*, which these functions translate. A Parse or Bind is *withheld* if the proxy will send a rewritten statement in its
-//! place at the Execute.
+//! *handle*, which these functions translate.
+//!
+//! A Parse or Bind is *withheld* if the proxy does not forward it, because it will send a rewritten statement in its place at the
+//! Execute. A plain read's Bind may be withheld too, for a copy of the read that stays prepared (`crate::stand_in`).
+//!
+//! To *queue* a message is to add it to `link.pipeline`, which sends it later. Its `ReplyAction` says whether the client gets the
+//! reply.
 
 use crate::{
     binding::{answer_bind, placeholder},
@@ -22,8 +27,8 @@ use atone_proxy_io::wire::{
 use atone_sql::{Unsupported, control::Function, postgres::Class};
 use std::sync::Arc;
 
-/// Shares or withholds the statement if possible, and otherwise queues its Parse. A call of an `atone` function is parsed as a
-/// placeholder.
+/// Shares or withholds the statement if possible, and otherwise queues its Parse. The server has no `atone` functions, so for a
+/// call of one it gets a *placeholder*: a query with the same parameters and one `text` column.
 pub(crate) async fn on_parse(
     link: &mut Link,
     txn: &mut Transaction,
@@ -65,10 +70,12 @@ pub(crate) fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message)
         bind.statement = link.statements.on_server(&bind.statement).to_vec();
     }
     let statement = link.statements.get(&bind.statement);
+
+    // Find out whether the statement may write or lock through a view or function.
     resolve_bound_side_effects(link, txn, &bind.statement, statement.as_deref());
     let is_parse_withheld = link.statements.has_awaited_parse() && bind.statement.is_empty();
     if !is_parse_withheld {
-        // The Parse was for another statement, and its reply comes first.
+        // If a Parse is still withheld, it is for another statement. The client expects its reply first, so it is sent after all.
         link.send_awaited_parse();
     }
 
@@ -78,6 +85,7 @@ pub(crate) fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message)
         return Ok(());
     }
     let delivery = statement.as_ref().and_then(|statement| {
+        // A Bind plans the statement, which may run functions that write. So the row counters may have to be read before it.
         count_planning(link, txn, statement);
         withhold_bind(link, txn, statement, &bind).or_else(|| answer_bind(link, txn, statement, &bind))
     });
@@ -134,7 +142,8 @@ fn named(body: &[u8]) -> Option<&[u8]> {
     fields(body.strip_prefix(b"S")?).next()
 }
 
-/// Whether the relay must leave a message to the functions here, because the server lacks its statement under the client's name.
+/// Whether a message needs the functions here, and cannot be forwarded as it is. That is so if its statement can be shared, or if
+/// the server lacks its statement under the client's name.
 pub(crate) fn needs_translation(link: &Link, about: &Subject, body: &[u8]) -> bool {
     let is_handle = |name: &[u8]| link.statements.is_handle(name);
     let is_unknown_to_server = |name: &[u8]| is_handle(name) || link.statements.is_withheld(name);
@@ -149,7 +158,8 @@ pub(crate) fn needs_translation(link: &Link, about: &Subject, body: &[u8]) -> bo
     }
 }
 
-/// What a handle must keep of the statement's comments, if the statement can be shared.
+/// `Some` if the statement can be shared. It has the xid tag and the trace from the statement's comments, which the handle must
+/// keep.
 fn shareable(link: &Link, parsed: &Parsed) -> Option<Comments> {
     let statement = &parsed.statement;
     if !link.statements.may_share(&parsed.name) || !link.can_run() || !statement.has_removable_tag() {
@@ -158,7 +168,8 @@ fn shareable(link: &Link, parsed: &Parsed) -> Option<Comments> {
     Comments::of(statement.text.as_bytes(), statement.carried())
 }
 
-/// Queues the Parse of a statement without its tag. Its description will show whether an older statement can take its place.
+/// Makes the client's name a handle, and queues the Parse of the statement without its tag, under a name of the proxy. A Describe
+/// follows. Its reply will show whether an older shared statement can take the new one's place.
 fn share(link: &mut Link, parsed: &Parsed, comments: Comments) {
     let statement = Arc::new(parsed.statement.without_tag());
     let name = link.statements.share(&parsed.name, &statement, comments, link.batch.has_executed());
@@ -174,8 +185,8 @@ fn remove_handle(link: &mut Link, name: &[u8]) {
     }
 }
 
-/// SQL's EXECUTE and DEALLOCATE use the client's name on the server. So each handle that `naming` names gets a statement of its
-/// own under that name. For a DEALLOCATE an empty one suffices.
+/// SQL's EXECUTE and DEALLOCATE use the client's name on the server. So each handle that the statement `naming` mentions gets a
+/// statement of its own under that name. For a DEALLOCATE an empty one suffices.
 pub(crate) fn unshare_named(link: &mut Link, naming: &Statement) {
     for named in &naming.plan.session.named_statements {
         let name = &named.name;

@@ -1,9 +1,10 @@
 //! The statements that one of the client's messages is about.
 //!
-//! The relay reads a message once to decide whether to intercept it. The intercepting loop then reuses that `Subject`.
+//! The *relay*, which forwards the messages that need nothing, reads a message once to decide whether to intercept it. The
+//! intercepting loop then reuses that `Subject`, if `was_read_from` confirms that it is of the same message.
 //!
-//! A part of each xid is *secret*, and is *masked* in the text that the server gets. `tag` as a parameter is the message's type
-//! byte: `Q` for Query, or `P` for Parse.
+//! A part of each xid is *secret*. It is *masked*, or overwritten, in the text that the server gets, so that the server's logs do
+//! not show it. `tag` as a parameter is the message's type byte: `Q` for Query, or `P` for Parse.
 
 use super::{
     plan::{BlockRole, Plans},
@@ -32,7 +33,7 @@ pub(crate) struct Parsed {
     /// The statement's name, which is empty for the unnamed statement.
     pub name: Vec<u8>,
     pub statement: Arc<Statement>,
-    /// The settings under which it was read.
+    /// The session settings under which its text was lexed, such as `standard_conforming_strings`.
     syntax: Syntax,
 }
 
@@ -83,8 +84,8 @@ impl Subject {
         let tags = carried.tags.iter();
         let secrets = tags.flat_map(|xid| secret::within(text, 0..text.len(), xid)).collect::<Secrets>();
 
-        // Mask each occurrence of the xid, and compare. If the text has its xid as data too, that differs, and the text is read
-        // again.
+        // Mask each occurrence of the xid in `text`, and compare the result with `sent`. An xid that the text also has as data is
+        // not masked in `sent`. The two then differ, and the caller only reads the text again.
         if secrets.is_empty() {
             sent == text && carried.tags.is_empty()
         } else {
@@ -109,7 +110,8 @@ impl Subject {
         }
     }
 
-    /// The xid tags and settings in the message's own text.
+    /// The xids that the message's own text carries: `tags` in its comments, and `settings`, its assignments that may be to
+    /// `atone.xid`.
     pub(crate) fn carried(&self) -> Option<&Carried> {
         match self {
             Self::Query(query) => Some(query.carried()),

@@ -10,7 +10,7 @@ use super::{
     packet::PayloadReader,
 };
 
-/// A flag of the low half, which MariaDB clears to say that its own flags follow.
+/// A capability flag. MariaDB clears it to say that its own further flags follow.
 const LONG_PASSWORD: u32 = 1;
 const SECURE_CONNECTION: u32 = 1 << 15;
 const PLUGIN_AUTH: u32 = 1 << 19;
@@ -20,7 +20,7 @@ const AUTH_LENENC: u32 = 1 << 21;
 #[derive(Debug, Clone)]
 pub struct Greeting {
     payload: Vec<u8>,
-    /// The offset of the low two bytes of the capability flags. The high two follow five bytes later.
+    /// The offset of the low two bytes of the capability flags. The high two are at `low_at + 5`.
     low_at: usize,
     nonce: Vec<u8>,
     plugin: Vec<u8>,
@@ -161,8 +161,8 @@ pub fn plugin_of_change_user(payload: &[u8]) -> Option<&[u8]> {
     reader.until_zero()
 }
 
-/// Removes from a handshake response what is not relayed, and returns the compression that it asked for.
-/// `offered` holds the server's flags.
+/// Removes from a handshake response the capabilities that the proxy does not pass on to the server, and returns the compression
+/// that the client has asked for. `offered` holds the server's flags.
 pub fn strip_unrelayed(answer: &mut Vec<u8>, offered: u32) -> Option<Algorithm> {
     let flags = answer.first_chunk_mut::<4>()?;
     let asked = u32::from_le_bytes(*flags);

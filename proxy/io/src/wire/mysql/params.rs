@@ -12,7 +12,8 @@
 //! 5. If so, two bytes for each value's type. With query attributes, a name follows each type.
 //! 6. The values, except for NULLs and *long data*, which the client has sent ahead with COM_STMT_SEND_LONG_DATA.
 //!
-//! A `f64` below 9e15 is under 2^53, so a whole number in that range is exact.
+//! The limit 9e15 recurs below. It is just under 2^53, so a `f64` holds each whole number up to it exactly. A `lenenc` is a
+//! length-encoded integer.
 
 use super::{
     command::STMT_EXECUTE,
@@ -168,8 +169,10 @@ pub fn execute(
     (params.len() == count).then_some(params)
 }
 
-/// The body of a COM_STMT_EXECUTE and its number of values, which includes query attributes.
+/// Reads parts 1 and 2 of a COM_STMT_EXECUTE. Returns a reader at its NULL bitmap, and its number of values, which includes query
+/// attributes.
 fn sent(payload: &[u8], count: usize, attributes: bool) -> Option<(PayloadReader<'_>, usize)> {
+    // With this flag, the number of values is sent even if the statement has no parameters.
     const COUNT_AVAILABLE: u8 = 8;
     let mut reader = PayloadReader(payload.get(5..)?);
     let flags = reader.byte()?;

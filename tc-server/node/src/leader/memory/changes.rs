@@ -1,7 +1,7 @@
 //! Which columns each branch has changed. A branch without a report, as after a failover, counts as having changed everything.
 //!
-//! The feed passes these *reports* on to the proxies. A statement need not wait for a branch that has changed only columns which
-//! it does not use.
+//! A branch *reports* its columns after its local commit. The feed, the stream that updates each proxy's copy of the global
+//! locks, passes the report on. A statement need not wait for a branch that has changed only columns which it does not use.
 
 use atone_protocol::{BranchId, Xid, undecided::TableColumns};
 use atone_tc_server_raft::state::{Decision, Transaction};
@@ -25,8 +25,10 @@ impl Changes {
         self.active.entry(xid).or_default().insert(branch, tables);
     }
 
-    /// A transaction is decided. After a rollback its reports are kept for a while. After a commit of several branches, each gets
-    /// an empty report.
+    /// Removes the reports of a decided transaction from `active`. `tx` is `None` if the log's state no longer has it.
+    ///
+    /// After a rollback, or without `tx`, the reports move to `decided`. After a commit they are dropped. If the committed
+    /// transaction has several branches, each gets an empty report in `decided`.
     pub(crate) fn decide(&mut self, xid: Xid, tx: Option<&Transaction>) {
         let reports = self.active.remove(&xid).unwrap_or_default();
         let decided = match tx.filter(|tx| tx.decision == Some(Decision::Commit)) {

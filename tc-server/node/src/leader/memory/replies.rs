@@ -1,4 +1,8 @@
-//! Requests that went to many proxies, and wait for their replies.
+//! Matches the proxies' replies to a request that the leader has sent to many of them, such as an operator's request for their
+//! sessions.
+//!
+//! The caller gets a request id from `begin`, and then calls `expect` for each proxy. `deliver` passes each reply to its
+//! receiver.
 
 use crate::leader::proxies::SessionId;
 use std::collections::BTreeMap;
@@ -7,12 +11,13 @@ use tokio::sync::oneshot;
 /// The awaited replies, by proxy and request id. Their number is bounded by the HTTP requests in progress.
 #[derive(Default)]
 pub(in crate::leader) struct Replies<T> {
+    /// The id of the newest request.
     last: u64,
     pending: BTreeMap<(SessionId, u64), oneshot::Sender<T>>,
 }
 
 impl<T> Replies<T> {
-    /// The id of a new request.
+    /// Returns the id of a new request, and forgets the replies that nobody waits for any more.
     pub(crate) fn begin(&mut self) -> u64 {
         self.pending.retain(|_, reply| !reply.is_closed());
         self.last += 1;

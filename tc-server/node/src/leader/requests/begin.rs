@@ -1,8 +1,8 @@
 //! Begins global transactions.
 //!
-//! A pipelined begin is accepted before it is logged. It precedes every later entry in the log, so it usually shares the
-//! write of its first Register. If the leader fails in between, the proxy sends it to the next one. Until then the xid is
-//! unknown, and nothing can be registered under it.
+//! A *pipelined* begin is accepted before it is logged, so the proxy need not wait for the log. It precedes every later entry in
+//! the log, so it usually shares the write of its first Register. If the leader fails in between, the proxy sends it to the next
+//! one. Until then the xid is unknown, and nothing can be registered under it.
 //!
 //! A *Register* is the request with which a branch takes its global locks. The `Initiator` has the transaction's tenant, the only
 //! account that may commit it, and the process that owns it. Which of those are set decides the kind of log entry.
@@ -67,8 +67,11 @@ impl Leader {
         }
     }
 
-    /// Accepts a pipelined begin, and returns the answer that follows once it is logged. `None`: the request must be
-    /// answered like any other.
+    /// Accepts a pipelined begin, and queues its log entry. `self.accepted` keeps the xid until the state has it. The returned
+    /// future gives the answer once the entry is logged.
+    ///
+    /// `None` means that the request is no pipelined begin, or cannot be accepted early. The caller must then answer it like any
+    /// other.
     pub fn accept_begin(
         &self,
         tenant: &str,
@@ -113,7 +116,8 @@ impl Leader {
     #[dyn_future]
     pub async fn flush_begins(&self) {
         if self.node.read(|state| !self.accepted.unlogged(state).is_empty()) {
-            // On failure this node no longer leads, and the proxies send them to the next leader.
+            // A `Tick` only advances the time. It follows the begins in the log, so they are applied once it is. On failure this
+            // node no longer leads, and the proxies send them to the next leader.
             let _ = self.proposer.propose(Entry::Tick).await;
         }
     }

@@ -1,4 +1,5 @@
-//! An operator's resolution of blocked rollbacks with a preview, and the lasting record of resolutions.
+//! Lets an operator preview and then apply the *resolution* of a blocked rollback. It also lists past resolutions, which each
+//! database keeps in `atone.resolutions`.
 //!
 //! A proxy changes the rows first, while the branch is still blocked, and only then is the resolution logged. If it were logged
 //! first, it could be carried out much later, on rows that have changed since the operator saw them. After a crash in between,
@@ -38,7 +39,8 @@ impl BlockedUndo {
         let open =
             || tx.branches.iter().filter(|(_, branch)| branch.kind == Kind::At && branch.status.is_open());
         let behind = |blocked: &Branch| {
-            // Take the open branches of that database, newest first. Stop at one that must wait for a branch of Seata's client.
+            // Take the unfinished branches of that database, newest first, as the undo does. Stop at one whose undo must wait for
+            // a newer branch of a Seata client, which may be in the same database.
             let mut waiting = Vec::from_iter(open().filter(|(_, other)| other.resource == blocked.resource));
             waiting.sort_by_key(|(_, branch)| Reverse(branch.sequence));
             let waiting = waiting.into_iter().take_while(|(_, branch)| tx.is_next_to_undo(branch));
@@ -68,7 +70,8 @@ impl Leader {
         }
     }
 
-    /// Takes the steps of a preview, and logs them. Returns how many are done, and why the next one is not.
+    /// Has a proxy carry out the steps of a preview, and then logs them. `steps` must be in the order of `undo.branches`. Returns
+    /// how many are done, and why the next one is not.
     #[dyn_future]
     pub async fn apply_resolution(
         &self,
@@ -103,7 +106,8 @@ impl Leader {
         Ok((done, why))
     }
 
-    /// The newest records of each database, or why they cannot be read.
+    /// Each database's name with its newest `limit` recorded resolutions, or with the reason why they cannot be read. An `xid`
+    /// narrows them to one transaction.
     #[dyn_future]
     pub async fn recorded_resolutions(
         &self,

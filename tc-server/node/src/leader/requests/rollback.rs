@@ -13,7 +13,8 @@ use tokio::time::Instant;
 const MAX_ROLLBACK_WAIT: Duration = Duration::from_secs(60);
 
 impl Leader {
-    /// Decides to roll back, retries any blocked branches, and waits for the undo.
+    /// Decides to roll back, retries any blocked branches, and waits up to `wait` for the undo. `by` names who has decided, for
+    /// the log, and may be empty.
     pub async fn rollback(self: &Arc<Self>, xid: Xid, reason: String, by: &str, wait: Duration) -> Answer {
         let mut watch = Watch::new(self, xid);
         let reason = if reason.is_empty() { "rolled back by the application".to_owned() } else { reason };
@@ -33,12 +34,13 @@ impl Leader {
             answer = self.undone(xid, &mut watch, deadline).await;
         }
 
-        // If it has read rows that are being undone, a retry by the caller should not read them again.
+        // This transaction may have read the rows of another one that is being rolled back. Wait for that undo too, so that the
+        // application's next attempt does not read the same rows.
         self.await_undo_of_dependency(xid, deadline).await;
         answer
     }
 
-    /// Waits until a rollback is finished or blocked, or the time is up.
+    /// Waits until a rollback is finished or blocked, or the time is up. `watch` wakes it when the transaction changes.
     pub(in crate::leader) async fn undone(&self, xid: Xid, watch: &mut Watch, deadline: Instant) -> Answer {
         loop {
             match self.node.read(|state| state.status(xid)) {

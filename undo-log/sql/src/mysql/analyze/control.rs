@@ -22,14 +22,16 @@ pub(super) fn control(tokens: Cursor<'_>, mode: SqlMode) -> Option<Result<Contro
     if tokens.is(0, "SET") {
         return Some(set(tokens, at));
     }
-    // Reading the variable is an ordinary read. Assigning it elsewhere would look like a join without being one.
+    // Reading the variable is an ordinary read. An assignment outside SET, by `INTO` or `:=`, is refused. The client would
+    // believe that it has joined a global transaction, although it has not.
     let Some(function) = Function::named(tokens.spelling(at)) else {
         let may_assign =
             |at: usize| tokens.spells(at, "INTO") || is_ours(at) && tokens.is_punct(at + 1, b':');
         let what = "assigning @atone_xid outside a SET statement";
         return tokens.indexes().any(may_assign).then(|| Err(Unsupported::control(what)));
     };
-    // The statement names a function. An argument is one token, or `_binary` and one token.
+    // The statement names a function. `read` reads one argument, which is one token, or `_binary` and one token. `takes_bytes`
+    // says that the function accepts binary data in that place.
     let sql = tokens.sql();
     let mut params = 0;
     let read = |item: Cursor<'_>, takes_bytes: bool| match item.tokens() {
@@ -65,7 +67,8 @@ fn set(tokens: Cursor<'_>, at: usize) -> Result<Control, Unsupported> {
     Ok(Control { function: Function::SetXid, arguments, column: None })
 }
 
-/// The argument that one token of a call gives. `params` counts the parameters before it.
+/// The argument that one token of a call gives. With `takes_bytes`, a string or hexadecimal literal is read as bytes. `params`
+/// counts the parameters before it.
 fn call_argument(
     sql: &[u8],
     mode: SqlMode,

@@ -13,7 +13,7 @@ use crate::{
 use std::collections::HashSet;
 
 /// Narrows `names.all`. If the text is one query or write whose tables are all known, only its tables, called names and
-/// qualifiers remain. Otherwise every name stays.
+/// qualifiers remain. Otherwise every name stays. For `SELECT f(a) FROM t`, `t` and `f` remain, and `a` does not.
 pub fn objects_of(outline: &Outline<'_>, mut names: Names) -> Names {
     if let Some(tables) = tables_in(outline) {
         names.all = [tables, names.called.clone(), names.qualifiers.clone()].concat();

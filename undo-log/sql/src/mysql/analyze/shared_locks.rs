@@ -1,7 +1,7 @@
 //! Adds a locking clause to each query block of a statement.
 //!
-//! A locking clause covers only its own block. Subqueries, derived tables and the parts of a union read the snapshot
-//! unless they have one too, whereas those of a write read the current rows.
+//! A locking clause covers only its own block. In a SELECT, subqueries, derived tables and the parts of a union read the
+//! snapshot, unless they have such a clause too. In a write, they read the current rows.
 //!
 //! The proxy uses this when it runs a write's query in advance, and needs it to find the same rows as the write. A *block* is one
 //! SELECT of the statement, and a *source* is one item of its FROM clause.

@@ -1,8 +1,8 @@
 //! The MySQL and MariaDB lexer. It produces tokens with byte offsets, following the server's rules.
 //!
-//! It works on bytes, honours `sql_mode` and drops comments. The contents of version comments (`/*! … */`,
-//! `/*M! … */`) are lexed and marked. Whether they run depends on the server version, so a protected
-//! statement must not contain marked tokens.
+//! It works on bytes, honours `sql_mode` and drops comments. The contents of version comments (`/*! … */`, `/*M! … */`) are
+//! lexed, and their tokens are marked as `conditional`. Whether they run depends on the server version. So a statement that the
+//! proxy protects with global locks and an undo must have no such token.
 
 use super::DoubleByte;
 use crate::{
@@ -38,7 +38,7 @@ pub fn token_list<'a>(
     tokens(sql.as_ref(), mode).map(|all| TokenList::new(sql, all, Dialect::MySql))
 }
 
-/// The outline of a text.
+/// Lexes a text, and gives its outline: its query blocks, tables, conditions and clauses.
 pub fn outline<'a>(sql: impl AsRef<[u8]> + Send + Sync + 'a, mode: SqlMode) -> Result<Outline<'a>, LexError> {
     token_list(sql, mode).map(Outline::new)
 }
@@ -126,7 +126,8 @@ impl Lexer<'_> {
                 (b'/', b'*') => self.skip_comment()?,
                 (b'*', b'/') if self.conditional => {
                     if !self.last.is_some_and(|token| token.conditional) {
-                        // No token would mark it, and some versions read its digits as a number.
+                        // An empty version comment has no `conditional` token, so callers would not notice it. But some server
+                        // versions read its digits as a number.
                         return Err(LexError::Malformed { what: "empty version comment", at: self.at });
                     }
                     self.conditional = false;

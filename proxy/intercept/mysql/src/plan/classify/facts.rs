@@ -18,11 +18,12 @@ use atone_sql::{
 /// The kind of a statement, from three points of view.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Facts {
-    /// What the statement is to a global transaction.
+    /// What a global transaction needs to know: whether it is a read, a write, a BEGIN or COMMIT, or unsupported, for example.
     pub(crate) class: Class,
-    /// What the statement is to a local transaction.
+    /// What the check of writes outside a global transaction needs to know: whether it touches no row, is a write whose keys may
+    /// be captured, or may write in other ways, for example.
     pub(crate) kind: Kind,
-    /// What the statement is to `read_committed`.
+    /// What `read_committed` needs to know: whether it returns table rows, and whether it can run again.
     pub(crate) returns: ReadKind,
     /// The statement is no write, and has FOR UPDATE or FOR SHARE.
     pub(crate) locks_rows: bool,
@@ -35,6 +36,7 @@ impl Facts {
         Self::of_outline(outline(text, mode).as_ref(), mode)
     }
 
+    /// The facts of a statement, from its outline, which is its parsed structure, or from the lexer's error.
     pub(crate) fn of_outline(outline: Result<&Outline<'_>, &LexError>, mode: SqlMode) -> Self {
         let outline = match outline {
             Ok(outline) => outline,

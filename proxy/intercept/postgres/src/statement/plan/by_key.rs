@@ -1,6 +1,7 @@
 //! Whether a statement names one row by a unique key. Its best plan then does not depend on its values.
 //!
-//! Such a statement can stay prepared on the server for all its tags (`crate::stand_in`).
+//! A tag makes a statement's text new in each global transaction, so the server would plan it each time. For a statement by key,
+//! the proxy instead runs a *stand-in*: a copy without the tag that stays prepared (`crate::stand_in`).
 
 use atone_proxy_database::Postgres;
 use atone_proxy_io::tasks;
@@ -19,7 +20,7 @@ use std::{
 /// How long the catalog's answer is used. An outdated one can only cost time.
 const TTL: Duration = Duration::from_secs(60);
 
-/// The columns that a statement on one table equates with values.
+/// The columns that a statement on one table equates with values, such as `id` in `WHERE id = $1`.
 pub(super) struct EquatedColumns {
     table: String,
     columns: Vec<String>,
@@ -61,7 +62,8 @@ impl EquatedColumns {
     }
 }
 
-/// The number of columns of a single SELECT whose list has only names.
+/// The number of result columns of a single SELECT whose list has only names: 2 for `SELECT a, t.b FROM t`. `None` for any other
+/// statement, such as `SELECT * FROM t`. A read's stand-in wraps each result column, and so needs their number.
 pub(super) fn listed_columns(outline: &Outline<'_>) -> Option<usize> {
     let [query] = outline.blocks().ok()? else { return None };
     let is_name = |result: &std::ops::Range<usize>| {

@@ -3,9 +3,14 @@
 //! Such forms are the current time, `OLD.n + 1`, `IFNULL(NEW.c, …)` and `NEW.c IS NULL`. They decide what a trigger would do to a
 //! row that an undo restores.
 //!
-//! `Inputs` grades what an expression depends on: only constants and `NEW` (`NewRow`), also the time, a new UUID or the session's
-//! user (`Environment`), or `Anything`. The highest grade of its tokens counts. `NEW.c` is three tokens. A list of words, as in
-//! `is(at, "A B")`, means any one of them.
+//! `Inputs` grades what an expression depends on. The highest grade of its tokens counts:
+//!
+//! * `NewRow`: only constants and the columns of `NEW`.
+//! * `Environment`: also the time, a new UUID, a random number or the session's user.
+//! * `Anything`: all else, such as a variable, a stored function or a column of `OLD`.
+//!
+//! `code` is the expression's tokens, of which `NEW.c` takes three. `unwrapped` removes the parentheses around all of them. A
+//! list of words, as in `is(at, "A B")`, means any one of them.
 
 use super::super::stability::is_clock;
 use super::Inputs;
@@ -30,7 +35,7 @@ const DETERMINISTIC: &str = "ABS ADDDATE ADDTIME ASCII BIN_TO_UUID CAST CEIL CEI
     SUBDATE SUBSTR SUBSTRING SUBSTRING_INDEX SUBTIME TIME_TO_SEC TIMEDIFF TIMESTAMP TIMESTAMPADD TIMESTAMPDIFF TO_BASE64 TO_DAYS TRIM \
     TRUNCATE UCASE UNHEX UPPER UUID_TO_BIN WEEKDAY";
 
-/// With the clocks, the functions of [`Inputs::Environment`].
+/// The functions of the grade [`Inputs::Environment`], apart from those that read the clock (`is_clock`).
 pub(super) const OF_ENVIRONMENT: &str =
     "UUID UUID_SHORT RAND USER CURRENT_USER SESSION_USER SYSTEM_USER CONNECTION_ID";
 
