@@ -10,8 +10,12 @@
 //! For example, `UPDATE orders SET customer = 2 WHERE id = 7` changes the customer from 1. It locks order 7 exclusively, and the
 //! existence of customers 1 and 2 in shared mode. So no other transaction can delete customer 1, which the undo would need.
 //!
-//! A row that got only counter updates takes counter locks instead, which conflict only with locks of other kinds. See
-//! `crate::counter_updates`.
+//! A *counter* is a declared column to which several global transactions may add at once. A row in which only counters were
+//! updated takes counter locks instead, which conflict only with locks of other kinds. See `crate::counter_updates`.
+//!
+//! In a `Change`, `Updated` and `Deleted` have a before image, and `Moved` has a row under its old and its new key. `Inserted`
+//! has new rows that are not read yet, and `Resolved` has new rows with their images. `Returned` is a row from PostgreSQL's
+//! RETURNING, and `Locked` is the row of a locking read.
 
 use crate::branch::DialectBranch;
 use crate::{
@@ -29,7 +33,7 @@ use std::collections::{BTreeSet, HashMap, hash_map::Entry};
 /// The locks of a branch. Without `after` images, updated rows are assumed to keep their references.
 pub fn locks_of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>) -> Locks {
     let mut locks = Locks::default();
-    // Each row before the branch, if it existed.
+    // Each row as it was before the branch, by table index and key. `None` if it did not exist.
     let mut before: HashMap<(usize, &[u8]), Option<&Captured>, _> =
         HashMap::with_capacity_and_hasher(branch.changes.len(), RandomState::default());
 
@@ -68,7 +72,8 @@ pub fn locks_of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>
         add_change(&mut locks, name, change, after.is_none() || keyless);
     }
 
-    // Lock the keys and unique values of the after images, and the references that differ between the two images.
+    // Lock the keys and unique values of the after images, and the references that differ between the two images, which
+    // `locks.changed` finds.
     if let Some(after) = after {
         let written = || after.iter().filter(|(id, _)| !branch.counter_rows.contains(id));
         for ((table, key), row) in written() {

@@ -1,6 +1,7 @@
 //! Refuses a write that has evidently lost its xid, and makes its transaction unable to commit.
 //!
-//! An SQL commenter loses the xid in two ways:
+//! An SQL commenter is a library that copies a request's trace headers into a comment on each statement. The xid travels in
+//! `tracestate`. It gets lost in two ways:
 //!
 //! * It copies `traceparent`, but not `tracestate`. If a gateway has started that trace, the trace id names the transaction.
 //! * The application prepares a statement once, with the comment of its first request. Once that request has committed, later
@@ -20,6 +21,8 @@ pub fn gateway_trace(traceparent: &[u8]) -> Option<XidPrefix> {
 
 /// Checks a write without an xid whose trace a gateway has started for the transaction with this prefix.
 pub async fn check_untagged_write(binding: &mut Binding, prefix: XidPrefix) -> Result<(), ClientError> {
+    // A write may outlive its request. The session remembers the last transaction that it found to be over, and does not ask
+    // again.
     if binding.tag_history.finished_trace == Some(prefix) {
         return Ok(());
     }
@@ -27,6 +30,8 @@ pub async fn check_untagged_write(binding: &mut Binding, prefix: XidPrefix) -> R
         binding.tag_history.finished_trace = Some(prefix);
         return Ok(());
     };
+
+    // This makes the refusal count as a failed write of that transaction.
     binding.write_log.lost_its_tag(xid);
     Err(ClientError::misuse(format!(
         "the write has the traceparent of global transaction {prefix}, but not its xid, so a rollback would not undo it. Make the \

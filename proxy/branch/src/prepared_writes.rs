@@ -2,8 +2,8 @@
 //!
 //! A prepared branch is invisible until the decision, even to later local transactions of the same global transaction. A
 //! statement that may read its rows must therefore fail. The descriptions of those rows (`crate::WrittenRows`) come from the
-//! *lock view*, the proxy's copy of the global locks. Without a lease on that view, the coordinator must first confirm that it is
-//! current.
+//! *lock view*, the proxy's copy of the global locks. While the proxy holds a *lease* on that view, the view is known to be
+//! current. Otherwise the coordinator must first confirm that.
 
 use crate::resource::Resource;
 use crate::{ClientError, WrittenRows};

@@ -1,4 +1,4 @@
-//! The result of one check of a database.
+//! The result of one check of a database. In the functions below, `name` is the database's name.
 
 use crate::BackendError;
 

@@ -77,6 +77,7 @@ fn report(name: &'static str, panic: &(dyn Any + Send)) {
 /// Runs a background task once. True, after a pause, if it panicked: the caller must then run it again.
 pub async fn needs_restart(name: &'static str, task: impl Future<Output = ()>) -> bool {
     let task = async {
+        // A test can make the task panic or pause here.
         failpoint::reach(name).await;
         task.await;
     };

@@ -36,7 +36,8 @@ use std::{
 
 /// How long the tables of online DDL stay closed after it has started. It gets its lock meanwhile, and often ends.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// The pause before the next drain, if the fence has met a global lock all the same. Its holder had no reservation to wait for.
+/// The pause before the next drain, if the fence has met a global lock although the tables were drained. The holder of that lock
+/// had no reservation for which the drain could wait.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// After a call whose DDL has changed no table, its routine does not queue for this long.
 const ROUTINE_QUEUE_INTERVAL: Duration = Duration::from_secs(60);
@@ -55,7 +56,8 @@ pub struct QueuedDdl {
 }
 
 impl QueuedDdl {
-    /// The tables' `children` are closed too, because a write to a child locks its parent's key.
+    /// Closes the DDL's tables. Their `children`, whose foreign keys reference them, are closed too, because a write to a child
+    /// locks its parent's key.
     pub fn new(site: FenceSite, children: BTreeSet<String>) -> Self {
         let tables = tables_of(&site.reach).chain(children.iter().map(String::as_str));
         let closure = Closure::new(&site.coordinator, site.backend.name(), site.session, tables);
@@ -171,6 +173,7 @@ pub async fn raise_fence(site: FenceSite, wait: Duration, interrupt: Interrupt) 
     queued.fence.take().ok_or(refusal)
 }
 
+/// The tables that a statement may write. If those are unknown, it gives `FENCE`, which stands for the whole database.
 fn tables_of(reach: &Reach) -> impl Iterator<Item = &str> {
     let tables = match reach {
         Reach::Tables(tables) => Vec::from_iter(tables.written.iter().map(String::as_str)),
@@ -232,7 +235,7 @@ impl DdlWatch {
         !has_queued_lately
     }
 
-    /// A local transaction has run DDL on tables that others can see.
+    /// Call this when a local transaction has run DDL on tables that others can see. Each routine with DDL then queues again.
     pub fn tables_changed(&self) {
         self.routines_queued_at.clear();
     }
@@ -301,7 +304,8 @@ pub fn keys_to_await(
     is_ahead: impl Fn(&Mentioned) -> bool,
     reservations: &mut Reservations,
 ) -> Locks {
-    // `later` are the tables whose DDL comes after this transaction, and `earlier` those whose DDL comes first.
+    // `later` are the tables whose DDL comes after this transaction, and `earlier` those whose DDL comes first. `false` asks for
+    // the fence key of a table that is written, and not only referenced.
     let (later, earlier): (Vec<_>, Vec<_>) = tables.into_iter().partition(is_ahead);
     let keys = |tables: Vec<Mentioned>| Locks {
         shared: tables.iter().map(|one| LockKey::fence(&one.table, false)).collect(),

@@ -1,8 +1,8 @@
 //! Delivers the messages in a database's outbox, at least once, and removes old barrier rows.
 //!
-//! Every proxy of the database delivers, with one loop for each target. A **lane** is the messages of one key. A proxy claims
-//! the first message of a lane in the database, which keeps all proxies off that lane. It then has the coordinator deliver
-//! a **run** of the lane's messages in order, and deletes them together.
+//! Every proxy of the database delivers, with one loop for each target. A **lane** is the messages that have the same key, and so
+//! must arrive in order. A proxy claims the first message of a lane in the database, which keeps all proxies off that lane. It
+//! then has the coordinator deliver a **run** of the lane's messages in order, and deletes them together.
 //!
 //! A *target* is an HTTP service or a broker. A session *signals* a lane when it has committed a message there. A message of a
 //! global transaction waits until it is *settled*: released after the commit, or discarded after the rollback. The *barrier* is a
@@ -32,7 +32,7 @@ use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 const WAITING_INTERVAL: Duration = Duration::from_secs(2);
 /// How often old barrier rows are deleted.
 const PURGE_INTERVAL: Duration = Duration::from_secs(600);
-/// The first and the longest pause between attempts to migrate. Each may hold up publishers briefly.
+/// The first and the longest pause between attempts to migrate the outbox table. Each may hold up publishers briefly.
 const MIGRATION_PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
 /// A larger outbox is counted less often, so that counting reads about this many rows a second.
 const COUNTED_PER_S: u64 = 5_000;

@@ -209,7 +209,7 @@ impl Server {
         body: Option<&impl Serialize>,
     ) -> Result<Reply<T>, CallError> {
         for _ in 0..MAX_REDIRECTS {
-            // Checked for redirect targets too.
+            // The token goes only to a URL that is encrypted or on this machine. This is checked for redirect targets too.
             if self.bearer.is_some() && !self.insecure && !is_private(&url) {
                 return Err(CallError::Unencrypted(url));
             }

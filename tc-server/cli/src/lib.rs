@@ -347,6 +347,7 @@ pub fn run(arguments: &Arguments) -> Result<Output, CommandError> {
         Work::Ask(command) => Ok(ask(arguments, command)?),
         Work::Certs(command) => Ok(certs::run(command)?.into()),
         Work::Token(command) => Ok(token::run(command)?.into()),
+        // `init` and `hand_over` replace this process with the proxy's program. They return only if that fails.
         Work::Init { databases, schemas, config } => Err(doctor::init(databases, schemas, config).into()),
         Work::Check { config, sql, account } => {
             Ok(doctor::check_tables(config, arguments.json, *sql, account.as_deref())?.into())

@@ -205,7 +205,7 @@ fn sync_directory(file: &Path) -> io::Result<()> {
     file.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
-/// RFC 3339 in UTC with milliseconds.
+/// Formats Unix milliseconds as RFC 3339, in UTC and with milliseconds.
 pub fn time(at: u64) -> String {
     let at = i64::try_from(at).ok().and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
     at.map(|at| format!("{at:.3}")).unwrap_or_default()

@@ -33,7 +33,8 @@ pub enum Users {
     All,
 }
 
-/// Why the security settings are rejected. `of` is the key prefix of an embedded coordinator.
+/// Why the security settings are rejected. `of` is what precedes each key in the configuration file. An embedded coordinator,
+/// which runs inside a proxy, has such a prefix.
 #[derive(Debug, thiserror::Error)]
 pub enum SecurityError {
     /// The gRPC port would be exposed without TLS.

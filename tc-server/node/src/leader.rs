@@ -8,9 +8,10 @@
 //! A *lease* on a view is the leader's promise to answer no Register before that proxy has acknowledged it. A *Register* is the
 //! request with which a branch takes its global locks.
 //!
-//! # Layers
+//! # Floors
 //!
-//! The modules are in layers, listed here from the top.
+//! The modules are in layers, the *floors*, listed here from the top. A module imports only from the floors below its own. `mod`
+//! stands for this file.
 //!
 //! 1. `driver`, `requests`: the background tasks, and the handlers of requests that change or wait for transactions.
 //! 2. `feed_requests`, `liveness`, `operators`, `primaries`, `streams`, `upgrade`: the other handlers.
@@ -143,11 +144,12 @@ pub struct Leader {
     /// Signalled when such a lease begins.
     view_leased: Notify,
     clock: Arc<Clock>,
-    /// Random id of this run. Undo counts of different runs cannot be compared.
+    /// The random id of this run. It tells the runs apart even when the same node leads again.
     run: u64,
     /// The applied index at the start of this run.
     since: u64,
-    /// The earlier runs, as far as they are known, each as its id and the applied index at its start.
+    /// The earlier runs, as far as they are known, each as its id and the applied index at its start. Proxies get them in the log
+    /// position (`reached`).
     former: Vec<(String, u64)>,
 }
 

@@ -3,6 +3,8 @@
 //! A transaction may name an *owner* at its begin. An application keeps a connection on which it has announced that id, and each
 //! proxy tells the leader of the ids that its sessions have. Once the client has ended the last of them, the leader waits for
 //! [`GRACE`], and rolls back the owner's transactions. This only makes a timeout earlier, so it cannot break atomicity.
+//!
+//! The *gateway* is the proxy's HTTP listener, which runs each request in a global transaction. It is an owner too.
 
 use std::time::Duration;
 
@@ -38,7 +40,7 @@ pub fn gateway_id(proxy: &str) -> String {
     format!("{GATEWAY}{proxy}:{:08x}", rand::random::<u32>())
 }
 
-/// Whether this owner runs inside a proxy, and so is gone when that proxy has no stream.
+/// Whether this owner runs inside a proxy, and so is gone when that proxy has no stream to the leader.
 pub fn is_gateway(id: &str) -> bool {
     id.starts_with(GATEWAY)
 }

@@ -1,4 +1,7 @@
 //! Handlers for cluster status, membership changes and leadership transfer.
+//!
+//! Each change builds an audit `event`, whose empty string says that it concerns no xid. `audited` writes the event to the audit
+//! log, runs the action, and logs its outcome. `run_detached` lets the action finish even if the client disconnects.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -23,7 +26,7 @@ const LEAD: Duration = Duration::from_secs(10);
 const MAX_REELECTIONS: usize = 3;
 /// How long after a failure to wait for a loss of leadership that explains it.
 const DEPOSED: Duration = Duration::from_millis(500);
-/// The lag up to which a node counts as up. The nodes are asked together but reply at different times.
+/// The lag, in log entries, up to which a node counts as up. The nodes are asked together but reply at different times.
 const MAX_LAG: u64 = 1_000;
 
 impl From<ChangeError> for ApiError {
@@ -220,6 +223,7 @@ pub(super) async fn init(
     let event = event("cluster init", String::new(), (&by, &nodes.join(", ")), &principal)?;
     let beginning = Arc::clone(&admin.cluster);
     let act = admin.run_detached(async move {
+        // `found` creates the cluster, with this node as its only member.
         beginning.found().map_err(|why| ApiError::new(StatusCode::CONFLICT, why))?;
 
         // Add the nodes one at a time. `again` counts the failures. After one, the node may have been added all the same.

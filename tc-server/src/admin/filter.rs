@@ -7,6 +7,7 @@ use atone_tc_server_raft::state::{Key, Millis, Transaction};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+/// The query parameters that the transaction list accepts.
 pub(super) const PARAMETERS: [&str; 7] =
     ["status", "name", "account", "search", "older_than_ms", "newer_than_ms", "limit"];
 

@@ -1,4 +1,4 @@
-//! The handlers for databases that have lost commits.
+//! The HTTP API's handlers for databases that have lost commits.
 //!
 //! A database loses commits when it goes back in time, by an asynchronous failover or a restore. A *loss* lists the committed
 //! transactions that lack a branch there, and the rolled-back ones whose changes have *returned*. A returned one that cannot be
@@ -81,6 +81,8 @@ pub(super) async fn show(
             branches: one.branches.iter().map(branch).collect(),
         }
     };
+
+    // `is_reopened` says that the transaction could be undone again. It is then shown with its current status.
     let returned = loss.returned.iter().map(|(xid, is_reopened)| {
         let status = leader
             .node()

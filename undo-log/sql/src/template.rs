@@ -114,7 +114,8 @@ impl Lexed {
         start..end
     }
 
-    /// Maps an offset by the last replacement before it. Between two replacements the template is a copy of the text.
+    /// Maps an offset by the last replacement before it. Between two replacements the template is a copy of the text. For
+    /// example, if `100` has become `?`, each later offset is 2 higher in the text.
     fn source_offset(&self, offset: usize, side: Side) -> usize {
         // Each replacement gives a pair of offsets at which it ends: in the template, and in the text.
         let values = self.values.iter().map(|value| (value.marker.end, value.source.end));

@@ -1,5 +1,8 @@
 //! One request from its start to its answer: the timeout, the retries, and the difference between an embedded and a
 //! remote coordinator.
+//!
+//! An *embedded* coordinator runs inside the proxy's process. The *stream* is the proxy's connection to the leader. It ends at an
+//! election, and the client then opens a new one.
 
 use super::{CallError, Client, MAX_REQUEST, RetryReason};
 use super::{connection::Backoff, outgoing::Outgoing};
@@ -14,14 +17,15 @@ use tokio::sync::oneshot;
 
 /// After this long without a stream, it is an outage and not an election. Calls then fail without being sent.
 const OUTAGE: Duration = Duration::from_secs(5);
-/// Calls in an outage still wait for one more attempt to connect, in this many steps, because a coordinator may just be back.
+/// Calls in an outage still wait for one more attempt to connect, because a coordinator may just be back. They look this many
+/// times, every `RECONNECT_STEP`.
 const RECONNECT_STEPS: usize = 7;
 pub(super) const RECONNECT_STEP: Duration = Duration::from_millis(50);
 
 /// A branch with this many keys is far below [`MAX_REQUEST`].
 const FEW_KEYS: usize = 1_000;
 
-/// A call to the coordinator. A caller that needs a timer or a task for a wait matches on it first.
+/// A call to the coordinator. A caller can match on it, so that it sets up a timer or a task only if it really has to wait.
 #[must_use]
 pub enum Call<T> {
     /// The embedded coordinator has answered at once.

@@ -1,4 +1,7 @@
 //! One-off connections that check whether a coordinator would accept a proxy.
+//!
+//! A *hello* is the first message of a proxy's stream, with its name, its tenant and its databases. `probe` asks one node, for
+//! `atone doctor`. `accepts` looks for the leader, and asks it about the databases that a proxy is about to serve.
 
 use super::ClientOptions;
 use super::connection::{endpoint, hello};

@@ -1,4 +1,8 @@
-//! The client's calls for TCC branches and messages.
+//! The client's calls for branches without locks, and for messages.
+//!
+//! A *target* is an HTTP service or a broker that the coordinator calls. A *TCC* branch (try, confirm, cancel) is something that
+//! such a service has reserved, and that the coordinator confirms or cancels after the decision. A *message* is a payload for a
+//! target. It waits in the *outbox*, a table of the database, until a proxy has had the coordinator deliver it.
 
 use super::{CallError, Client, TIMEOUT};
 use atone_protocol::messages::{Answer, FromProxy, Request};
@@ -7,7 +11,8 @@ use atone_protocol::targets::{
 };
 use std::time::Duration;
 
-/// Starts to handle an operator's request, and later calls [`Client::report_outbox`]. It must not block.
+/// Starts to handle an operator's request to list or retry the undelivered messages, and later calls [`Client::report_outbox`].
+/// It must not block.
 pub(crate) type OutboxHandler = Box<dyn Fn(OutboxRequest) + Send + Sync>;
 
 impl Client {
@@ -19,7 +24,7 @@ impl Client {
         }
     }
 
-    /// How a target is called. An unknown one is refused.
+    /// Asks for a target's limits and rules for retries. The coordinator refuses an unknown target.
     pub async fn policy(&self, target: &str) -> Result<Policy, CallError> {
         match self.call(Request::Target(TargetRequest::Policy(target.to_owned())), TIMEOUT).await? {
             Answer::Policy(policy) => Ok(policy),
@@ -27,7 +32,8 @@ impl Client {
         }
     }
 
-    /// Has the coordinator make one attempt to deliver a message.
+    /// Has the coordinator make one attempt to deliver a message, and waits up to `budget` for the answer. If no usable answer
+    /// comes, the failure has the kind `Busy`.
     pub async fn deliver(&self, message: Message, budget: Duration) -> Result<(), Failure> {
         let error = match self.call(Request::Target(TargetRequest::Deliver(message)), budget).await {
             Ok(Answer::Done) => return Ok(()),
@@ -39,13 +45,13 @@ impl Client {
         Err(Failure::new(FailureKind::Busy, error.to_string()))
     }
 
-    /// A way to get the client back that does not keep its connection open.
+    /// Returns a weak handle, which does not keep the connection open. Calling it gives the client, or `None` once that is gone.
     pub fn downgrade(&self) -> impl Fn() -> Option<Self> + Send + Sync + use<> {
         let (shared, queue) = (std::sync::Arc::downgrade(&self.shared), self.queue.downgrade());
         move || Some(Self { shared: shared.upgrade()?, queue: queue.upgrade()? })
     }
 
-    /// Sets what lists and retries messages.
+    /// Sets the handler for operators' requests about the outbox. Only the first call has an effect.
     pub fn set_outbox_handler(&self, handler: OutboxHandler) {
         let _ = self.shared.outbox.set(handler);
     }

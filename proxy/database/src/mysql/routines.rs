@@ -45,7 +45,8 @@ impl Routine {
 
 impl MySql {
     /// The routine that keeps a statement out of an AT branch, with the reason. `None` if all that it calls write and lock only
-    /// excluded tables. `schema` is the session's default, and `writers` must be fresh.
+    /// excluded tables. `schema` is the session's default, and `writers` must just have been read from the server. The text is a
+    /// part of an error message, such as `procedure p, which was created under sql_mode ORACLE,`.
     #[dyn_future]
     pub async fn routine_refusal(
         &self,

@@ -29,6 +29,7 @@ use tokio_postgres::{
 impl Session {
     /// The table with this OID. None if it does not exist or is temporary.
     pub(crate) async fn describe(&mut self, oid: u32) -> Result<Option<Entry>, BackendError> {
+        // `ask` marks the connection as busy, and `finish` marks it idle again and converts the error.
         let client = self.ask();
         let entry = describe(&client, oid).await;
         self.finish(entry)
@@ -50,6 +51,7 @@ impl Connection {
         let by_oid = async |sql: String| self.prepare_typed(&sql, &[Type::OID]).await;
         let prepare = async || {
             let (table, columns, keys, children, parents, forms, types, properties, owner, authors) = tokio::try_join!(
+                // `TREE` lists a table and its partitions. The last two queries find the roles whose code a write may run.
                 by_oid(format!("{TREE}{}", table_facts::QUERY)),
                 by_oid(table_columns::QUERY.into()),
                 by_oid(format!("{TREE}{}", keys::QUERY)),
@@ -105,7 +107,8 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
     entry.as_postgres_mut().has_neighbors =
         !facts.is_ordinary() || !children.is_empty() || !parents.is_empty();
 
-    // Stop here if its kind or one of its columns rules out an undo.
+    // Stop here if its kind or one of its columns rules out an undo. In `columns`, `all` and `fields` have every column, the
+    // latter as the fields of a binary row. `stored` has those of an image, which leaves out generated columns.
     let columns = match facts.obstacle() {
         Some(why) => Err(why),
         None => TableColumns::of(columns.iter().map(CatalogColumn::read).collect::<Result<_, _>>()?, &types),
@@ -118,7 +121,8 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         }
     };
 
-    // Note the types and properties that are *unlisted*, which means beyond the list of a plain table (`super::plain`).
+    // `super::plain` lists the types and properties that a plain table may have. Note those of this table that are *unlisted*
+    // there.
     let stored_types = columns
         .fields
         .iter()
@@ -132,7 +136,8 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         forms = forms::read(&client.query(&queries.forms, &param).await?, &columns.fields)?;
     }
 
-    // Choose the key, and describe the rows.
+    // Choose the key, and describe the rows. `identities` are the columns that are GENERATED ALWAYS AS IDENTITY. `exact_indexes`
+    // are the unique indexes on expressions whose values the proxy computes exactly as the index compares them.
     let description = describe_rows(&facts, &columns, &indexes, &forms);
     let postgres = entry.as_postgres_mut();
     postgres.identities = columns.identities.iter().map(|at| columns.stored[*at].name.clone()).collect();
@@ -249,6 +254,8 @@ fn with_foreign_keys(
     forms: &[Option<Form>],
 ) -> Result<Table, String> {
     foreign_keys.link(&mut table, forms);
+
+    // `unseen` refuses a foreign key that cascades on a column which images lack.
     if let Some(why) = entry.cascades.iter().find_map(|reference| reference.unseen(&table)) {
         return Err(why);
     }

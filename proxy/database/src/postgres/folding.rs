@@ -22,6 +22,8 @@ impl Session {
         if values.is_empty() {
             return Ok(folds);
         }
+
+        // `take` moves the cached values into `folds`, and leaves the others in `values`.
         let fold_cache = self.fold_cache();
         fold_cache.take(&mut values, &mut folds);
         // Ask the server for the values that were not cached. Invalid UTF-8 is left out, because it fails to decode later anyway.
@@ -40,7 +42,8 @@ impl Session {
 }
 
 impl Postgres {
-    /// The folded values needed to decode these rows. Runs no query if they are cached or not needed.
+    /// Like `Session::folds`, but it takes a connection of the service account itself, and only if a row has a value to fold. It
+    /// runs no query for values that are cached.
     pub async fn folds(&self, entry: &Entry, records: &[&[u8]]) -> Result<Folds, BackendError> {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
             return Ok(Folds::default());

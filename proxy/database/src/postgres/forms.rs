@@ -87,7 +87,8 @@ pub(super) fn read(rows: &[Row], fields: &[Field]) -> Result<Vec<Option<Form>>, 
     Ok(stored(fields).map(|oid| extension(oid).or_else(|| form(oid, &types, DEPTH_LIMIT))).collect())
 }
 
-/// The forms of built-in base types, without a query.
+/// The form of each stored column as far as it is known without a query. A type without a special form is assumed to compare
+/// bytewise (`true`). The caller uses `read` instead if a key has a column for which that may be wrong.
 pub(super) fn known(fields: &[Field]) -> Vec<Option<Form>> {
     stored(fields).map(|oid| Form::of_base(oid, true)).collect()
 }

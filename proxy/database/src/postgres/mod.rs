@@ -1,6 +1,11 @@
-//! The service account on PostgreSQL.
+//! The service account on PostgreSQL: the proxy's own connections, on which it reads the catalog and runs undos.
+//!
+//! A server's *identity* is a text that changes whenever the server may have lost commits (`identity`). The *embedded*
+//! coordinator is one that runs inside a proxy.
 //!
 //! # Floors
+//!
+//! A module imports only from the floors below its own.
 //!
 //! 1. `account_rights`, `batched_undo`, `before_images`, `committed`, `expressions`, `inspect`, `references`, `rehearsal`, `search`, `undo_log`: the reads and writes that callers request.
 //! 2. `tx`, `index_values`, `doctor`: a transaction of the service account; the values of expression indexes; the checks of an installation.
@@ -171,6 +176,9 @@ impl Postgres {
             identity::create_table(&client, name).await;
             lineage
         };
+
+        // `pin` stores the identity in the database, so that all proxies go on using it after a reset of the server's
+        // statistics. `current` is what the identity query gives at present.
         let identity = identity_query.identify(&client).await.map_err(database)?;
         if !account.read_only {
             identity.pin(&client, name).await;
@@ -253,7 +261,7 @@ impl Postgres {
         self.connect(|pools| async move { pools.queries.get().await }).await
     }
 
-    /// A connection for COMMIT PREPARED and ROLLBACK PREPARED. It may have any role.
+    /// A connection for COMMIT PREPARED and ROLLBACK PREPARED. It keeps the role that it has set last, and runs nothing else.
     async fn finishing_connection(&self) -> Result<(Session, Arc<str>), BackendError> {
         self.connect(|pools| async move { pools.finishers.get().await }).await
     }
@@ -306,6 +314,7 @@ impl Postgres {
         // The table is new or has changed, so read its whole definition.
         let mut entry = session.describe(oid).await?;
         if let Some(entry) = &mut entry {
+            // Complete the entry: with its version, the schemas that may be written, and whose code a write to it may run.
             entry.confirmed.set(version);
             entry.as_postgres_mut().is_simple = is_simple;
             entry.limit_to(&self.schemas);

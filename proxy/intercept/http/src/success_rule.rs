@@ -1,4 +1,5 @@
-//! Checks a `[[gateway.success]]` rule against a JSON body.
+//! Checks a `[[gateway.success]]` rule against the JSON body of a response. Such a rule tells the gateway, the proxy's HTTP
+//! listener, whether the request has succeeded.
 //!
 //! Only the value at the rule's pointer is built, and all others are skipped. So a long list costs no memory, and a
 //! string elsewhere need not be valid Unicode.

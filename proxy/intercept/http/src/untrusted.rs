@@ -1,8 +1,8 @@
-//! Screens the xids of a client that is not in `trust_xid_from`.
+//! Screens the xids in the headers of an HTTP client that is not in `trust_xid_from`, the gateway's list of trusted networks.
 //!
 //! Such a client may not join a transaction. But if its xid is that of a running one, it expects to join. Without the xid, its
-//! request would commit even if that transaction rolls back, so it is refused. Any other xid is only dropped: a partner's Seata
-//! sends its own to every host, and a job may carry the trace of a request that has ended.
+//! request would commit even if that transaction rolls back, so it is refused. Any other xid is only dropped: a partner that uses
+//! the coordinator Seata sends its own xid to every host, and a job may carry the trace of a request that has ended.
 
 use super::error;
 use atone_protocol::{TxStatus, Xid};

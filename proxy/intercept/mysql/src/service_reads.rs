@@ -21,13 +21,15 @@ use atone_sql::table::Table;
 use quick_cache::Equivalent;
 use std::time::{Duration, Instant};
 
-/// How long a read waits for one of the service account's permits. After that, the client's statement runs without it.
+/// How long a read waits for a permit. The permits limit how many of these reads run at once. After that, the client's statement
+/// runs without it.
 const READ_QUEUE_WAIT: Duration = Duration::from_secs(1);
 /// How long it is remembered that an account may run a query.
 const RIGHTS_TTL: Duration = Duration::from_secs(60);
 const TIME_ZONE: &str = "SELECT CAST(@@time_zone AS BINARY) LIMIT 1";
 
-/// Whether the query reads only base tables, and the client could run it. A view may depend on who reads it.
+/// Whether the query reads only base tables, and the client could run it. A view may depend on who reads it. `names` are the
+/// tables and other names in the query. A yes is cached for the account, its default schema and those names.
 pub(crate) async fn is_allowed(
     link: &mut Link,
     settings: &Settings,
@@ -45,7 +47,8 @@ pub(crate) async fn is_allowed(
     if frontend.service_reads.allowed.get(&key).is_some_and(|checked| checked.elapsed() < RIGHTS_TTL) {
         return Ok(true);
     }
-    // The settings may be predicted ones. The server checks privileges when it prepares a statement.
+    // The given `settings` may only be predicted, so first compare them with the session's real ones. Then have the session
+    // prepare the query, at which the server checks its privileges.
     let allowed = link.settings().await?.fingerprint() == settings.fingerprint()
         && syntax_error(&mut link.server, query.as_bytes()).await?.is_none();
     if allowed {

@@ -1,4 +1,7 @@
-//! The coverage report.
+//! The report of `atone coverage`, which counts writes with and without an xid. It finds the writes that a rollback would miss.
+//!
+//! A *resource* is a database under its configured name. A *gateway* is the proxy's HTTP listener, which runs each request that
+//! matches one of its routes in a global transaction.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,7 @@
 //! The `[seata.nacos]` section as the file has it. The coordinator checks the values when it starts.
+//!
+//! Seata is another coordinator of distributed transactions, whose clients can use Atone in its place. Nacos is a service
+//! registry, in which they find the coordinator's address.
 
 use serde::{Deserialize, Deserializer, de::Error};
 use std::path::PathBuf;

@@ -1,4 +1,7 @@
-//! Logs each database's primary, keeps branches off its other servers, and shows them to operators.
+//! Logs each database's primary, keeps branches off its other servers, and shows those servers to operators.
+//!
+//! A server is named by its *identity*, a text that changes with each restart or failover. A database's *lineage* is a random
+//! number that its replicas and backups inherit. It tells databases with the same name apart.
 //!
 //! Each proxy reports which server its address leads to. If they differ, or the server has changed, the leader starts a *round*
 //! in which all proxies probe again (`proxies::succession`). It then sends each proxy a *verdict*: whether its server is the
@@ -135,7 +138,7 @@ impl Leader {
                 let mut entries = Vec::new();
 
                 // For each database, end its round if possible, read back what the log has, and collect what must still be
-                // logged.
+                // logged. `take_due` gives a newer progress, if it is time to log one.
                 for database in memory.proxies.databases.values_mut() {
                     database.decide();
                     let key = (database.name.clone(), database.lineage);

@@ -9,7 +9,7 @@ use atone_tc_server_raft::state::{Entry, FORMAT, State};
 use futures_util::future::try_join_all;
 use std::time::Duration;
 
-/// The format that every proxy and transaction needs.
+/// The lowest format that every proxy and transaction needs. `FORMAT` is the newest one that this release knows.
 const WORKING_FORMAT: u8 = 9;
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// The pause between attempts during a rolling upgrade.
@@ -23,7 +23,8 @@ impl Leader {
         }
     }
 
-    /// Logs this node's `retention_mib`, because all nodes must retain the same transactions. The format must be upgraded.
+    /// Logs this node's `retention_mib`, the memory for finished transactions, because all nodes must retain the same ones. Call
+    /// it only after the format has been upgraded.
     pub async fn log_retention(&self, mib: u32) {
         while self.node.read(State::retention_mib) != mib
             && self.proposer.propose(Entry::RetentionBudget { mib }).await.is_err()

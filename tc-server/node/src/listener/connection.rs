@@ -23,9 +23,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// An accepted connection.
 pub struct Connection {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
+    /// The role in the client's certificate. It is anonymous without one.
     peer: Peer,
-    /// Set if the port checks the client's user, and that check has failed.
+    /// Set if the port checks the client's user in the operating system, and that check has failed.
     stranger: Option<Stranger>,
+    /// Counts the connection against the port's limit until it is dropped.
     _slot: OwnedSemaphorePermit,
     /// The idle timer, if there is one.
     idle: Option<Pin<Box<Sleep>>>,

@@ -1,4 +1,4 @@
-//! Conversion of the messages about a database's servers.
+//! Converts the messages about a database's servers between their domain types and their protobuf types (`wire`).
 //!
 //! With these messages, proxies and the leader agree on which server is a database's primary. The domain types are documented in
 //! `crate::primaries`.
@@ -26,6 +26,7 @@ impl From<wire::Resource> for Resource {
 
 impl From<Verdict> for wire::Verdict {
     fn from(Verdict { resource, server, standing, lost_commits, progress }: Verdict) -> Self {
+        // The wire has no enum for the standing. A round means undecided, a reason means refused, and neither means primary.
         let (refusal, round) = match standing {
             Standing::Primary => (String::new(), None),
             Standing::Undecided(round) => (String::new(), Some(round)),

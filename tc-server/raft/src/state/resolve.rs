@@ -44,6 +44,7 @@ impl State {
         }
         let tx = Arc::make_mut(tx);
         if let Some(branch) = tx.branches.get_mut(&branch) {
+            // `Registered` is the status of a branch that awaits its ordinary phase two.
             branch.status = match how {
                 Resolution::Retry => BranchStatus::Registered,
                 Resolution::Restore => BranchStatus::Restoring,
@@ -53,6 +54,8 @@ impl State {
             branch.reason.clear();
         }
         tx.record_event(self.clock, EventKind::Resolve, Some(branch), &timeline_text(how, by, reason));
+
+        // `moved` tells the leader that a branch of this transaction has changed.
         effects.moved.push(xid);
         self.status_reply(xid)
     }

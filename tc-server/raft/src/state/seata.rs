@@ -1,10 +1,12 @@
 //! Branches that Seata's clients run and finish. These types are stored with postcard, so the order of their fields and
 //! variants must not change.
 //!
-//! An application with Seata's client library uses Atone as its coordinator, without a proxy. The state keeps its branches and
-//! locks, and the leader sends each branch's phase two back to such a client.
+//! Seata is another coordinator of distributed transactions. An application with its client library can use Atone instead,
+//! without a proxy. The state keeps its branches and locks, and the leader sends each branch's phase two back to such a client.
 //!
-//! An *AT* branch is a local transaction with an undo record. A branch is *open* until it has failed or its phase two is done.
+//! An *AT* branch is a local transaction with an undo record. A *TCC* branch is a reservation that the client confirms or
+//! cancels. A branch is *open* until it has failed or its phase two is done. Its `sequence` is its place in the order of the
+//! transaction's branches.
 
 use super::apply::invalid;
 use super::callbacks::PAYLOADS_EXCEEDED;
@@ -142,6 +144,8 @@ impl State {
         if is_new && !tx.has_room_for(new.branch.data.len()) {
             return invalid(PAYLOADS_EXCEEDED);
         }
+
+        // Such a branch has no lineage of its database, no key that signs an undo record, and no shared locks.
         let reply = self.register(xid, id, (new.resource, None, None), new.keys, Vec::new());
         if is_new && let Some(branch) = self.branch_mut(xid, id) {
             branch.kind = Kind::Seata(Box::new(new.branch));

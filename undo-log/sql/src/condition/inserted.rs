@@ -17,8 +17,8 @@ pub(crate) struct InsertedValues {
 }
 
 impl InsertedValues {
-    /// Reads the rows. Returns `None` if they come from a query, if there are so many that the token list may lack some, or if
-    /// the server may ignore some of their values (OVERRIDING).
+    /// Reads the rows. Returns `None` if they come from a query, if there are `LISTED` or more, since the lexer may drop the rest
+    /// of such a long list, or if the server may ignore some of their values (OVERRIDING).
     pub(crate) fn of(scope: Scope<'_>, insert: &Insert) -> Option<Self> {
         let rows = scope
             .outline

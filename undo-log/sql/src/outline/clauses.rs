@@ -2,6 +2,7 @@
 //!
 //! The *outline* is the structure of a statement: its query blocks, with their tables, conditions and clauses (`crate::outline`).
 //! `is(at, "A B")` on a `Cursor`, which is a run of tokens, tests whether the token at that index is one of those keywords.
+//! `is_phrase(at, "A B|C")` tests for A followed by B or C. `top_level` skips what is in parentheses.
 //!
 //! `K` is short for `ClauseKind`. The `BlockReader` collects the blocks of the whole text, and `reader.expression(…)` hands it
 //! the subqueries of an expression. `Unknown` is the error for syntax that is not understood.

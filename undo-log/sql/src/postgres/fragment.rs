@@ -3,6 +3,9 @@
 //! The analysis sees only a statement's [template](crate::template), in which `$1`, `$2` and so on mark the values. A query that it
 //! derives, such as the one for the rows that an UPDATE will match, is a [`Fragment`] with some of those markers in it. For one run,
 //! a marker of a literal is replaced by that literal as the client wrote it. A marker of a parameter becomes a parameter of the query.
+//!
+//! For example, `UPDATE t SET a = $1 WHERE b = 7 AND c = $2` has the template `UPDATE t SET a = $1 WHERE b = $2 AND c =
+//! $3`. The fragment `b = $2 AND c = $3` is filled as `b = 7 AND c = $1`, and that `$1` gets the client's second parameter.
 
 use crate::{
     template::{Lexed, ValueKind},

@@ -17,7 +17,8 @@ const BEFORE_PARENTHESIS: &str = "IF ELSIF ELSEIF WHILE RETURN PERFORM CONFLICT"
 ///
 /// `None` if it may write other tables too, because it calls a function or builds SQL.
 pub fn tables_written_by(body: &str) -> Option<BTreeSet<String>> {
-    // The end of a string with a backslash depends on the settings of the session that runs the trigger.
+    // The end of a string with a backslash depends on the settings of the session that runs the trigger. Without one, it does not
+    // matter that the lexer assumes standard strings (`true`).
     if body.contains('\\') {
         return None;
     }
@@ -53,7 +54,8 @@ pub struct RowChange {
     pub condition: BTreeSet<String>,
 }
 
-/// The UPDATE and DELETE statements that stand in a function's body.
+/// The UPDATE and DELETE statements that stand in a function's body. Unlike `tables_written_by`, it does not tell whether the
+/// body may write anything else.
 pub fn row_changes_in(body: &str) -> Vec<RowChange> {
     let Ok(list) = token_list(body, true) else { return Vec::new() };
     let words = list.cursor();

@@ -89,7 +89,8 @@ impl Claims {
         }
     }
 
-    /// The columns, in lower case, that a block equates with the result of a claim of this table.
+    /// The columns, in lower case, that a block equates with the result of a claim of this table. For `UPDATE job … WHERE id = v`
+    /// in the example above, that is `id`.
     pub(super) fn columns(&self, piece: &Outline<'_>, block: &Block, table: &str) -> Vec<String> {
         let Some(variables) = self.0.get(table) else { return Vec::new() };
         let blocks = piece.blocks().unwrap_or_default();

@@ -1,12 +1,12 @@
 //! The variables of a routine's body: which names may be one, and which of them may be assigned.
 //!
-//! Both answers are too large rather than too small. A variable is declared outside the queries and writes, so each name there
-//! counts as one. And each use of a name counts as an assignment, unless it stands where only a value can.
+//! Both sets may have too many names, but never too few. Declarations stand outside the queries and writes, so each name outside
+//! those counts as a variable. Each such use of a name also counts as an assignment, unless it stands where only a value can.
 //!
-//! A constant that a caller passes holds throughout the body only if its parameter is never assigned.
+//! Assignments matter because a constant that a caller passes holds throughout the body only if its parameter is never assigned.
 //!
 //! For example, in `IF total > 0 THEN total := 0; END IF` the first `total` follows IF and is a value. The second may be
-//! assigned. A *block* is one query or write (`crate::outline`).
+//! assigned. A *block* is one query or write (`crate::outline`). A list of words, as in `is(at, "A B")`, means any one of them.
 
 use crate::{
     condition::folded_name,

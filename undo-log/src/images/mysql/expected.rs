@@ -42,7 +42,7 @@ use std::borrow::Cow;
 /// runs. Its tables have only their key columns.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ExpectedRows {
-    /// What happens to the rows.
+    /// Whether the statement inserts, updates, deletes or only share-locks the rows. A read with FOR UPDATE counts as an update.
     pub intent: Intent,
     /// The values that it gives for rows of its only table.
     given: Vec<GivenColumns>,
@@ -112,8 +112,8 @@ impl ExpectedRows {
             return Self::of_selected(table, names, &splice(sql, source, write, &markers), mode);
         }
 
-        // Find the values that it gives: in its new rows, its assignments and its condition. `pinned` has the columns that WHERE
-        // equates with one value.
+        // Find the values that it gives: in its new rows and its assignments, which it stores (`true`), and in its condition
+        // (`false`). `pinned` has the columns that WHERE equates with one value.
         let text = Text { sql, mode, places: &write.params, markers: &markers };
         let mut given = Vec::new();
         if let [(table, None)] = *tables {
@@ -131,7 +131,7 @@ impl ExpectedRows {
         }
 
         // Build the query for the keys of the rows that match, from the write's tables (`target`) and its WHERE, ORDER BY and
-        // LIMIT (`tail`). A write with a WITH clause gets none.
+        // LIMIT (`tail`). A write with a WITH clause gets none. `builtins` are the functions that the server has built in.
         let mut query = None;
         if write.verb != Verb::Insert && write.with.is_none() {
             let keys = tables.iter().flat_map(|(table, reference)| {
@@ -195,7 +195,7 @@ impl ExpectedRows {
                 false,
             ));
         }
-        // The query for its keys must not lock, so give it an empty locking clause.
+        // The query for its keys must not lock, so give it an empty locking clause. `&[]` excludes no rows from it.
         let unlocked = Locking { clause: locking.clause.start..locking.clause.start, ..locking.clone() };
         let keys = LockingRead { locking: &unlocked, tables: read.tables.clone(), ..*read }.keys(&[]);
         let query = keys.filter(|_| locking.nested.is_none()).and_then(|keys| {
@@ -268,7 +268,9 @@ impl ExpectedRows {
                 .filter(|_| self.intent == Intent::Delete),
         );
 
-        // The parents' keys are built in both encodings, each time from the same weights.
+        // The parents' keys are built in both encodings, each time from the same weights: as the values of a foreign key
+        // (`parents`), and as the parents' own row keys (`parent_rows`). `names_rows` says that the condition gives a unique key,
+        // and so can match no other row.
         let parents = |across| {
             let mut weights = weights.clone();
             let values = table.parents.iter().filter(|_| given.new).filter_map(|parent| {

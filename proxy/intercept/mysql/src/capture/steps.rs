@@ -26,8 +26,8 @@ use atone_sql::{
 };
 use atone_undo_log::images::{mysql as mysql_images, mysql::Computed};
 
-/// Runs the first queries of a write. In the same round trip it checks that no temporary table shadows one of
-/// these tables and, with `begin`, begins the transaction.
+/// Runs the first queries of a write. In the same round trip it checks that no temporary table shadows one of these tables and,
+/// with `begin`, begins the transaction. Returns the results of `queries`.
 pub(crate) async fn first_queries(
     link: &mut Link,
     entries: &[&Entry],
@@ -49,9 +49,9 @@ pub(crate) async fn first_queries(
     Ok(results.collect())
 }
 
-/// Like [`first_queries`], where one of the queries is the plan's image query. The plan has a prepared form of that if the
-/// literals of the client's parameters might choose other rows than the parameters do. The image query is then the last one, and
-/// runs in that form.
+/// Like [`first_queries`], where one of the queries is the plan's image query. That query normally has the client's parameters
+/// written as literals. If those might choose other rows than the parameters do, the plan also has it as a prepared statement.
+/// The image query is then the last one, and runs in that form with the client's own parameters.
 pub(crate) async fn first_queries_with_image(
     link: &mut Link,
     entries: &[&Entry],
@@ -85,6 +85,7 @@ pub(crate) async fn send_write(
     let rewritten = rewritten.map(|sql| job.statement.sql.with_options(sql));
     let ran = match (rewritten, job.plan.write.returning) {
         (None, false) if job.plan.needs_step() => {
+            // `false` adds no query for the session's settings, and `&[]` none behind the write.
             let before = send_between(link, &[STEP_QUERY], false, &job.statement.command, &[]).await?;
             Ran { step: before[0].number(), ..reply(link.server.single_result().await?)? }
         }
@@ -233,7 +234,7 @@ pub(crate) async fn refuse_converted(
     let plan = job.plan;
 
     // A difference has an ordinary cause if the condition may choose other rows the second time (it is not `stable`), or if the
-    // image query has not locked all that it read (`Prediction::Locked`). An INSERT has no image query to differ from.
+    // image query has not locked all that it read (its prediction is not `Locked`). An INSERT has no image query to differ from.
     if plan.image.is_none() || !plan.write.stable || plan.prediction != Prediction::Locked {
         return Ok(());
     }

@@ -34,7 +34,8 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// Classifies each row of the upsert by the table rows in which it was found.
+    /// Classifies each row of the upsert by the table rows in which it was found. `probes` has the upsert's rows. A `Hit` is a
+    /// table row, with the indexes of the upsert's rows whose unique values have found it.
     pub(crate) fn of(probes: &Probes<'_>, conflict: Conflict, hits: &[Hit], watched: &Watched) -> Self {
         let count = probes.rows.len();
         let replaced = if conflict == Conflict::Replace { probes.repeated_later() } else { HashSet::new() };
@@ -69,8 +70,12 @@ impl Tally {
     /// How many writes to existing rows the server has counted, beyond the rows that are gone or changed. `None` if the numbers do
     /// not fit. Without the server's count `affected`, the result is 1, so that the caller makes its further checks.
     ///
-    /// The server counts 1 for an insert and 2 for an update. An unchanged row is 0, or 1 if the client has set CLIENT_FOUND_ROWS,
-    /// which `found_rows` says. REPLACE counts each row that it inserts or deletes.
+    /// The server counts 1 for an insert and 2 for an update. An unchanged row is 0, or 1 if the client has set
+    /// CLIENT_FOUND_ROWS, which `found_rows` says. REPLACE counts each row that it inserts or deletes.
+    ///
+    /// For example, an `ON DUPLICATE KEY UPDATE` has two rows with the same new key, and `affected` is 3. The proxy finds one new
+    /// row, so `inserted` is 1. The other 2 are one update, so `written` is 1. No row is gone or changed, but one is `repeated`,
+    /// which explains that update. The result is `Some(1)`.
     pub(crate) fn unexplained(
         &self,
         conflict: Conflict,

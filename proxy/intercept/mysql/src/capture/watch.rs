@@ -6,7 +6,8 @@
 //! the statement does to them.
 //!
 //! For example, `UPDATE log SET state = 2 WHERE job = 7` on a table without a key may get the scope `job = 7`, with any `state`.
-//! The scope is read before and after. The copies that it has lost are `gone`, and those that it has gained are `new`.
+//! The scope is read before and after. Such a table may have several equal rows, or *copies*, and the whole row serves as their
+//! key. The copies that the scope has lost are `gone`, and those that it has gained are `new`.
 //!
 //! A `RowEffect` says what may happen to a row: whether it is deleted, and which columns change.
 
@@ -57,7 +58,7 @@ pub(crate) struct Difference {
 pub(crate) struct Watch(pub Vec<Watched>);
 
 impl Watch {
-    /// The index of a table, which is added if it is new. It must be one that can be protected.
+    /// The index of a table, which is added if it is new. It must be a table whose rows can be captured.
     pub(crate) fn table(&mut self, entry: &Arc<Entry>) -> usize {
         self.0.iter().position(|watched| watched.entry.name == entry.name).unwrap_or_else(|| {
             self.0.push(Watched {
@@ -141,6 +142,7 @@ impl Watched {
             Difference { entry, gone: Vec::new(), changed: Vec::new(), kept: Vec::new(), new: Vec::new() };
         let updates = !effect.columns.is_empty();
         if let Some((_, copies)) = scope {
+            // `copies` is the scope before the statement. `surplus(a, b)` gives the copies that `a` has more of than `b`.
             (found.gone, found.new) =
                 (Captured::surplus(&copies, &after), Captured::surplus(&after, &copies));
             let all = found.gone.len();
@@ -192,7 +194,8 @@ impl Difference {
         let Self { entry, mut gone, changed, kept, new } = self;
         let table = branch.table(&entry);
         branch.may_change_references |= !changed.is_empty();
-        // Within one table too, children are found after their parents and must be restored after them.
+        // Within one table too, children are found after their parents and must be restored after them. The last argument of
+        // `captured` says that the rows were deleted, and `Resolved` holds inserted rows.
         gone.reverse();
         branch.captured(table, changed, false);
         branch.captured(table, gone, true);

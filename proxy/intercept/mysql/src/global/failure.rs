@@ -41,8 +41,9 @@ pub(crate) async fn stop_write(
     stopped: WriteError,
     autocommit: bool,
 ) -> Result<Attempt, End> {
-    // Choose the client's error. `failed` is its code if the error is the server's own. `deadlock_handled` gives an error if the
-    // proxy has interrupted the statement as a deadlock victim. That replaces the server's, and aborts the transaction.
+    // Choose the client's error. `failed` is its code if the error is the server's own, either for one of the proxy's queries
+    // (`Server`) or for the write itself (`Failed`). `deadlock_handled` gives an error if the proxy has interrupted the statement
+    // as a deadlock victim. That replaces the server's, and aborts the transaction.
     let (payload, failed) = match (stopped, link.server.interrupts.deadlock_handled()) {
         (WriteError::End(end), _) => return Err(end),
         (WriteError::Refused(failure), _) => (link.error_payload(&failure), None),
@@ -62,6 +63,8 @@ pub(crate) async fn stop_write(
     // server may have rolled back by itself, which is checked.
     if autocommit || link.state.aborted().is_some() {
         if failed.is_some() {
+            // Fetch the warnings and errors now, because the ROLLBACK would clear them. `NO_ROWS` is `ROW_COUNT()` after an
+            // error, and `true` says that there is something to fetch.
             let diagnostics = Diagnostics::keep(&mut link.server, NO_ROWS, true).await?;
             link.autocommit_left(diagnostics);
         }
@@ -170,7 +173,8 @@ pub(crate) async fn relay_temporary_write(
     }
 }
 
-/// Refuses a statement. If the server cannot parse it either, the client gets the server's syntax error.
+/// Refuses a statement that the proxy cannot protect. `what` gives the reason. If the server cannot parse it either, the client
+/// gets the server's syntax error.
 pub(crate) async fn refuse_unknown(
     link: &mut Link,
     statement: &Statement,

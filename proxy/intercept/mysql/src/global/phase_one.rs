@@ -1,6 +1,6 @@
 //! The MySQL steps of phase one: read the after images, then insert the undo record and commit or prepare.
 //!
-//! The order of the steps is in `atone_proxy_branch::phase_one`, which also documents the methods of `Local`.
+//! `atone_proxy_branch::phase_one` calls these steps through the trait `Local`, and decides their order.
 //!
 //! A `Change` is one entry of the branch's write set. `Inserted` has only the keys of new rows, and `Resolved` has their images.
 //! `Moved` is a row whose key has changed. The branch's `last_statement` has what the last write has already learned, and so
@@ -42,18 +42,21 @@ pub(crate) struct LocalTransaction<'a> {
 impl Local for LocalTransaction<'_> {
     type Specific = MySqlBranch;
 
+    /// Whether the branch's lock keys are known without reading any image.
     fn keys_are_known(&self, branch: &Branch) -> bool {
         // The lock keys depend on the images if an inserted row is still unread, if a foreign-key or referenced column may have
         // changed, or if a table has a further unique key.
         branch.unread(None).next().is_none()
             && !branch.may_change_references
-            // Only a branch that is not registered yet can become an XA branch after a refusal.
+            // `check_restorable` may refuse a branch, which can then become an XA branch only if it is not registered yet.
             && !may_be_refused(branch)
             && (0..branch.tables.len())
                 .all(|t| branch.description(t).is_some_and(|t| t.has_no_other_unique()))
     }
 
+    /// Reads the missing images and checks that an undo can restore the rows. Returns the after images.
     async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
+        // `true` also reads the server's count of opened tables, which makes `changed_table` cheaper.
         let after = match branch.specific.last_statement.after.take() {
             Some(after) => after,
             None => read_after_images(self.server, branch, true).await?,
@@ -85,6 +88,8 @@ impl Local for LocalTransaction<'_> {
         Ok(after)
     }
 
+    /// The name of a table whose definition has changed since the branch first wrote it, if any. The transaction has held the
+    /// locks of its tables at least since `locked`.
     async fn changed_table(
         &mut self,
         branch: &Branch,
@@ -94,24 +99,28 @@ impl Local for LocalTransaction<'_> {
         self.mysql.changed(&branch.tables, last.locked.unwrap_or(locked), last.opened).await
     }
 
+    /// Like `images`, for a table that was altered just before its first write. `None` if the captured rows cannot be converted.
     async fn recapture(&mut self, branch: &mut Branch) -> Result<Option<AfterImages>, CommitError> {
         recapture(self.server, self.mysql, branch).await
     }
 
-    /// A reverse statement carries a whole row in hexadecimal.
+    /// The largest row, in bytes, that the undo can write back. A reverse statement carries a whole row in hexadecimal.
     fn row_limit(&self) -> usize {
         self.max_allowed_packet.saturating_sub(UNDO_OVERHEAD) / 2
     }
 
-    /// The INSERT of a part carries it in hexadecimal too. 4096 bytes are left for the rest of that statement.
+    /// The largest part of an undo record, in bytes. Each part is one row of the undo table, whose INSERT carries it in
+    /// hexadecimal too. 4096 bytes are left for the rest of that statement.
     fn part_limit(&self) -> usize {
         self.max_allowed_packet.saturating_sub(4096) / 2
     }
 
+    /// Whether the transaction can still become an XA branch, because it runs as an XA transaction on the server.
     fn can_prepare(&self) -> bool {
         self.server.xa().is_some()
     }
 
+    /// Inserts the undo record and commits, or prepares if `undo.prepare` is set. `Err` means that the connection was lost.
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
         // Insert the parts of the undo record. The first is sent last, in one multi-statement with the commit.
         let insert = |(at, part): (usize, &&[u8])| {

@@ -1,8 +1,11 @@
 //! Makes a SKIP LOCKED inside a write or routine pass the undecided rows, which the database does not see as locked.
 //!
-//! The service account takes a *hold* on them: it locks them on its own connection while the statement runs. So the statement
-//! skips them, and leaves no lock on them. A write may also scan its table before it runs its subquery, and would wait for that
-//! hold. So its text excludes the rows by key as well.
+//! For example, a worker's UPDATE picks a job with SKIP LOCKED. Another worker's undecided branch has taken job 7 and committed
+//! locally, so job 7 has a global lock but no row lock.
+//!
+//! The service account takes a *hold* on such rows: it locks them on its own connection while the statement runs. So the
+//! statement skips them, and leaves no lock on them. A write may also scan its table before it runs its subquery, and would wait
+//! for that hold. So its text excludes the rows by key as well.
 //!
 //! The service account releases the rows when any session waits for them.
 //!
@@ -84,7 +87,8 @@ impl Skipped {
         self.tables.is_empty()
     }
 
-    /// The write with the rows of one table excluded, as a query. `None` if there are none, or it must stay as it is.
+    /// Rewrites the write so that its condition leaves out the undecided rows of one table. The result is sent as a text query.
+    /// `None` if there are none, or it must stay as it is.
     pub(crate) fn exclude(&self, link: &Link, command: &Command, write: &WriteInput) -> Option<Statement> {
         let WriteInput { sql, settings, values } = write;
 

@@ -33,7 +33,8 @@ const MAX_HANDLES: usize = 1 << 16;
 /// The type that drivers send for a NULL.
 const NULL_TYPE: u8 = 6;
 
-/// How long a reply is repeated whose columns do not all come from known tables. The catalog trusts a definition as long.
+/// How long the proxy repeats the reply to a COM_STMT_PREPARE if its columns do not all come from known tables. The catalog cache
+/// trusts a table's definition for the same time.
 const UNKNOWN_SOURCE_TTL: Duration = Duration::from_secs(1);
 
 /// What the columns in the reply to a COM_STMT_PREPARE follow from. The proxy repeats that reply only while this is unchanged.
@@ -67,10 +68,11 @@ impl ColumnSource {
 pub(crate) struct Resolved {
     /// The id to send to the server.
     pub id: u32,
-    /// This statement must first drop the long data of another handle.
+    /// The server's statement that must first be reset, because it still has the long data of another handle.
     pub needs_reset: Option<u32>,
 }
 
+/// One statement as the client has prepared it.
 pub(super) struct Handle {
     /// The server's id.
     pub statement: u32,

@@ -1,5 +1,5 @@
-//! Local reads whose rows cannot be identified, and that lock or write. The reply is buffered, and is sent once the
-//! tables that they may reach have no undecided writer.
+//! Reads outside a global transaction that lock or write, and whose rows cannot be identified. The reply is buffered, and is sent
+//! once the tables that they may reach have no undecided writer.
 //!
 //! An example is a SELECT of a stored function that has a `FOR UPDATE` inside. A `Reading` describes the read for its check: its
 //! tables, and whether it locks rows, calls functions, or may be repeated. The check gives a `ReadVerdict`: the result `Stands`,
@@ -7,6 +7,9 @@
 //!
 //! A read's *reach* is the tables that it may write or lock. A *holder* is a global transaction that has a global lock in one of
 //! them.
+//!
+//! `Rerun` is the statement's budget of further runs, and `spend` takes one from it. `run_unparsed` is the general route for a
+//! statement of which only the names are known. Its `false` says that the statement is not an INSERT, UPDATE or DELETE.
 
 use super::{
     check::check_writes,
@@ -83,6 +86,7 @@ async fn read_and_await_holders(
         return Ok(());
     };
     if !relayed.failed() {
+        // The session has no xid, hence `None` in these calls: the locks of every global transaction count.
         let holders =
             Finding::of_holders(&link.resource.undecided, &TableUses::whole(reading.rows.reach()), None)
                 .await;
@@ -108,7 +112,8 @@ pub(crate) async fn checked_autocommit_read(
 ) -> Result<Attempt, End> {
     let answered = |()| Attempt::Answered;
 
-    // Run the read in a transaction, and check it.
+    // Run the read in a transaction, and check it. The `window` starts before the read, so the check covers every branch that had
+    // not been undone by then.
     let window = Window::since(link.resource.undecided.mark());
     if let QueryResult::Error(error) = link.server.query_one(BEGIN).await? {
         return link.send_reply(&error.payload).await.map(answered);
@@ -135,7 +140,8 @@ pub(crate) async fn checked_autocommit_read(
     link.roll_back().await?;
 
     // The check did not wait for an undo while the read held row locks. The ROLLBACK has released those, so it can wait now. In
-    // any case the result is gone, so the read must run again or fail.
+    // any case the result is gone, so the read must run again or fail. Its error then says that the rows were undone on every
+    // attempt.
     if matches!(&checked, ReadVerdict::Failed(error) if is_being_undone(error)) {
         checked = check_read(link, reading, window, RowLocks::None).await?;
     }
@@ -201,6 +207,8 @@ pub(crate) async fn end_read(
         return Ok(link.client.send(&error::payload(&failure.for_whole_transaction()), end.sequence).await?);
     }
     relayed.outcome.error.into_iter().for_each(|code| link.state.statement_failed(code));
+
+    // For `session_track_transaction_info`: the client has now read by itself, so that flag is no longer hidden as the proxy's.
     link.server.tracked.read();
     link.send_last_packet(&end.payload, end.sequence).await
 }

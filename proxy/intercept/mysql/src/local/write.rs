@@ -4,7 +4,11 @@
 //! This is the path of a plain write to one table, whose keys are known or are read in its own round trip. Any other write is
 //! checked *by table*: `super::unparsed` relays it, and then looks which undecided rows of its tables it has touched. The
 //! *entries* of a write are what the write set records of it (`super::entries`). Settings are *predicted* if they come from a
-//! cache, and the server has yet to confirm them. `Attempt::Repeat` asks the caller to run the write again.
+//! cache, and the server has yet to confirm them.
+//!
+//! `Attempt::Repeat` asks the caller to run the write again. `Rerun` is the budget for that, and `rerun.stop()` rules it out for
+//! a write whose effects a rollback would not all take back. The `bool` of `run_unparsed` says whether it may treat the statement
+//! as one write, whose text it may rewrite.
 
 use super::{
     check::{LockVerdict, check_statement},
@@ -86,11 +90,14 @@ async fn execute_local(
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
     let Job { plan, statement, settings, autocommit, .. } = job;
+
+    // This always passes in an ordinary build. The early check is a bug that tests can plant on purpose.
     if !passes_early_check(link, tx, &plan.entry.name).await? {
         return Ok(Attempt::Answered);
     }
     match capture_keys(link, job).await? {
-        // The proxy's BEGIN was killed, so the write has autocommitted, and nothing can be checked any more.
+        // A KILL QUERY has hit the BEGIN that the proxy sent ahead of the write. So the write has autocommitted, and nothing can
+        // be checked any more.
         KeyedOutcome::Committed(payload) => link.send_reply(&payload).await?,
         // The write has failed. A duplicate key or a missing parent may rest on an undecided change, which is checked first.
         KeyedOutcome::Failed(error, reply) => {
@@ -118,6 +125,8 @@ async fn execute_local(
         }
         KeyedOutcome::Done { ok, payload, mut seen } => {
             link.note_matched(plan.write.verb, &ok);
+
+            // `seen.behind` has the results of the queries that were sent behind the write, among them its warnings.
             let reply = seen.behind.as_mut().and_then(|behind| behind.reply.take());
             let diagnostics = reply.map(|reply| reply.left(ok.affected.cast_signed(), ok.warnings > 0));
 

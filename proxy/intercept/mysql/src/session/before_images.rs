@@ -4,15 +4,16 @@
 //! The read has run once as the client has sent it. That has checked the account's privileges, and has given the column
 //! definitions. It now runs again with its tables replaced, in a way that depends on its [`Snapshot`].
 //!
-//! A *guess* is the set of undecided rows that the rewritten read replaces. It is *confirmed* if those rows have stayed the same
-//! while the snapshot was taken. To *pin* a snapshot is to have the server take it at a known moment.
-//!
 //! For example, a branch has changed `n` from 50 to 49 in row 7 of `stock`. In `SELECT SUM(n) FROM stock`, the table is then
 //! replaced by a derived table with all rows but 7, and the literals of row 7's before image.
 //!
-//! That is right only if the snapshot has exactly the changes that the guess expects. `CommittedRead` makes and confirms the
-//! guess. `KeptSnapshot` is what is known of a transaction's snapshot. `NoImages` is the reason why a read cannot be answered in
-//! this way.
+//! The set of undecided rows that the rewritten read replaces is a *guess*. The result is right only if the snapshot has exactly
+//! the changes that the guess expects. The guess is *confirmed* if its rows have stayed the same while the snapshot was taken. To
+//! *pin* a snapshot is to have the server take it at a known moment.
+//!
+//! `CommittedRead` makes and confirms the guess. A `Reading` describes the read: `rows.rows` are its tables with their
+//! conditions, and `rows.literals` are the values in those. `KeptSnapshot` is what is known of a transaction's snapshot.
+//! `NoImages` is the reason why a read cannot be answered in this way.
 
 use super::streaming::{RetypedRows, format_of};
 use crate::service_reads::may_select;
@@ -99,11 +100,13 @@ pub(super) fn may_use_images(
 }
 
 /// Makes a transaction that has just begun take its snapshot. The moment of that snapshot is then known to within one round trip.
+/// It is called when the proxy has restarted a transaction in order to repeat a read.
 pub(super) async fn pin_new_snapshot(
     link: &mut Link,
     tx: &mut Transaction,
     reading: &Reading,
 ) -> Result<(), End> {
+    // Wait until the proxy's copy of the locks shows every finished undo. The snapshot is then taken after the moment of `mark`.
     if link.resource.coordinator.connected() {
         link.resource.undecided.catch_up().await;
     }
@@ -262,6 +265,9 @@ impl ImageRead<'_> {
             }
             Err(end @ Unanswered::End(_)) => return Err(end),
         };
+
+        // `answered` records which changes the client has not seen. `finish_relayed` commits the proxy's transaction, which has
+        // no writes to check, and sends the reply. A last packet that starts with 0xff is an error.
         read.answered(guess);
         let has_failed = end.payload.first() == Some(&0xff);
         Ok(finish_relayed(link, tx, &[], frames, &end, has_failed).await?)
@@ -332,13 +338,15 @@ impl ImageRead<'_> {
         let sql = link.sql_under(&self.statement.sql, &settings);
         let rewritten = rewrite(guess, self.reading, &sql, &settings)?;
 
-        // A before image must not replace a row that this transaction has written itself.
+        // A before image must not replace a row that this transaction has written itself. The 0 skips none of its writes.
         let own = OwnRows::of(tx, 0);
         if guess.keys.iter().any(|key| self.has_unknown_writes || own.may_have(key)) {
             return Err(NoImages::OWN_WRITE.into());
         }
         for (table, columns) in &rewritten.tables {
-            // The account can see its statements in the process list. An alias with the name of a column must not put that column there.
+            // The account can see the rewritten text, with its images, in the process list. So it must have the right to read
+            // each column in that text. The first run does not prove that: the read may not use the key, and a name in it may be
+            // an alias that only looks like a column.
             if !may_select(link, table, columns).await? {
                 return Err(NoImages(
                     "its account may not read the table's key, or a column whose name it has",
@@ -361,6 +369,10 @@ impl ImageRead<'_> {
             prepare_in_place(link, command, text).await?
         };
         let sent = sent.ok_or(NoImages::REJECTED)?;
+
+        // Hold the reply back, and convert it to the column definitions of the first run. Rows may leave early, except at READ
+        // COMMITTED, where the guess must still be confirmed. An autocommit read runs in the proxy's transaction, which the
+        // status flags must hide.
         let retyper = Retyper::new(self.head.to_vec(), format_of(self.statement), link.server.capabilities());
         link.client
             .hold_filtered(BUFFER_LIMIT, RetypedRows::new(retyper, snapshot != Snapshot::PerStatement));
@@ -371,7 +383,8 @@ impl ImageRead<'_> {
 
         // The server's error is not passed on, because it may quote an image. The exception is a statement that the client has
         // cancelled or given a timeout. Otherwise, if the client has no rows yet (`next_sequence` is `None`), the caller can
-        // still answer in another way. If it has some, an error of the proxy ends them.
+        // still answer in another way. If it has some, an error of the proxy ends them, which says that this transaction cannot
+        // read the rows again.
         let is_stopped = relayed.outcome.error.is_some_and(|code| STOPPED.contains(&code));
         let frames = held.ok().filter(|_| !relayed.failed()).and_then(|mut held| filter.convert(&mut held));
         if frames.is_none() {
@@ -385,6 +398,8 @@ impl ImageRead<'_> {
             }
             end.sequence = filter.next_sequence.unwrap_or(link.state.reply_sequence());
         }
+
+        // Unless the read has failed, it may have replaced the value of `FOUND_ROWS()` that the proxy has saved.
         link.note_counts(command, frames.is_none());
         Ok(Answer { frames: frames.unwrap_or_default(), end, relayed })
     }

@@ -20,10 +20,12 @@ use atone_sql::{
     mysql::{analyze::TableName, sql::identifier},
 };
 
+/// Reads the collation that the session gives to its strings.
 const COLLATION: &str = "SELECT CAST(@@collation_connection AS BINARY) LIMIT 1";
 /// The words that make a query mean something else in a view than in a derived table.
 const VIEW_WORDS: &str = "ORDER WITH CURRENT_USER CURRENT_ROLE";
-/// The words before a parenthesis that make no string of their own.
+/// The functions and keywords that may precede a parenthesis, and that create no new string. Their result thus does not depend on
+/// the collation under which a view was defined.
 const WITHOUT_COLLATION: &str = "SUM COUNT MIN MAX AVG SELECT FROM WHERE AND OR NOT ON JOIN IN HAVING BY";
 
 /// The same read without views, and the rows that it uses. `None` if it has no view, or one that cannot be expanded.
@@ -40,6 +42,8 @@ pub(super) async fn expand_views(
             false => read.command.clone(),
         };
         read = Statement::derived(command, link.read_sql(text.into()));
+
+        // `None` means that the read may still use a view or a stored function, so try the next level.
         let Some(rows) = RowsRead::of(link, &settings, &read).await? else { continue };
 
         // A temporary table would take the place of its namesake in the expanded read.
@@ -82,7 +86,8 @@ async fn query_of_view(
     let results = link.server.query(&[show_create(schema, &view.name), COLLATION.to_owned()]).await?;
     let [shown, collation] = &results[..] else { return Ok(None) };
 
-    // A list of column names would follow the view's name. The escapes in a string depend on `sql_mode`.
+    // Cut the query out of `CREATE … VIEW name AS query`. That fails on purpose for a view with a list of column names, which
+    // would follow the name. A text with a backslash is left out, because the escapes in a string depend on `sql_mode`.
     let definition = shown.text(1).filter(|text| text.is_ascii() && !text.contains('\\')).unwrap_or_default();
     let query = definition.split_once(" VIEW ").and_then(|(_, rest)| {
         let rest = rest.strip_prefix(&format!("{}.", identifier(schema))).unwrap_or(rest);

@@ -1,6 +1,12 @@
 //! The session variables that decide how a statement is lexed and captured, such as `sql_mode` and the character sets.
 //!
 //! The proxy cannot follow every SET, so it queries them from the server. [`Settings`] is one such reading.
+//!
+//! To save that query, the proxy may *predict* the settings from what the same statements have led to in other sessions
+//! (`cache`).
+//!
+//! Two strings sum the settings up. The *fingerprint* shows whether predicted settings are the real ones. The *plan context* has
+//! fewer settings, and decides which sessions share their plans.
 
 mod cache;
 
@@ -40,7 +46,7 @@ pub(crate) struct Settings {
     pub(crate) schema: Option<String>,
     /// `@atone_lock_wait_ms`, if it is set.
     pub lock_wait: Option<Duration>,
-    /// Why these settings rule out capture, if they do.
+    /// Why the proxy cannot capture rows under these settings, such as `sql_mode = ORACLE`. `None` if it can.
     pub(crate) unreadable: Option<Unsupported>,
     /// The names of the settings that are changed so that stored code may run which the proxy would not find. See `hidden_code!`.
     hidden_code: String,

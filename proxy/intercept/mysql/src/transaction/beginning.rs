@@ -19,7 +19,7 @@ pub(crate) struct Beginning {
     pub level: Option<&'static str>,
     /// The names of its savepoints, oldest first.
     pub savepoints: Vec<String>,
-    /// The transaction may have taken its snapshot.
+    /// The transaction may have read a table or taken its snapshot. A new beginning may lose what protects those reads.
     pub has_read: bool,
     /// The transaction has written or locked, which a new beginning would lose.
     pub pinned: bool,

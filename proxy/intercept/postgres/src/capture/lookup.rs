@@ -1,7 +1,8 @@
 //! Finds out whether a name is a plain table, whose rows RETURNING can capture.
 //!
-//! A lookup costs a round trip. A local write therefore takes the table from the cache that sessions share, and has it confirmed in
-//! its own round trip. If the confirmation fails, the write has not run. It is retried after a real lookup.
+//! A lookup costs a round trip. So for a *local* write, which is one outside a global transaction, the proxy *predicts* the table
+//! from a cache that all sessions share. A query in the write's own round trip confirms the prediction. If the confirmation
+//! fails, the write has not run. It is retried after a real lookup.
 //!
 //! A table is *plain* if it is an ordinary or partitioned table that is not temporary, the client may select from it, all its
 //! types have a binary format, and neither rules nor row security policies apply. `txn.targets` caches what each name means in
@@ -9,6 +10,9 @@
 //!
 //! A wrong prediction is *taken back* by a `Rewind`. In a *block*, which is a transaction that began with BEGIN, that is a
 //! savepoint. Otherwise the whole implicit transaction is rolled back.
+//!
+//! Both queries also read `atone.lock_wait`, the session's own limit for waits on global locks. `link` has the session's sockets
+//! and the queue of messages for the server. `txn` is the state of its local transaction.
 
 use crate::{
     link::{End, Link, ReplyAction, Rewind, Stop},
@@ -35,8 +39,8 @@ const IS_PLAIN: &str = concat!(
      FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1)"
 );
 
-/// Fails unless the name resolves to the predicted plain table, and `atone.lock_wait` is unset or already
-/// known (`$3`).
+/// Fails unless the name `$1` resolves to a plain table with the predicted OID `$2`. It also fails if `atone.lock_wait` is set,
+/// unless `$3` says that the proxy expects that.
 ///
 /// It fails by a cast of a text to an integer. The error makes the server skip the write that is queued behind it.
 const CONFIRMED: &str = concat!(
@@ -49,6 +53,7 @@ const CONFIRMED: &str = concat!(
 
 /// Whether a name is a plain table, looked up on the server unless the session has done so lately.
 pub(crate) async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<bool, Stop> {
+    // `may_be_plain` rules out a session that does not use UTF-8, and a name with a database prefix.
     if link.block.has_failed() || !may_be_plain(link, name) {
         return Ok(false);
     }
@@ -56,7 +61,8 @@ pub(crate) async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str)
         return Ok(plain);
     }
 
-    // Query the server, after the statements that are queued.
+    // Query the server, after the statements that are queued. `proceed` stops here if one of them has failed. The 0 means that
+    // the query has no row limit.
     send_statements(link, txn).await?;
     link.proceed()?;
     link.pipeline.query(IS_PLAIN, &[Param::of_type_text(name)], 0, ReplyAction::Keep);
@@ -73,7 +79,7 @@ pub(crate) async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str)
     }
     link.proceed()?;
 
-    // Remember what the name means.
+    // Remember what the name means, and whether the session sets `atone.lock_wait`. There is no row if no relation has the name.
     let row = ran.kept.into_iter().flatten().next();
     let text = |at| text_at(row.as_ref()?, at);
     link.settings.lock_wait_read(text(1))?;
@@ -88,7 +94,8 @@ pub(crate) async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str)
     Ok(matches!(target, Target::Plain(_)))
 }
 
-/// Like [`is_plain`], for a statement to which the table's policies for SELECT apply anyway. Further columns do not change its rows.
+/// Like [`is_plain`], but it also accepts a table with policies. It is for a statement to which the policies for SELECT apply
+/// anyway, so that the proxy's added columns do not change which rows it sees.
 pub(crate) async fn is_readable(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<bool, Stop> {
     if link.block.has_failed() || !may_be_plain(link, name) {
         return Ok(false);
@@ -118,8 +125,8 @@ pub(crate) fn predict_plain(
     name: &str,
     execution: &Execution,
 ) -> Option<bool> {
-    // A *withheld* Bind is one that the server has not got (`super::planning`). A second run could not give the client its reply
-    // to that.
+    // The proxy may have *withheld* the client's Bind from the server (`super::planning`). The Bind of the rewritten write then
+    // answers in its place, which a second run of the write could not do.
     if link.portals.is_withheld(&execution.bind.portal) {
         return None;
     }
@@ -171,6 +178,8 @@ pub(crate) async fn end_prediction(
     else {
         return Ok(None);
     };
+
+    // The error was that of the proxy's confirmation, so stop skipping the client's messages.
     link.recovery.resumed();
     if rewind == SAVEPOINT && !synced {
         // The server skips everything until a Sync, which does not end the block.
@@ -178,6 +187,8 @@ pub(crate) async fn end_prediction(
     }
     txn.take_back(link, rewind).await?;
     rewind.release(&mut link.pipeline);
+
+    // `None` marks the client's portal as one that has not run.
     link.portals.captured(&execution.bind.portal, None);
     Ok(Some(execution))
 }

@@ -6,8 +6,10 @@
 //! PostgreSQL 18 also returns the old values, unless the client has its own `RETURNING`, whose error positions would shift.
 //!
 //! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). They reveal changes that
-//! the statement does not return, such as those of triggers. The table is *predicted* if the session has used its name before. A
-//! *probe* query or a *stamp* in the rows then confirms that (`results::prediction`).
+//! the statement does not return, such as those of triggers. They are costly, so the proxy skips them if it can *predict* a table
+//! without such code, from the session's earlier use of its name. The prediction is confirmed afterwards (`results::prediction`),
+//! by a *stamp* in the returned rows or by a small query behind the statement, the *probe*. The stamp changes when the server
+//! analyses the prepared statement again, as it does after DDL.
 //!
 //! `Rewritten::prepare` chooses the form of the statement, and `queue` adds its messages to the pipeline. A `ReplyAction` says
 //! what becomes of each reply, so that the client sees only those that its own messages would have had. The client's Bind may
@@ -134,6 +136,8 @@ impl<'a> Rewritten<'a> {
             // The keys may include index expressions, which are returned only if any role may evaluate them.
             entries.push(entry.filter(|entry| entry.as_postgres().index_values.for_all()));
         }
+
+        // This does nothing in an ordinary build. It is a bug that tests can plant on purpose.
         if kind == Kind::Write {
             planted::check_early(link, txn, &entries).await?;
         }
@@ -244,18 +248,21 @@ impl<'a> Rewritten<'a> {
         });
     }
 
-    /// Whether the statement can do without a probe behind it, although it may return no row, and so no stamp.
+    /// Whether no probe needs to be queued behind the statement. The risk is that the statement returns no row, and so no stamp.
+    /// `is_reused` says that it was prepared for an earlier statement with the same text.
     ///
     /// An INSERT with VALUES that skips no row always returns one.
     fn may_lack_probe(&self, link: &Link, is_reused: bool) -> bool {
         let execution = self.execution;
         match execution.statement.class() {
-            // The probe can follow later, unless another statement comes first, which may change what the name means.
+            // If the write is the last of its batch, a probe can still follow once it has returned no row. Otherwise the next
+            // statement may change what the name means.
             Class::Write(write) => {
                 let skips_no_row = !execution.statement.plan.may_skip_inserts();
                 link.batch.sync_follows() || write.verb == Verb::Insert && write.values && skips_no_row
             }
-            // An empty result is right, unless the types of its parameters were inferred from an older definition.
+            // A locking read without rows needs no confirmation, unless the server has inferred the types of its parameters from
+            // an older definition of the table. The type 0 means that the client has declared none.
             _ => !is_reused || (0..execution.bind.values.len()).all(|at| execution.declared_type(at) != 0),
         }
     }

@@ -52,6 +52,8 @@ pub(crate) async fn compare_index_values(
     for (at, entry) in branch.tables.iter().enumerate().filter(|(_, entry)| entry.depends_on_session()) {
         let own = branch.changes.iter().filter(|change| change.table() == at);
         let images = Vec::from_iter(own.filter_map(Change::before_image).map(|image| &image.row));
+
+        // Each of these is a query, together with the result that the service account has got for it.
         let of_undo = backend
             .index_value_queries(entry, &images, &branch.environment)
             .await

@@ -35,12 +35,18 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
     let mut after = AfterImages::default();
+
+    // Find the large objects that the branch has created, which the undo will delete.
     if let Some(writes) = branch.specific.large_object_writes.take() {
         branch.specific.large_objects = Box::pin(created_large_objects(link, &writes)).await?;
     }
+
+    // The `evidence` is what the statements have mentioned and returned. It lets a search find its rows without a scan. It is
+    // taken now, because the steps below change the returned rows.
     let evidence = if may_need_search(branch) { Evidence::of(branch) } else { Evidence::default() };
 
-    // Where keys were updated, compute the net change. If that is not possible, the table is searched.
+    // In each table whose keys were updated (`moved`), compute the net change of its rows. If that is not possible, the table is
+    // searched.
     for name in std::mem::take(&mut branch.specific.moved) {
         if branch.specific.unexplained.contains_key(&name)
             || !key_changes::collapse(branch, &name, &mut after)
@@ -76,10 +82,12 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
         drop_uncaptured(branch, &mut after);
     }
     if !branch.specific.uncaptured.is_empty() {
+        // `true` says that an undo needs the images of these rows, and not only their keys.
         Box::pin(search_tables(link, branch, &mut after, evidence, true)).await?;
     }
 
-    // Check that the undo will succeed.
+    // Check that the undo will succeed. The *environment* is the settings, such as the time zone, on which the tables' own
+    // expressions depend. An index on such an expression must get the same values in the undo as in this session.
     read_environment(link, branch).await?;
     check_restorable(backend, branch, &after).await?;
     if branch.session_dependent_table().is_some() {
@@ -88,7 +96,7 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
     Ok(after)
 }
 
-/// Drops what is known of the tables that will be scanned. The scan finds all their changes.
+/// Drops what is known of the tables that will be searched. The search finds all their changes.
 fn drop_uncaptured(branch: &mut Branch, after: &mut AfterImages) {
     let Branch { changes, tables, specific: PostgresBranch { uncaptured, .. }, .. } = branch;
     let stays = |table: usize| !uncaptured.contains(&tables[table].name);
@@ -168,7 +176,8 @@ async fn find_before_images(
     }
 
     let mut bytes = 0;
-    // The branch's own charge covers before images of the size of its after images.
+    // A `Charge` is a part of the proxy's memory budget. The branch's own charge covers before images of the size of its after
+    // images, so this one takes only the bytes beyond that, and no further rows.
     let mut memory = Charge::default();
     for (table, rows) in wanted {
         let rows: Vec<&Captured> = rows.into_values().collect();

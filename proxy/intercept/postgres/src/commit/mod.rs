@@ -50,11 +50,17 @@ pub(crate) async fn commit_writes(
     link.pipeline.close_gate().await;
     // From here on a cancel request would hit the proxy's own statements.
     let _suspended = link.server.cancellable.suspend().await;
+
+    // The evidence is what the transaction's statements have mentioned and counted. It serves a search for rows that none has
+    // returned.
     txn.writes.add_evidence_to(&mut branch);
     let committed = match txn.binding.xid() {
         Some(xid) => commit_branch(link, txn, xid, branch, commit).await?,
         None => commit_checked(link, txn, branch, commit).await?,
     };
+
+    // Reset what belongs to this transaction. `named` has the local writes that gave their rows by key, but could not return
+    // them.
     link.settings.transaction_ended();
     txn.reservations.release();
     txn.writes.counters.forget();
@@ -85,6 +91,7 @@ pub(crate) async fn fire_deferred(link: &mut Link, txn: &Transaction, always: bo
     let is_counted = expects_counts(link, txn);
     let is_branch = txn.binding.is_bound() && txn.writes.may_have_written() && !link.block.has_failed();
     if is_counted && always || (is_counted || is_branch) && may_defer(&link.resource).await {
+        // The client sees the reply only if it is an error, and then as the reply to its COMMIT.
         link.pipeline.command("SET CONSTRAINTS ALL IMMEDIATE", ReplyAction::Commits);
     }
 }

@@ -52,7 +52,7 @@ pub(crate) fn may_read_tables(link: &Link, statement: &Statement) -> bool {
     may_run_query && !statement.plan.reads(backend_of(&link.resource)).names.is_empty()
 }
 
-/// Whether the catalog can tell which tables a statement reads.
+/// Whether the catalog can tell which tables a statement reads. If not, it may read any.
 async fn is_known(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     let is_legible = statement.is_utf8() && (link.uses_utf8() || statement.text.is_ascii());
     // The service account cannot see what the open transaction has created.
@@ -101,8 +101,9 @@ pub(super) async fn uses_of_query(
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
     if table_names(link, txn, statement).await == any_table() {
-        // The code that may read any table can be a namesake in a schema outside the `search_path`. So look again with the
-        // session's path, and use the result if every table in it has a name.
+        // The plan follows the views and functions of all schemas (`spans_schemas`). So the code that may read any table can be
+        // in a schema outside the `search_path`, and only share a name with what the query uses. Look again with the session's
+        // path, and use the result if every table in it has a name.
         let may_narrow =
             is_known(link, txn, statement).await && statement.plan.reads(backend).found.spans_schemas;
         let rows = if may_narrow { Some(rows_read(link, txn, execution).await?) } else { None };
@@ -143,8 +144,9 @@ pub(super) async fn uses_of_query(
     Ok(Some(Arc::new(rows_read(link, txn, execution).await?)))
 }
 
-/// Whether the proxy may have taken a name for another table than the server has, and a change may have escaped because of that. Its
-/// cache follows only the client's statements, and a trigger or a view can change the `search_path` too.
+/// Whether a namesake of one of the statement's tables has had an undecided change, which the check has not looked at. The server
+/// may have read that namesake: the proxy's cache of names follows only the client's statements, but a trigger or a view can
+/// change the `search_path` too.
 pub(super) fn may_be_mistaken(link: &Link, statement: &Statement, uses: &TableUses, since: Moment) -> bool {
     let names = &statement.plan.reads(backend_of(&link.resource)).names;
     let is_known = |table: &str| uses.restricted().any(|rows| rows.entry.name == table);
@@ -167,7 +169,8 @@ pub(super) async fn confirms_names(
     let backend = backend_of(&resource);
     let reads = statement.plan.reads(backend);
     let mut names = reads.names.clone();
-    // The code of schemas outside the `search_path` does not count, if the server confirms the path too.
+    // The code of schemas outside the `search_path` does not count, if the server confirms the path too. Taking the cached path
+    // makes `search_path` ask the server.
     if reads.found.spans_schemas
         && let Some(cached) = txn.targets.search_path.take()
         && let Some(path) = search_path(link, txn, statement).await?.filter(|path| *path == cached.schemas)
@@ -176,7 +179,7 @@ pub(super) async fn confirms_names(
         names.retain(|name| searches.iter().any(|search| search.name == *name));
     }
     let tables = uses.restricted().filter_map(Restricted::table).map(|table| table.name.clone());
-    // The names are in lower case, so a table's own spelling counts too.
+    // The names are in lower case, so a table's own spelling counts too. Each query returns one row.
     for name in BTreeSet::from_iter(names.into_iter().chain(tables)) {
         let (place, name) = (Place::before_statement(link), [Param::of_type_text(&quote(&name))]);
         let rows = side_query(link, txn, place, TABLE, &name, 1).await?;

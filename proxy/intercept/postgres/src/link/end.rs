@@ -1,4 +1,5 @@
-//! The two ways in which a stage stops early: the statement fails, or the session ends.
+//! The two ways in which a *stage*, one step in the handling of a statement, stops early: the statement fails, or the session
+//! ends.
 
 use atone_proxy_branch::ClientError;
 use atone_proxy_database::BackendError;
@@ -67,6 +68,7 @@ impl From<ClientError> for Stop {
     }
 }
 
+// `Stopped` says why a wait has ended early: by a lost connection, a cancel request or a timeout.
 impl From<Stopped> for Stop {
     fn from(stopped: Stopped) -> Self {
         if matches!(stopped, Stopped::Disconnected) {

@@ -12,10 +12,14 @@ pub(crate) struct ServerConnection {
     pub packets: Packets,
     /// The backend's process id.
     pub id: u64,
-    /// The server's identity. It is empty until the session first enters a global transaction.
+    /// The server's *identity*: a text that changes whenever the server may have lost commits, as in a crash or a failover. It
+    /// shows whether the session is on the primary. It is empty until the session first enters a global transaction, and is then
+    /// derived from `reported_identity`.
     pub identity: Arc<str>,
-    /// The result of the identity query, from the start of the session.
+    /// What the server has answered to the identity query at the start of the session. It differs from `identity` only if the
+    /// server's statistics have been reset.
     pub reported_identity: String,
+    /// The session's entry among those that a cancel request can reach.
     pub cancellable: Cancellable,
     /// What the session needs in order to wait on the server for a global lock.
     pub waits: Waits,

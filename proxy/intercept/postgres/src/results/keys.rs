@@ -1,11 +1,11 @@
-//! Records the keys of a local write, for the lock check at its commit.
+//! Records the keys of a write outside a global transaction, for the lock check at its commit.
 //!
 //! Nothing is registered, and a write whose keys are not all known is not refused. Its whole table is *marked* as written
 //! instead, and the commit checks that table.
 //!
 //! Some writes return no keys at all, because RETURNING would change what the client sees: with views, rules or row security, or
 //! without the SELECT privilege. The *row counters*, the server's counts of changed rows for each table, then show what they have
-//! written.
+//! written. A *baseline* is their reading before the write.
 
 use super::returned::{Returned, folds_of, keys_of};
 use crate::{
@@ -28,6 +28,10 @@ use std::{collections::BTreeSet, sync::Arc};
 const DEFINITIONS: [u32; 6] = [1249, 1259, 2606, 2611, 2618, 2620];
 
 /// Records the keys of the rows that a write returned.
+///
+/// Each of the `rows` has two OIDs: `target` is the table that the statement names, and `found` is the table or partition that
+/// holds the row. `overflow` counts, for each table, the rows that were not kept. `requested` are the tables for which the
+/// statement has returned only keys, and not whole rows.
 pub(crate) async fn record_keys(
     link: &Link,
     writes: &mut WriteSet,
@@ -62,7 +66,8 @@ pub(crate) async fn record_keys(
         return Ok(());
     };
 
-    // Compute the rows' keys. A table that inherits from this one has its own key, so it is only noted.
+    // Compute the rows' keys. A table that inherits from this one has its own key, so it is only noted. `folds` are the parts of
+    // keys that only the server can compute. `true` includes the values of index expressions, which written rows need.
     let mut heir_oids = BTreeSet::new();
     let mut keys = Vec::with_capacity(rows.len());
     let own = rows.iter().filter(|row| row.found == target || layout.partitioned);
@@ -140,14 +145,15 @@ pub(crate) async fn record_uncaptured(
     uncaptured: &UncapturedChange,
 ) -> Result<(), ClientError> {
     if uncaptured.oid < FIRST_USER_OID {
-        // DDL in a routine may have written this system catalog.
+        // DDL in a routine may have written this system catalog. `takes_tables` tells the commit that tables may have been
+        // truncated, dropped or altered.
         if DEFINITIONS.contains(&uncaptured.oid) {
             writes.open_branch().specific.takes_tables = true;
         }
         return Ok(());
     }
-    // Without a baseline, the counts may include the undo records of this session's earlier branches. It has had such branches
-    // only if it knows the server's identity.
+    // Without a baseline (`cumulative`), the counts may include the undo records of this session's earlier branches. `identity`
+    // is empty until the session first enters a global transaction, so an empty one rules those out.
     if uncaptured.table == UNDO_LOG && uncaptured.cumulative && !link.server.identity.is_empty() {
         return Ok(());
     }
@@ -186,7 +192,8 @@ async fn protected_entry(
     }
 }
 
-/// Marks a whole table as written. If rows were only deleted (`only_deletes`), no references were added.
+/// Marks a whole table as written. Its parent tables are noted as `referred`, because the unknown rows may reference them. That
+/// is not needed if rows were only deleted (`only_deletes`).
 fn mark_whole_table(writes: &mut WriteSet, oid: u32, entry: &Entry, only_deletes: bool) {
     let branch = writes.open_branch();
     branch.specific.written.insert(oid, entry.name.clone());

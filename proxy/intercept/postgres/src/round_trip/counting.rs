@@ -2,7 +2,8 @@
 //!
 //! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). A *baseline* is their
 //! reading before the first statement that may write rows which it does not return. The counts are read again before anything
-//! that would commit its writes or separate them from later ones. Both queries travel with the client's statements.
+//! that would commit its writes or separate them from later ones. Both queries travel with the client's statements. The
+//! difference between the readings shows which tables those statements have changed.
 //!
 //! The baseline is read before the first Bind that may write, because the planner runs functions too. The counts are read at each
 //! savepoint, because the counters include work that was rolled back.
@@ -33,6 +34,8 @@ pub(crate) fn begin_counting_in(link: &mut Link, txn: &mut Transaction, wanted: 
     if link.block.has_failed() {
         return;
     }
+
+    // `tables` are those that have a baseline or a queued query for one, together with the wanted ones.
     let Some(tables) = txn.writes.counters.expected_tables().widened(wanted) else { return };
     match &tables {
         CountedTables::Some(oids) => {
@@ -47,6 +50,8 @@ pub(crate) fn begin_counting_in(link: &mut Link, txn: &mut Transaction, wanted: 
             }
         }
     }
+
+    // `running` has the captured statements that are queued before this baseline.
     txn.writes.counters.baseline_requested(tables, txn.writes.running.len());
 }
 
@@ -74,9 +79,13 @@ pub(crate) fn count_planning(link: &mut Link, txn: &mut Transaction, statement: 
     }
 }
 
-/// Whether the counters must prove that this read writes nothing. Two reads are exempt. SHOW takes no snapshot, so SET
-/// TRANSACTION may follow it, which a query of the proxy would prevent. A SELECT that the catalog shows to be harmless is exempt
-/// in a transaction that has joined by a tag, as it was before that transaction's first write.
+/// Whether the counters must prove that this read writes nothing. That is never so while the session's local writes are checked.
+/// Otherwise two kinds of read are exempt.
+///
+/// One is SHOW. It takes no snapshot, so the client may send SET TRANSACTION after it. A query of the proxy would prevent that.
+///
+/// The other is a SELECT that the catalog shows to be harmless, in a local transaction that has joined by a tag. Such a SELECT
+/// was not counted before the transaction's first write either.
 pub(crate) fn proves_read(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     // `is_local`: only the open local transaction has joined the global one, and not the whole session. `reached.local.writes`:
     // a view or function that the read names is known to write.
@@ -138,15 +147,16 @@ pub(crate) async fn check_before(link: &mut Link, txn: &mut Transaction) -> Resu
 /// Takes a new baseline before COMMIT if deferred triggers may fire. Their writes must be counted even if the baseline was
 /// dropped.
 pub(crate) async fn count_what_is_deferred(link: &mut Link, txn: &mut Transaction) {
-    // Only a table with triggers or cascades, or one with changes that were not returned, can have deferred work.
+    // Only two kinds of table can have deferred work: one with triggers or cascades, which is not `self_contained`, and one with
+    // changes that no statement has returned, which is `uncaptured` or `unexplained`.
     let fires = |branch: &Branch| {
         !branch.specific.uncaptured.is_empty()
             || !branch.specific.unexplained.is_empty()
             || branch.tables.iter().any(|entry| !entry.as_postgres().self_contained)
     };
 
-    // `are_missing`: the baseline was dropped within this transaction. Outside a global transaction, a new one is needed only
-    // if the database has deferrable triggers (`may_defer`).
+    // `are_missing`: the baseline was dropped within this transaction, as after `ROLLBACK TO`. Outside a global transaction, a
+    // new one is needed only if the database has deferrable triggers (`may_defer`).
     let missing = txn.writes.counters.are_missing() && txn.writes.branch.as_ref().is_some_and(fires);
     if missing && (!txn.checks_local_writes(link) || may_defer(&link.resource).await) {
         begin_counting(link, txn);

@@ -1,8 +1,9 @@
 //! One statement as the client has sent it: its text, its tag, its values and its plan.
 //!
-//! A *tag* is the comment that carries an xid. The *plan* is the analysis that all statements with the same template share
-//! (`super::plan`). A *template* is the text with a *marker*, such as `$1`, in place of each literal. The *values* are what this
-//! statement has at those markers.
+//! A *tag* is the comment that carries an xid. The end of an xid is a *secret*, which the proxy overwrites so that it stays out
+//! of the server's logs. The *plan* is the analysis that all statements with the same template share (`super::plan`). A
+//! *template* is the text with a *marker*, such as `$1`, in place of each literal. The *values* are what this statement has at
+//! those markers.
 //!
 //! A *control statement* is a call of an `atone` function, or a SET of the xid. *Hidden* side effects are writes or row locks
 //! that come from a view or function, and that the text does not show.
@@ -38,6 +39,7 @@ use std::{
 /// The session's settings that decide how a text is lexed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Syntax {
+    /// What is known of `standard_conforming_strings`, which decides whether a backslash in a string is an escape.
     pub strings: Strings,
     /// The server has last reported `standard_conforming_strings` as on. If `strings` is unknown, tags are found by this.
     pub reported_standard: bool,
@@ -106,6 +108,9 @@ impl Statement {
         let legible = syntax.legible(raw);
         let text: Arc<str> = lossy_text(&legible).into();
         let lexed = syntax.lex(text.as_bytes());
+
+        // If `text` differs from the client's bytes, the server must get those bytes. Their secrets are masked too, which takes
+        // a further pass of the lexer.
         let raw = (text.as_bytes() != raw).then(|| {
             let lexed = syntax.lex(&legible);
             masked(raw, &secret::in_comments(&legible, &lexed, &carrier::tags_of(&legible, &lexed).tags))
@@ -130,6 +135,7 @@ impl Statement {
         if let Class::Control(in_template) = &plan.class
             && !lexed.values.is_empty()
         {
+            // If a literal is not a plain argument, analyse the statement's own text instead. That analysis says what is wrong.
             let Some(call) = control_with_values(in_template, values, plan.standard_strings()) else {
                 return Self::from_lexed(text, lexed.without_template(), strings, plans);
             };
@@ -142,7 +148,8 @@ impl Statement {
         if !carried.settings.is_empty() {
             sent = without_secrets(&sent, &secret::in_settings(sent.as_bytes(), plan.standard_strings()));
             if lexed.template.is_none() {
-                // Such a plan has the whole text.
+                // Without a template, the plan holds the statement's own text. So make it again from the text without the
+                // secrets.
                 plan = plans.plan_of(&sent, &lexed, strings);
             }
         }
@@ -286,8 +293,8 @@ impl Statement {
         highest.max(self.types.len())
     }
 
-    /// Whether a Bind is known to have the right numbers of values and result formats. The server's error for a wrong number
-    /// describes the statement, so no other may take its place.
+    /// Whether a Bind is known to have the right numbers of values and result formats. Only then may the proxy bind another
+    /// statement in its place, because the server's error for a wrong number describes the statement that was bound.
     pub(crate) fn has_counts_of(&self, bind: &Bind) -> bool {
         self.parameter_count() == bind.values.len()
             && (bind.results.len() <= 1 || self.plan.listed_columns() == Some(bind.results.len()))
@@ -303,7 +310,8 @@ impl Statement {
         &self.plan.tables
     }
 
-    /// Whether the relay must look at it as a possible write. That includes a lone comment, which may be the tag of an earlier one.
+    /// Whether the proxy must treat it as a possible write. That includes a statement that is only a comment, which may be the
+    /// tag of an earlier statement.
     pub(crate) fn may_write(&self) -> bool {
         self.plan.traits.may_write || self.plan.class == Class::Empty && !self.lexed.comments.is_empty()
     }
@@ -414,6 +422,9 @@ fn analysis_needs_values(text: &str, lexed: &Lexed, strings: Strings) -> bool {
     if strings == Strings::Unknown && text.contains('\\') {
         return true;
     }
+
+    // A plan records changes of `standard_conforming_strings` and `client_encoding`. The template would hide a string that names
+    // one.
     let mut literals = lexed.values.iter().filter(|value| value.kind == ValueKind::String);
     literals.any(|value| names_followed_setting(text[value.source.clone()].as_bytes()))
 }

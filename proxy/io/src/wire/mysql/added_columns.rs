@@ -23,7 +23,9 @@ pub struct Split {
 }
 
 /// Splits a result set into the client's frames and the values of its last `count` columns, which must be strings. `frames` are
-/// the result set without its final packet. `is_binary`: it answers an execution. `None` if it is anything else.
+/// the result set without its final packet. `is_binary` says that it answers the execution of a prepared statement.
+/// `deprecate_eof` says that no EOF packet follows the column definitions. Returns `None` if the frames are not such a result
+/// set.
 pub fn split_off_columns(frames: &[u8], count: usize, is_binary: bool, deprecate_eof: bool) -> Option<Split> {
     let (_, next_sequence) = header(frames)?;
     let mut split = Split { frames: Vec::with_capacity(frames.len()), added: Vec::new(), next_sequence };

@@ -1,4 +1,4 @@
-//! Finds the results in a batch's replies, and reads which table column each value comes from.
+//! Finds the results of queries in a sequence of PostgreSQL's reply messages, and reads which table column each value comes from.
 
 use super::message::{BodyReader, HEADER, messages};
 
@@ -20,7 +20,8 @@ pub struct ResultColumn {
 pub struct ResultSet<'a> {
     /// `None` if the client has not asked for a description of the portal.
     pub columns: Option<Vec<ResultColumn>>,
-    /// The body of each DataRow. `None` if the portal has more, or the bytes end early.
+    /// The body of each DataRow. `None` if the result is incomplete: the portal is suspended at a row limit, or the bytes end
+    /// early.
     pub rows: Option<Vec<&'a [u8]>>,
 }
 

@@ -1,12 +1,13 @@
-//! Waiting lock checks, from writers and locking reads that take no global lock. It does no I/O.
+//! The lock checks that wait at the leader. This module does no I/O.
 //!
-//! A check blocks nobody here, so it needs no queue. It waits for one key at a time, and is woken when the
-//! key is released or its holder starts to roll back. A check of several keys is also woken by any other
-//! rollback, because that undo may need the caller's row locks. Those row locks are also why checks appear in
-//! the wait-for graph.
+//! A *check* asks whether any other transaction holds a global lock on some keys. It comes from a writer or a locking read that
+//! takes no global lock itself. Its session already holds the keys' row locks in the database.
 //!
-//! A *check* asks whether any other transaction holds a global lock on some keys. Its session already holds their row locks in
-//! the database. `Held` gives read access to the global locks, and a `Wakeup` wakes or fails one waiter.
+//! A check blocks nobody here, so it needs no queue. It waits for one key at a time, and is woken when the key is released or its
+//! holder starts to roll back. A check of several keys is also woken by any other rollback, because that undo may need the
+//! caller's row locks. Those row locks are also why checks appear in the wait-for graph.
+//!
+//! `Held` gives read access to the global locks, and a `Wakeup` wakes or fails one waiter.
 
 use super::{
     wait::{Held, LockRequest, Wakeup, conflict},
@@ -83,6 +84,7 @@ impl Checks {
         Ok(Waiting { want, id, wakeup })
     }
 
+    /// Removes a check that `join` has added, once its wait has ended.
     pub(crate) fn leave(&mut self, waiting: &Waiting) {
         self.of_more.remove(&waiting.id);
         let Some(wakeups) = self.by_lock.get_mut(&waiting.want.lock) else { return };

@@ -1,9 +1,15 @@
-//! Waits for other transactions that give way in a cycle, so that nobody else becomes a deadlock victim because of them.
+//! The *yielding* waits. Such a wait is for other transactions, and it gives way if it is part of a deadlock. So no other waiter
+//! becomes a deadlock victim because of it.
 //!
 //! A commit waits in this way for the transactions whose undecided rows it has read, which are its *dependencies*. So does a read
 //! that the application has guarded, as with an advisory lock. If a cycle runs through such a wait, only its edge in that cycle
-//! is removed. It goes on waiting for its other transactions. A dependency may be *firm*, which forbids the commit while the
-//! writer is undecided. Such a commit fails when its wait gives way.
+//! is removed. It goes on waiting for its other transactions.
+//!
+//! For example, the commit of A waits for B and C, and B waits for a lock of A. A then stops waiting for B, and still waits for
+//! C.
+//!
+//! A dependency may be *firm*, which forbids the commit while the writer is undecided. Such a commit fails when its wait gives
+//! way.
 //!
 //! A `Party` is a global transaction, or a session outside any. In a cycle, each party waits for the next, and the last for the
 //! first.
@@ -13,7 +19,7 @@ use atone_protocol::Xid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// All such waits, by who waits.
+/// All such waits, by who waits and then by the id of the wait.
 #[derive(Debug, Default)]
 pub(in crate::leader) struct YieldingWaits(BTreeMap<Party, BTreeMap<u64, YieldingWait>>);
 
@@ -38,7 +44,7 @@ impl YieldingWaits {
         }
     }
 
-    /// The transactions that a wait has not given way to. Those for which `is_awaited` is false are removed first.
+    /// The transactions that a wait still waits for. It first drops those for which `is_awaited` is false.
     pub(crate) fn remaining(
         &mut self,
         who: &Party,

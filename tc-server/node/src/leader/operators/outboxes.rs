@@ -1,4 +1,7 @@
 //! Asks the proxies for the undelivered messages of their databases. The leader keeps only their counts.
+//!
+//! A database's *outbox* is the table that holds its messages until they are delivered. `proxy.outbox` is something else: the
+//! leader's queue of what it sends to that proxy.
 
 use crate::leader::{Leader, proxies::SessionId};
 use atone_protocol::dyn_future;
@@ -12,9 +15,11 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Leader {
-    /// Merges the replies of all proxies, oldest message first.
+    /// Merges the replies of all proxies, oldest message first. The result's `missing` says why the list may be incomplete.
     #[dyn_future]
     pub async fn outboxes(&self, mut request: OutboxRequest) -> OutboxList {
+        // Send the request to each proxy that serves a database. `expect` gives the receiver for its reply, which fails at once
+        // if the request did not fit into the queue.
         let mut replies = Vec::new();
         {
             let memory = &mut *self.memory();

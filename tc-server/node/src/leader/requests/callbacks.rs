@@ -7,8 +7,11 @@
 //! forward one (confirm or action), and the backward one (cancel or compensate).
 //!
 //! A `Step` is one thing that the leader must do for a transaction: call a target, commit a saga whose actions have all
-//! succeeded, or have a Seata client finish a branch. A saga is *forward-only* once it has reached its last steps that have no
-//! compensation.
+//! succeeded, or have a Seata client finish a branch.
+//!
+//! A saga's *pivot* is the first of its last steps that have no compensation. In "reserve, charge, ship", where only "reserve"
+//! has one, that is "charge". Once the saga has reached its pivot, it is *forward-only*: only a refusal of the pivot rolls it
+//! back.
 
 use super::rollback::truncate_reason;
 use crate::leader::Leader;
@@ -102,6 +105,8 @@ impl Leader {
                 let entry =
                     Entry::AddBranch { xid, branch, resource: resource.clone(), lineage, kind: Kind::Xa };
                 let answer = self.propose(entry).await;
+
+                // Tell the proxies what the branch has written, since its rows are invisible while it is prepared.
                 self.publish_xa_writes(xid, branch, &resource, writes);
                 return answer;
             }
@@ -182,6 +187,7 @@ impl Leader {
 
     async fn run_step(self: &Arc<Self>, xid: Xid, step: Step) {
         let answer = match step {
+            // The empty text is the name to log with the decision, so none is logged.
             Step::Commit => self.commit(xid, "").await,
             Step::Seata(branch) => self.finish_seata_branch(xid, branch).await,
             Step::Call(branch, operation) => match self.call_until_done(xid, branch, operation).await {
@@ -222,6 +228,8 @@ impl Leader {
         let mut attempts = 0_u32;
         let mut is_retry = false;
         let DueCall { tenant, target: name, .. } = self.due_call(xid, branch, operation)?;
+
+        // `failing` lets the health pages show a call that keeps failing.
         let failing = self.failing_calls.track((xid, Step::Call(branch, operation)));
         loop {
             // Wait for a free slot at the target, and call it.
@@ -263,8 +271,8 @@ impl Leader {
             // The call has failed. It is *declined* if the service has answered 409, and *exhausted* if the target's policy
             // allows no further attempt. A saga action that is either of those rolls its saga back.
             //
-            // If the saga is forward-only, a declined action is logged as such: it rolls the saga back at the first step without
-            // a compensation, and blocks a later step. Any other exhausted call blocks its branch.
+            // If the saga is forward-only, a declined action is logged as such: it rolls the saga back if it is the pivot, and
+            // otherwise blocks its step. Any other exhausted call blocks its branch.
             let why = &failure.why;
             let declined = failure.kind == FailureKind::Declined;
             let exhausted = policy.gives_up(&failure, attempts);

@@ -6,6 +6,9 @@
 //!
 //! The *guard insert* finds out in the database whether a registered branch has committed, and otherwise keeps it from ever doing
 //! so. A transaction is *rollback-only* if it is undecided, but can no longer commit.
+//!
+//! An `OpenKey` is a branch's xid and a random id. A *stream* is one proxy's connection to the leader. `accepted` has the begins
+//! that the leader has answered, but that are not in the replicated state yet.
 
 use crate::leader::{Leader, memory::open_branches::LATE_BEGIN, proxies::SessionId};
 use atone_protocol::dyn_future;
@@ -33,7 +36,7 @@ impl Leader {
         all.collect()
     }
 
-    /// Handles the list that a stream starts with.
+    /// Handles the list of all its open branches, which a proxy sends at the start of its stream.
     pub fn report_open_branches(&self, id: SessionId, list: OpenBranches) {
         let mut memory = self.memory();
         let Some(session) = memory.proxies.sessions.get(&id) else { return };
@@ -99,8 +102,8 @@ impl Leader {
         self.node.linearize().await.map_or_else(Answer::Unavailable, |_| Answer::Done)
     }
 
-    /// Ends a branch whose writes are gone: it has rolled back, or with `lost` its connection or proxy has failed. If that fails
-    /// its transaction, it stays open until that is logged.
+    /// Ends a branch whose writes are gone: it has rolled back, or with `lost` its connection or proxy has failed. If that makes
+    /// its transaction rollback-only, the branch stays open until the log has that.
     pub(in crate::leader) async fn close_branch(&self, key: OpenKey, lost: bool) -> Answer {
         let xid = key.0;
         let failure = self.with(|state, memory| {
@@ -118,7 +121,8 @@ impl Leader {
             };
 
             // For a registered branch, the database can tell the outcome. A rollback before any commit request is the
-            // application's own choice. Any other end loses writes that the application may count on.
+            // application's own choice. Any other end loses writes that the application may count on. `awaited` says that a
+            // commit has been requested, or may have been.
             let fails = concerned && !open.registered && (lost || open.awaited);
             fails.then(|| (open.describe(proxy, what), open.since))
         });
@@ -128,8 +132,8 @@ impl Leader {
             return self.confirm_leadership().await;
         };
 
-        // A proxy may still bring the transaction's begin, and it would then commit without these writes. So the caller must try
-        // again.
+        // For `LATE_BEGIN`, a proxy may still bring a begin that an earlier leader has accepted. The transaction would then
+        // commit without these writes. So the caller must try again.
         let is_known =
             self.node.read(|state| state.status(xid).is_some() || self.accepted.tenant_of(xid).is_some());
         if !is_known && since.elapsed() < LATE_BEGIN {
@@ -148,6 +152,9 @@ impl Leader {
     pub async fn sweep_open_branches(&self) {
         loop {
             tokio::time::sleep(SWEEP_INTERVAL).await;
+
+            // `lost` are the open branches of proxies that have not come back in time. `unaccounted` are the transactions from
+            // an earlier leader in which a reporter that stays silent may have had a branch.
             let (lost, unaccounted) =
                 self.with(|state, memory| (memory.open.lost(), memory.open.unaccounted(state)));
             join_all(lost.into_iter().map(|key| self.close_branch(key, true))).await;

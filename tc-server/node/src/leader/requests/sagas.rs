@@ -26,7 +26,7 @@ const MAX_DEPTH: u32 = 16;
 
 /// A request to run a saga.
 pub struct Saga {
-    /// The saga's xid, unless its id is taken.
+    /// The xid for the new saga. It is not used if an earlier request had the same `id`.
     pub xid: Xid,
     /// A label for operators.
     pub name: String,

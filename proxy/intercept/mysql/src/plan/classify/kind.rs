@@ -23,13 +23,14 @@ const UNPARSED: [&str; 19] = [
 pub(crate) enum Kind {
     /// The statement touches no row.
     Inert,
-    /// A read, which may call a function that writes.
+    /// A read or a SET. Either may call a function that writes.
     Read,
     /// An INSERT, UPDATE or DELETE whose keys may be captured.
     Write,
     /// The statement may write in ways that the proxy does not analyse.
     Unparsed,
-    /// The statement truncates, drops or alters tables, and commits implicitly.
+    /// The statement truncates, drops or alters tables, and commits implicitly. `Taken` names the objects whose undo records it
+    /// would invalidate.
     Ddl(Taken),
     Commits(Commits),
     Rollback,
@@ -41,13 +42,13 @@ pub(crate) enum Kind {
 /// How a statement commits the open transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Commits {
-    /// The status flags show whether it has.
+    /// It may commit. The status flags of its reply show whether it has.
     Perhaps,
     /// COMMIT AND CHAIN, which opens the next one.
     AndChain,
     /// LOCK TABLES.
     AndLock,
-    /// BEGIN or UNLOCK TABLES.
+    /// BEGIN or UNLOCK TABLES. Both also release the session's table locks.
     AndUnlock,
     /// XA PREPARE or XA COMMIT … ONE PHASE, with the XA transaction id.
     Xa(String),

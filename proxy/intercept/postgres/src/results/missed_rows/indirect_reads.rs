@@ -2,7 +2,8 @@
 //! its own global transaction has written. They saw that table without the branch's changes.
 //!
 //! A prepared XA branch holds advisory locks, its *marks*, that say which tables it has written (`transaction::marks`). The check
-//! looks for those tables' names in the statement's text and in the source of the code that it may have run.
+//! looks for those tables' names in the statement's text and in the source of the *code* that it may have run: triggers, rules,
+//! defaults, policies and functions.
 //!
 //! A mark is an advisory lock on (hash of the xid XOR kind, table OID), so `classid # hash` gives its kind back: 0 for inserts,
 //! -1 for updates, -2 for deletes, and a column's number for an assigned key column. The locks of a prepared transaction have no
@@ -43,7 +44,8 @@ const SOURCES: &str = "WITH RECURSIVE used AS (SELECT relation, mode = 'RowExclu
     ON oid >= 16384 AND pg_catalog.strpos(pg_catalog.lower(source), pg_catalog.lower(proname)) > 0) \
     SELECT source FROM sources WHERE true IN (SELECT written FROM used)";
 
-/// Checks a write that has run.
+/// Checks a write that has run. For example, if a prepared branch has written `orders`, it refuses `UPDATE stock SET n = (SELECT
+/// count(*) FROM orders)`.
 pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &Statement) -> Result<(), Stop> {
     let Some(xid) = txn.binding.xid() else { return Ok(()) };
 
@@ -56,7 +58,8 @@ pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &St
         return Ok(());
     }
 
-    // Find the marked tables. If this write may have run code, its own marks must say that it may have assigned any column.
+    // Find the marked tables. The same query gives the OID of this write's table, which is remembered for the test above. If the
+    // write may have run code, the marks of this branch must say that it may have assigned any column (`note_opaque`).
     let rows = queries::run(link, MARKED, &[mark_class(xid), Param::text(name)]).await?;
     let oid = rows.first().and_then(|row| text_at(row, 0)?.parse().ok());
     match (oid, runs_code(link, statement, oid).await?) {
@@ -77,13 +80,14 @@ pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &St
     }
 }
 
-/// Whether a write may run a trigger, cascade or function, in whichever schema its table is.
+/// Whether a write may run a trigger, cascade or function, in whichever schema its table is. Unlike `runs_code`, it needs no OID,
+/// so it serves a caller that skips `check` and its query.
 pub(crate) async fn may_run_code(link: &Link, statement: &Statement) -> bool {
     let Some(name) = &statement.plan.traits.plain_target else { return true };
     !backend_of(&link.resource).plain_tables(name).await.is_ok_and(|tables| !tables.is_empty())
 }
 
-/// Whether a write to this table may run a trigger, cascade or function.
+/// Whether a write to the table with this OID may run a trigger, cascade or function. That is assumed for an unknown table.
 async fn runs_code(link: &Link, statement: &Statement, table: Option<u32>) -> Result<bool, Stop> {
     Ok(statement.calls()
         || entry_of(&link.resource, table).await?.is_none_or(|entry| !entry.as_postgres().self_contained))

@@ -1,12 +1,13 @@
 //! What the tokens of a read say about its rows and its cursor.
 //!
-//! `starts_with(text, "A B")` and `has("A B")` accept any one of the words. `outline.cursor()` is a view of the tokens, and no
-//! SQL cursor.
+//! `starts_with(text, "A B")` and `has("A B")` accept any one of the words. `is(0, "A")` tests the first token.
+//! `outline.cursor()` is a view of the tokens, and no SQL cursor.
 
 use crate::statement::first_word::starts_with;
 use atone_sql::outline::{Outline, StatementKind};
 
-/// Whether a text returns table rows and has no write in it.
+/// Whether a text returns table rows and has no write in it. `outline` is its parsed structure, or `None` if it cannot be lexed.
+/// Such a text counts as a query, so that it is checked.
 pub(crate) fn returns_table_rows(text: &[u8], outline: Option<&Outline<'_>>) -> bool {
     if starts_with(text, "SELECT VALUES TABLE FETCH COPY") {
         return true;

@@ -22,7 +22,8 @@ const OF_SESSION: &str = "now current_timestamp current_date current_time localt
 pub enum Computation<'a> {
     /// It is a constant, a value of the session, or the value of one of these columns, as in `IFNULL(OLD.note, '')`.
     Chosen(Vec<&'a String>),
-    /// It is a text of the values of these columns, and of at most this many other characters.
+    /// It is a text of the values of these columns, and of at most this many other characters, as in
+    /// `CONCAT(OLD.a, ': ', NEW.a)`.
     Joined(Vec<&'a String>, usize),
     /// It is the difference between both versions of this column, as in `NEW.n - OLD.n`.
     Difference(&'a String),
