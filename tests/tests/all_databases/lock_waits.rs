@@ -295,21 +295,18 @@ async fn a_waiter_that_holds_a_gap_passes_those_who_wait_for_the_undo() {
 
             // Each writer starts once the one before it waits.
             let mut writers = Vec::new();
-            let mut blocker = holder.xid.clone();
             for &write in writes_ahead {
                 let mut writer = Tagged::open(&shop, true).await;
-                let xid = writer.xid.clone();
                 writers.push(tokio::spawn(async move {
                     writer.run(&format!("{} | {write}", longest_wait(kind))).await.unwrap();
                     writer.decide("commit").await;
                 }));
-                api.await_waiters(&blocker, 1).await;
-                blocker = xid;
+                api.await_waiters("", writers.len()).await;
             }
             writers.push(tokio::spawn(async move {
                 with_gap.run(&format!("{BUMP} | COMMIT")).await.unwrap();
             }));
-            api.await_waiters(&blocker, 1).await;
+            api.await_waiters("", writers.len()).await;
 
             tokio::time::timeout(wait::TIMEOUT, holder.decide("rollback")).await.expect("the undo ends");
             join_all(writers).await.into_iter().for_each(|ended| ended.expect("no writer fails"));
