@@ -221,9 +221,9 @@ impl PostgresEntry {
         self.runs_as_owner.is_some() && self.dependence < Dependence::Code
     }
 
-    /// Whether the service account can read the table as itself, and with its usual settings. That needs a trusted owner, and
-    /// expressions that depend only on the row. Otherwise it needs a `Runner`, which chooses the role and the settings for the
-    /// statements.
+    /// Whether the service account can evaluate this entry's expressions as itself, and with its usual settings. That needs a trusted
+    /// owner, and expressions that depend only on the row. Otherwise it needs a `Runner`, which chooses the role and the settings.
+    /// A statement on the table itself always needs one, because the table may have changed since this entry was read.
     pub(crate) fn needs_no_runner(&self) -> bool {
         self.trusted && self.dependence == Dependence::Row
     }

@@ -11,7 +11,7 @@ use super::{
     as_owner::{Definition, Query},
     batch::{BEGIN, Request},
     owner_function::{CHECK_SESSION, Texts},
-    owners::{assert_owner, assert_trusted, qualified},
+    owners::{assert_owner, assert_trusted_to_read, qualified},
     parameter_types::FIRST_USER_OID,
     pool::Session,
     tx,
@@ -184,10 +184,10 @@ async fn read_as_service(
     let name = qualified(&table.schema, &table.name);
     let params = tx::parameters(entry, keys);
 
-    // The table may have got another owner since `entry` was read. `assert_trusted` then aborts the transaction before the read.
+    // The table may have got another owner since `entry` was read. The assertion then aborts the transaction before the read.
     let requests = [
         Request::command(format!("{BEGIN}; LOCK TABLE {name} IN ACCESS SHARE MODE")),
-        assert_trusted(&name, trusted),
+        assert_trusted_to_read(entry, &name, trusted),
         Request::query(before_images(table, keys.len()), tx::bound(&params)),
         Request::command("ROLLBACK"),
     ];

@@ -162,6 +162,24 @@ pub(super) fn assert_trusted<'a>(table: &'a String, trusted: &'a TrustedOwners) 
     Request::query(&*SQL, vec![(table, Type::TEXT), (&trusted.roles, Type::TEXT_ARRAY)])
 }
 
+/// Like [`assert_trusted`], for a read. A table that is neither partitioned nor a partition needs only the cheap check of its owner.
+pub(super) fn assert_trusted_to_read<'a>(
+    entry: &Entry,
+    table: &'a String,
+    trusted: &'a TrustedOwners,
+) -> Request<'a> {
+    const ALONE: &str = concat!(
+        "SELECT 1 / count(*)::int4 FROM pg_class c JOIN pg_roles r ON r.oid = c.relowner \
+        WHERE c.oid = to_regclass($1) AND c.relkind = 'r' AND NOT c.relispartition AND (r.rolname::text = ANY ($2) OR ",
+        is_privileged!(),
+        ")"
+    );
+    if !entry.as_postgres().stands_alone {
+        return assert_trusted(table, trusted);
+    }
+    Request::query(ALONE, vec![(table, Type::TEXT), (&trusted.roles, Type::TEXT_ARRAY)])
+}
+
 /// A statement that aborts the transaction unless a read of this locked table can run only the code of `owner`.
 pub(super) fn assert_owner<'a>(
     entry: &Entry,

@@ -98,7 +98,7 @@ impl Postgres {
 }
 
 impl Session {
-    /// Finds the runner for reading a table. That may open a transaction and lock the table, so [`Self::end_reading`] must
+    /// Finds the runner for reading a table. That opens a transaction and locks the table, so [`Self::end_reading`] must
     /// follow.
     pub(super) async fn begin_reading(
         &mut self,
@@ -106,11 +106,7 @@ impl Session {
         (schema, table): (&str, &str),
         trusted: &TrustedOwners,
     ) -> Result<Runner, BackendError> {
-        // The owner is trusted, and the table's expressions depend only on the row.
-        if entry.as_postgres().needs_no_runner() {
-            return Ok(Runner::default());
-        }
-        // The entry may be a second old, so the table is examined again.
+        // The entry may be a second old. Even a trusted owner may have given the table away since, so it is examined again.
         let name = qualified(schema, table);
         if !self.in_transaction() {
             self.begin("").await?;

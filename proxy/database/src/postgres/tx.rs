@@ -420,11 +420,7 @@ impl Tx {
         strength: &str,
     ) -> Result<usize, BackendError> {
         let Ok(table) = &entry.table else { return Ok(0) };
-        let runner = if entry.as_postgres().needs_no_runner() {
-            Runner::default()
-        } else {
-            self.runner((&table.schema, &table.name), "ROW SHARE").await?
-        };
+        let runner = self.runner((&table.schema, &table.name), "ROW SHARE").await?;
         let mut locked = 0;
         for keys in keys.chunks(keys_per_query(table, runner.owner.is_some())) {
             // The outer query adds a column, because a call as the owner returns no rows for a query without columns.
