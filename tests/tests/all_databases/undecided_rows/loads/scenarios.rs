@@ -4,7 +4,7 @@
 
 use super::case::{Case, ReadingClient, prepare_server};
 use super::fixture::{EVENT_TABLE, Fixture, IMPATIENT_READS, is_retryable, is_stale_save, roll_back};
-use super::forms::{Form, WriteTarget};
+use super::forms::{Form, Key, WriteTarget};
 use super::selection;
 use super::wrapping::Wrapping;
 use crate::undecided_rows::client::{Answer, Client};
@@ -221,7 +221,13 @@ impl Scenario {
     fn has_images(self, kind: Kind, form: Form) -> bool {
         let follows_another = matches!(form.wrapping, Wrapping::AfterRead | Wrapping::AfterWrite);
         let is_in_implicit_transaction = kind.is_postgres() && follows_another && !form.block;
-        !(form.row_security || form.wrapping == Wrapping::Executed || is_in_implicit_transaction)
+        // All columns of a deleted row come from its image, and a MariaDB UUID from an image may only be returned.
+        let compares_uuid_image =
+            kind == Kind::Maria && self.change == REMOVE && matches!(form.key, Key::Uuid);
+        !(form.row_security
+            || form.wrapping == Wrapping::Executed
+            || is_in_implicit_transaction
+            || compares_uuid_image)
     }
 
     /// Runs the statement, decides the writer, and ends the reader's transaction. Returns whether the statement has waited.
