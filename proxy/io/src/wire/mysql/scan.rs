@@ -40,7 +40,48 @@ pub enum Effect {
 
 /// The effect of a text of one or more statements, by its first word.
 pub fn effect(text: &[u8]) -> Effect {
-    // The first words of the statements that leave the session as it is.
+    let inner = text.trim_ascii_end();
+    let inner = inner.strip_suffix(b";").unwrap_or(inner);
+    // Compound statements contain semicolons even without multi-statement support.
+    if holds_semicolon(inner) {
+        return Effect::Everything;
+    }
+
+    // A query may stand in parentheses.
+    let mut unwrapped = text.trim_ascii_start();
+    while let Some(inside) = unwrapped.strip_prefix(b"(") {
+        unwrapped = inside.trim_ascii_start();
+    }
+    let word = first_word(unwrapped);
+    if is_quiet(word) {
+        return Effect::None;
+    }
+    let is = |other: &[u8]| word.eq_ignore_ascii_case(other);
+
+    // Neither `autocommit` nor a transaction's READ ONLY is among the settings that the proxy queries.
+    if is(b"SET") && (sets_one(text, "autocommit") || sets_one(text, "transaction")) {
+        return Effect::None;
+    }
+    // MariaDB's `SET STATEMENT … FOR` runs another statement, which may do anything unless it is a quiet one.
+    if is(b"SET")
+        && starts_with(&skip_comments(unwrapped)[word.len()..], &["STATEMENT"])
+        && !wraps_quiet_statement(text)
+    {
+        return Effect::Everything;
+    }
+    if is(b"SET") && !mentions(text, b"sql_mode") {
+        return Effect::Settings;
+    }
+    if is(b"SET") || is(b"USE") {
+        return Effect::Reading;
+    }
+    // DROP may remove the default schema. EXECUTE may do anything, and so may a version comment, which leaves the first word
+    // empty. Any other statement, such as CREATE or CALL, may make a temporary table.
+    if is(b"") || is(b"EXECUTE") || is(b"DROP") { Effect::Everything } else { Effect::TemporaryTables }
+}
+
+/// Whether a statement with this first word leaves the session as it is.
+fn is_quiet(word: &[u8]) -> bool {
     const QUIET: [&[u8]; 16] = [
         b"SELECT",
         b"WITH",
@@ -59,37 +100,18 @@ pub fn effect(text: &[u8]) -> Effect {
         b"SAVEPOINT",
         b"RELEASE",
     ];
-    let inner = text.trim_ascii_end();
-    let inner = inner.strip_suffix(b";").unwrap_or(inner);
-    // Compound statements contain semicolons even without multi-statement support.
-    if holds_semicolon(inner) {
-        return Effect::Everything;
-    }
+    QUIET.iter().any(|quiet| word.eq_ignore_ascii_case(quiet))
+}
 
-    // A query may stand in parentheses.
-    let mut unwrapped = text.trim_ascii_start();
-    while let Some(inside) = unwrapped.strip_prefix(b"(") {
-        unwrapped = inside.trim_ascii_start();
-    }
-    let word = first_word(unwrapped);
-    if QUIET.iter().any(|q| word.eq_ignore_ascii_case(q)) {
-        return Effect::None;
-    }
-    let is = |other: &[u8]| word.eq_ignore_ascii_case(other);
+/// Whether the statement after the `FOR` of a `SET STATEMENT` certainly leaves the session as it is.
+fn wraps_quiet_statement(text: &[u8]) -> bool {
+    const FOR: &[u8] = b" FOR ";
+    let Some(at) = places(text, FOR).next() else { return false };
 
-    // Neither `autocommit` nor a transaction's READ ONLY is among the settings that the proxy queries.
-    if is(b"SET") && (sets_one(text, "autocommit") || sets_one(text, "transaction")) {
-        return Effect::None;
-    }
-    if is(b"SET") && !mentions(text, b"sql_mode") {
-        return Effect::Settings;
-    }
-    if is(b"SET") || is(b"USE") {
-        return Effect::Reading;
-    }
-    // DROP may remove the default schema. EXECUTE may do anything, and so may a version comment, which leaves the first word
-    // empty. Any other statement, such as CREATE or CALL, may make a temporary table.
-    if is(b"") || is(b"EXECUTE") || is(b"DROP") { Effect::Everything } else { Effect::TemporaryTables }
+    // After a quote or a comment, that word may be no keyword.
+    let (settings, inner) = (&text[..at], &text[at + FOR.len()..]);
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b" _=.,".contains(byte);
+    settings.iter().all(is_plain) && is_quiet(first_word(inner))
 }
 
 /// Whether there is a semicolon that may be outside quotes. Only plain single quotes are followed. If the text may have an

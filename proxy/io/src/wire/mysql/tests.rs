@@ -215,6 +215,16 @@ fn effects_follow_from_the_first_keyword() {
     ] {
         assert_eq!(effect(more.as_bytes()), Effect::Settings, "{more}");
     }
+    for prefix in ["SET STATEMENT unique_checks=0 FOR", "set /* a */ statement sql_mode='a FOR SELECT' for"] {
+        for inner in ["USE shop", "CREATE TEMPORARY TABLE t LIKE u", "EXECUTE s"] {
+            assert_eq!(
+                effect(format!("{prefix} {inner}").as_bytes()),
+                Effect::Everything,
+                "{prefix} {inner}"
+            );
+        }
+    }
+    assert_eq!(effect(b"SET STATEMENT max_statement_time=1.5 FOR SELECT 1"), Effect::Settings);
     assert_eq!(effect(b"use shop"), Effect::Reading);
     assert_eq!(effect(b"/*!40101 SET x=1 */"), Effect::Everything);
     assert_eq!(effect(b"CREATE TEMPORARY TABLE t(a INT)"), Effect::TemporaryTables);
