@@ -140,6 +140,42 @@ pub(crate) async fn a_read_after_a_write_is_repeated_after_an_undo(kind: Kind) {
     }
 }
 
+/// Each read locks a product, and its result depends on a sale, which it does not lock. The reader then changes the product.
+pub(crate) async fn a_locking_read_returns_no_undone_value_of_another_table(kind: Kind) {
+    let mut reads = vec![
+        "SELECT stock - 5 FROM product WHERE id = {1} AND NOT EXISTS (SELECT 1 FROM sale WHERE paid = 1) FOR UPDATE",
+        "SELECT stock - 5 FROM product WHERE id = {1} AND stock - 5 IN (SELECT paid FROM sale WHERE id = 1) FOR UPDATE",
+    ];
+    if kind != Kind::Maria {
+        reads
+            .push("SELECT s.paid FROM product p JOIN sale s ON s.id = p.id WHERE p.id = {1} FOR UPDATE OF p");
+    }
+    let (cluster, mut direct) = Cluster::start_with(kind, &TABLES, "").await;
+    direct.must("INSERT INTO product VALUES (1, 5)").await;
+    let mut failures = Failures::default();
+    for (number, read) in reads.into_iter().enumerate() {
+        for variant in Variant::of_case(number) {
+            for block in [false, true] {
+                reset(&mut direct).await;
+                let holder = cluster.holding(PAY).await;
+                let mut reader = cluster.client(Variant { global: true, ..variant }).await;
+                let case = async {
+                    let script = if block { format!("BEGIN | {read}") } else { read.to_owned() };
+                    let (answer, _) = cluster.beside(holder, false, reader.run(&script)).await?;
+                    reader.run("UPDATE product SET stock = 6 WHERE id = 1 | COMMIT").await?;
+                    same("its value", answer.rows.concat().concat(), "0".to_owned())
+                };
+                let played = case.await;
+                let undone = reader.decide(false).await;
+                let stock = direct.must("SELECT stock FROM product").await.concat().concat();
+                let checked = played.and(undone).and(same("the stock", stock.as_str(), "5"));
+                failures.record(format!("{read}; {variant:?}; in a block: {block}"), checked);
+            }
+        }
+    }
+    failures.assert_none();
+}
+
 /// The snapshot dates from the first read, and still has the change after its undo. MySQL can hide it, and PostgreSQL cannot.
 pub(crate) async fn an_old_snapshot_does_not_show_an_undone_change(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;

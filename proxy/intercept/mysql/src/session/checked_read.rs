@@ -334,6 +334,8 @@ impl Session {
         tx.binding.write_log.retrying();
         rerun.start_over();
         if let Some(restart) = restart {
+            // The transaction had no branch before the read. A locking read has begun one, whose row locks the restart releases.
+            tx.branch = None;
             if !restart.run(link).await? {
                 return Err(End::Done);
             }

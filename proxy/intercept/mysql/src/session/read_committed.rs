@@ -251,9 +251,11 @@ pub(crate) async fn plan_check(
         // `HANDLER … READ` may use an alias, which does not show the table.
         ReadKind::Keeps if plan.starts_with(&["HANDLER"]) => return unknown(),
         ReadKind::Other if !writes => return Ok(None),
-        // In a global transaction a locking read takes global locks or is refused. Outside one, its locked rows are checked for
-        // global locks, which suffices if it returns no others (`only_locks`).
-        ReadKind::Locks if xid.is_some() || only_locks(link, command, &sql, &settings) => return Ok(None),
+        // A locking read needs no further check if it uses only the rows that it locks. In a global transaction it takes global
+        // locks on those, or is refused. Outside one, they are checked for global locks, if the proxy can tell them (`only_locks`).
+        // `reads_more` says that it also uses other rows, as in a subquery or beside `FOR UPDATE OF`.
+        ReadKind::Locks if xid.is_some() && !plan.reads_more() => return Ok(None),
+        ReadKind::Locks if only_locks(link, command, &sql, &settings) => return Ok(None),
         // The client has asked for uncommitted rows.
         ReadKind::Read | ReadKind::Keeps if level == NamedLevel::ReadUncommitted => return Ok(None),
         ReadKind::Other | ReadKind::Read | ReadKind::Locks | ReadKind::Keeps | ReadKind::Copies => {}
