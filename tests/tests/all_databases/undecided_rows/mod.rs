@@ -61,6 +61,7 @@ macro_rules! tests {
             plain_reads::other_rows_and_columns_cause_no_wait,
             plain_reads::a_read_after_a_write_is_repeated_after_an_undo,
             plain_reads::a_locking_read_returns_no_undone_value_of_another_table,
+            plain_reads::a_read_that_resembles_a_write_returns_no_undone_value,
             plain_reads::an_old_snapshot_does_not_show_an_undone_change,
             plain_reads::a_session_chooses_its_level,
             plain_reads::a_tagged_read_sees_its_own_branches_and_joins_nothing,

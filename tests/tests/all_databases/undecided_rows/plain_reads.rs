@@ -176,6 +176,30 @@ pub(crate) async fn a_locking_read_returns_no_undone_value_of_another_table(kind
     failures.assert_none();
 }
 
+/// These reads begin with WITH and have the word UPDATE or DELETE, as a write may.
+pub(crate) async fn a_read_that_resembles_a_write_returns_no_undone_value(kind: Kind) {
+    const SALE: &str = "WITH s AS (SELECT id, paid FROM sale WHERE id = {1})";
+    let quote = if kind.is_postgres() { '"' } else { '`' };
+    let reads = ["update", "delete"]
+        .map(|name| format!("{SALE} SELECT r.{name} FROM (SELECT paid AS {quote}{name}{quote} FROM s) r"));
+    let (cluster, mut direct) = Cluster::start_with(kind, &TABLES, "").await;
+    let mut failures = Failures::default();
+    for (number, read) in reads.iter().enumerate() {
+        for variant in Variant::of_case(number) {
+            reset(&mut direct).await;
+            let holder = cluster.holding(PAY).await;
+            let mut reader = cluster.client(variant).await;
+            let script = if variant.block { format!("BEGIN | {read}") } else { read.clone() };
+            let answer = cluster.beside(holder, false, reader.run(&script)).await;
+            reader.must("ROLLBACK").await;
+            let checked =
+                answer.and_then(|(answer, _)| same("its rows", answer.rows.concat(), vec!["0".to_owned()]));
+            failures.record(format!("{read}; {variant:?}"), checked);
+        }
+    }
+    failures.assert_none();
+}
+
 /// The snapshot dates from the first read, and still has the change after its undo. MySQL can hide it, and PostgreSQL cannot.
 pub(crate) async fn an_old_snapshot_does_not_show_an_undone_change(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;

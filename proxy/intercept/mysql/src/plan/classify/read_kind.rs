@@ -44,8 +44,10 @@ pub(crate) fn read_kind_of(text: &[u8], all: &[Token], class: &Class, locks_rows
     let writes = || says(&["INSERT", "UPDATE", "DELETE", "REPLACE"]);
     match first.text(text).to_ascii_uppercase().as_slice() {
         b"SELECT" | b"TABLE" | b"VALUES" | b"WITH" => {
-            // A WITH clause may precede an UPDATE or a DELETE.
-            let with = first.is_word(text, "WITH") && says(&["UPDATE", "DELETE"]);
+            // A WITH clause may precede an UPDATE or a DELETE. A locking read with WITH has its own check, as a statement that the
+            // proxy does not analyse. In any other read, such a word is only a name, as in `r.update`.
+            let is_plain_read = *class == Class::Read && !locks_rows;
+            let with = first.is_word(text, "WITH") && says(&["UPDATE", "DELETE"]) && !is_plain_read;
             match class {
                 Class::Write | Class::Control(_) => ReadKind::Other,
                 _ if with => ReadKind::Other,
