@@ -66,9 +66,15 @@ pub(crate) async fn a_guarded_check_waits_for_the_decision(kind: Kind) {
             let holder = cluster.holding(&format!("BEGIN | {holder_guard} | {ADD_ENTRY} | COMMIT")).await;
             let mut checker = cluster.client(variant).await;
             checker.set_level(level).await;
+
+            // On MySQL a local INSERT … SELECT counts as a write of unknown rows to each table that it names, so a later read of
+            // `entry` would wait in any case. The stored count shows what the guard has seen.
+            let may_have_written_entry =
+                !kind.is_postgres() && !variant.global && guard.starts_with("INSERT");
+            let read = if may_have_written_entry { "SELECT n FROM total WHERE n > 0" } else { READ_ALL };
             let check = async {
                 checker.must("BEGIN").await;
-                let entries = checker.run(&format!("{guard} | {READ_ALL}")).await?.count;
+                let entries = checker.run(&format!("{guard} | {read}")).await?.count;
                 checker.run(&format!("{STORE_OTHER} | COMMIT")).await.map(|_| entries)
             };
             let case = async {
