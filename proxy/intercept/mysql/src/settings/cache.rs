@@ -47,9 +47,9 @@ impl ChangeLog {
         Self { before: Some(before), history: Some(Vec::new()), may_have_moved: false }
     }
 
-    /// Appends a statement. `None`: an unknown one.
+    /// Appends a statement. `None` stands for an unknown one, which may have chosen another schema.
     pub(crate) fn record(&mut self, text: Option<&[u8]>) {
-        self.may_have_moved |= text.is_some_and(|text| text.contains(&INIT_DB) || mentions(text, b"USE"));
+        self.may_have_moved |= text.is_none_or(|text| text.contains(&INIT_DB) || mentions(text, b"USE"));
         self.history = joined(self.history.take(), text);
     }
 
@@ -112,9 +112,9 @@ mod tests {
         assert_eq!(predicted.as_deref(), Some(""));
         since.end(&ansi, &settings_cache);
         assert_eq!(behind(ChangeLog::known(plain.clone()), set).1.as_deref(), Some("ANSI_QUOTES"));
-        // Another statement, and an unknown one.
+        // Another statement. After an unknown one, the former schema is no guess.
         assert_eq!(behind(ChangeLog::known(plain.clone()), Some("SET @a = 1")).1.as_deref(), Some(""));
-        assert_eq!(behind(ChangeLog::known(plain), None).1.as_deref(), Some(""));
+        assert_eq!(behind(ChangeLog::known(plain), None).1, None);
         // There is no prediction for a new session until a similar one has been seen.
         let new = || ChangeLog::for_account(b"app".to_vec());
         assert!(new().predicted(&settings_cache).is_none());
