@@ -16,6 +16,13 @@ use atone_tests::servers::postgres::SHOP;
 use atone_tests::wait;
 use std::fmt::Write;
 
+/// The position at which a direct session meets a fault of the server, after which its replies are no reference.
+///
+/// PostgreSQL 18.6 gives this internal error for the next statement after a simple query inside a pipeline.
+fn server_fault_in(direct: &[String]) -> Option<usize> {
+    direct.iter().position(|line| line.contains(r#"C="XX000" M="StartTransactionCommand: unexpected state"#))
+}
+
 /// Plays a session directly and through the proxy, and returns the first difference.
 async fn compare(schema: &PgSchema<'_>, name: &str, script: &str) -> Result<(), String> {
     schema.prepare(TABLE).await.expect("a fresh schema");
@@ -25,13 +32,19 @@ async fn compare(schema: &PgSchema<'_>, name: &str, script: &str) -> Result<(), 
     schema.prepare(TABLE).await.expect("a fresh schema");
     let got = play(script, async || schema.raw(true).await).await;
     let got = got.map_err(|error| format!("{name}: {error}"))?;
-    for (at, (left, right)) in got.iter().zip(&expected).enumerate() {
+    let server_fault = server_fault_in(&expected);
+    let comparable = &expected[..server_fault.unwrap_or(expected.len())];
+    for (at, (left, right)) in got.iter().zip(comparable).enumerate() {
         if left != right {
             let before = got[at.saturating_sub(4)..at].join("\n");
             return Err(format!("{name}: after\n{before}\nthrough the proxy:\n{left}\ndirect:\n{right}"));
         }
     }
-    if got.len() != expected.len() || schema.dump().await != right {
+    let ends_differ = match server_fault {
+        Some(at) => got.len() < at,
+        None => got.len() != expected.len() || schema.dump().await != right,
+    };
+    if ends_differ {
         return Err(format!("{name}: the ends differ:\n{got:#?}\nand\n{expected:#?}"));
     }
     Ok(())
@@ -74,7 +87,8 @@ async fn compare_inside(schema: &PgSchema<'_>, name: &str, script: &str) -> Resu
     let ended = schema.wait_until_idle(&xid).await;
     let refused = got.iter().position(|line| line.contains("M=\"atone: "));
     let same = got.iter().zip(&expected).position(|(left, right)| left != right);
-    let end = refused.unwrap_or(got.len());
+    let server_fault = server_fault_in(&expected);
+    let end = refused.into_iter().chain(server_fault).min().unwrap_or(got.len());
     if let Some(at) = same.filter(|at| *at < end) {
         let before = got[at.saturating_sub(4)..at].join("\n");
         return Err(format!(
@@ -82,7 +96,7 @@ async fn compare_inside(schema: &PgSchema<'_>, name: &str, script: &str) -> Resu
             got[at], expected[at]
         ));
     }
-    if refused.is_none() && left != right {
+    if refused.is_none() && server_fault.is_none() && left != right {
         return Err(format!("{name}: phase one left something else"));
     }
     let several = script.lines().any(|line| line.trim_start().starts_with("2 "));
