@@ -204,7 +204,11 @@ async fn large_undos_take_turns_and_a_savepoint_frees_its_images() {
     for kind in kinds() {
         let mut shop = start(kind, BATCHES * BATCH).await;
         let mut direct = shop.direct().await;
-        run(&mut direct, "INSERT INTO wide SELECT id, 0, REPEAT(MD5(CONCAT(id)), 3400) FROM narrow").await;
+        run(
+            &mut direct,
+            "INSERT INTO wide SELECT id, 0, REPEAT(LPAD(CONCAT(id), 32, 'x'), 3400) FROM narrow",
+        )
+        .await;
         let totals = "SELECT CONCAT(COUNT(*), ' ', SUM(v), ' ', SUM(LENGTH(s))) FROM wide";
         let before = run(&mut direct, totals).await;
 
