@@ -39,6 +39,7 @@ pub struct Binding {
     resource: Arc<Resource>,
     /// The database's id of the session's connection.
     connection: u64,
+    /// What operators see of the session.
     activity: Arc<Activity>,
     bound: Option<Bound>,
     /// The xid of the open local transaction's tags, while it has only read and the session is not bound.
@@ -57,9 +58,14 @@ pub struct Binding {
     pub is_stranded: bool,
     /// Whether the running autocommit write may run again after a lock conflict.
     pub retry: Retry,
+    /// Makes a global commit wait for the local transaction, once that has written.
     pub open_branch: OpenBranch,
+    /// The application processes for which this session stands (`atone_own`). A global transaction rolls back when its owner is
+    /// gone.
     pub owners: AnnouncedOwners,
+    /// Reports the session's failed and committed writes, so that an application cannot swallow one of Atone's errors and commit.
     pub write_log: Arc<WriteLog>,
+    /// The session's earlier tags, by which it notices a write that has lost its xid.
     pub tag_history: TagHistory,
     /// The timer of [`Self::rolled_back`], which begins anew before each statement.
     poll_timer: ReusableTimer,
@@ -114,8 +120,9 @@ impl Binding {
         &self.activity
     }
 
-    /// Remembers a published message, so that `show` wakes the outbox task for it when the local transaction has ended. A message
-    /// beyond the limit is left to that task's scan.
+    /// Remembers a published message, so that `show` wakes the outbox task for it when the local transaction has ended. That task
+    /// delivers the messages which applications have committed to `atone.outbox`. A message beyond the limit is left to that
+    /// task's scan.
     pub(crate) fn note_published(&mut self, target: String, lane: Lane) {
         let published = self.published.get_mut().unwrap_or_else(PoisonError::into_inner);
         if published.len() < MAX_SIGNALLED {
@@ -162,7 +169,8 @@ impl Binding {
         self.tag.is_some() || self.bound.as_ref().is_some_and(|bound| bound.scope == Scope::LocalTransaction)
     }
 
-    /// Whether `prepared_writes` may find prepared XA branches of the joined transaction. It sends no request.
+    /// Whether the joined transaction may have prepared XA branches in this database. Their writes are invisible until the
+    /// decision, even to this session. Unlike `prepared_writes`, this sends no request.
     pub fn may_miss_own_writes(&self) -> bool {
         self.joined().is_some_and(|xid| self.may_miss_writes_of(xid))
     }
@@ -287,8 +295,8 @@ impl Binding {
         }
     }
 
-    /// Waits for `stop`, and then for as long as the session is bound to an undecided transaction. A stranded one
-    /// does not wait.
+    /// Completes when an idle session may be closed. That is after `stop`, which begins the shutdown, once the session is not
+    /// bound to an undecided transaction. If `is_stranded` is set, it completes at once.
     pub async fn may_close(&self, stop: &CancellationToken) {
         if self.is_stranded {
             return;

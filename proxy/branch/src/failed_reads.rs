@@ -43,7 +43,8 @@ impl FailedReads {
         all.insert((xid, shape), failed);
     }
 
-    /// Removes the failure that a read repeats, if any. Returns whether that was the last of its shape.
+    /// Removes the failure with these values, because the read has been sent again. Returns whether there was one, and it was the
+    /// last of its shape.
     pub(crate) fn repeat<V: Hash>(&self, xid: Xid, shape: WriteId, values: impl FnOnce() -> V) -> bool {
         let mut all = self.values.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(mut failed) = all.get_mut(&(xid, shape)) else { return false };

@@ -2,8 +2,8 @@
 //! application has repeated a write that Atone failed.
 //!
 //! A write has two ids. That of its *shape*, the statement without its values, lets a retry with new values count as its
-//! repetition, which is right after a lock conflict. Its *exact id* covers its values too. A refusal usually depends on the row,
-//! so only the exact id clears one.
+//! repetition, which is right after a lock conflict. Its *exact id* covers its values too. If Atone has refused a write, the
+//! reason usually depends on the row. So only a statement with the same exact id counts as its repetition.
 
 use atone_protocol::failed_writes::{MAX_WRITES, WriteId};
 use atone_sql::shape::Shape;
@@ -32,7 +32,8 @@ pub(crate) struct LoggedWrites {
     pub shapes: Vec<Write>,
     /// The same statements as in `shapes`, by their exact ids.
     pub exact: Vec<Write>,
-    /// PostgreSQL: the statements that have changed a row or published a message, by their shapes.
+    /// PostgreSQL: the statements that have changed a row or published a message, by their shapes. They are reported as failed if
+    /// the server answers the COMMIT with ROLLBACK.
     pub effective: Vec<Write>,
 }
 
@@ -43,7 +44,7 @@ fn add_to(list: &mut Vec<Write>, shape: &Arc<Shape>, id: WriteId) {
 }
 
 impl LoggedWrites {
-    /// Adds a statement that is about to run.
+    /// Adds a statement that is about to run. `exact_id` is `None` if its values are not known.
     pub(crate) fn add(&mut self, shape: &Arc<Shape>, exact_id: Option<WriteId>) {
         add_to(&mut self.shapes, shape, shape.id);
         add_to(&mut self.exact, shape, exact_id.unwrap_or(shape.id));

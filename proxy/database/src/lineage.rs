@@ -12,7 +12,8 @@ pub(crate) fn read(name: &str, said: Option<&str>) -> Result<Lineage, BackendErr
     said.parse().map_err(|error| misconfigured(format!("atone.lineage is damaged: {error}")))
 }
 
-/// Checks that a replacement server has the same lineage.
+/// Checks that a new server at the database's address, as after a failover, has the lineage `ours`. `said` is the value in that
+/// server's `atone.lineage`, if it has one.
 pub(crate) fn same(name: &str, ours: Lineage, said: Option<&str>) -> Result<(), BackendError> {
     let Some(said) = said else {
         let what = format!(

@@ -6,6 +6,10 @@
 //!
 //! A client can cancel its statement too. The gate has the deadlock's cycle only if the proxy has sent the interrupt, so only then is the
 //! error reported as a deadlock.
+//!
+//! A *cycle* lists the participants of the deadlock for the error message, each of which waits for the next. Two other callers
+//! use the gate with an empty cycle: one ends a wait for a prepared XA branch, and one stops a statement whose *fence* was ended,
+//! which keeps global transactions out of its tables (`fence`).
 
 use std::{future::Future, pin::Pin};
 use tokio::sync::Mutex;
@@ -47,7 +51,7 @@ impl InterruptGate {
         Self { interrupt, state: Mutex::default() }
     }
 
-    /// Interrupts the statement if it still waits. The session cannot close the gate meanwhile.
+    /// Interrupts the statement if `waits` confirms that it still waits. The session cannot close the gate meanwhile.
     pub async fn interrupt_if_waiting(
         &self,
         cycle: Vec<String>,

@@ -46,7 +46,9 @@ pub struct Reservations {
     monitor: Arc<DeadlockMonitor>,
     backend: Arc<Backend>,
     resource: Arc<str>,
+    /// The columns that are declared as counters.
     counters: DeclaredCounters,
+    /// The database's id of the session's connection.
     session: u64,
     /// The reservations of statements that have not finished.
     expected: Reserved,
@@ -135,6 +137,7 @@ impl Reservations {
         failpoint::fail("proxy.reserve").is_ok()
     }
 
+    /// Builds a request with a new ticket, for at most `MAX_KEYS` exclusive and as many shared keys.
     fn request(&self, xid: Option<Xid>, locks: Locks) -> Reserve {
         let [mut keys, mut shared] = locks.into_keys(&self.counters);
         keys.truncate(MAX_KEYS);
@@ -152,8 +155,9 @@ impl Reservations {
         }
     }
 
-    /// Requests the keys that are not reserved yet, and waits briefly. `parents` are the rows that only the database will lock,
-    /// to check foreign keys. They delay the request, but never fail it.
+    /// Requests the keys that are not reserved yet, and waits up to `BRIEF_WAIT`. If that is not enough, the result is `Queued`,
+    /// and the caller goes on with `Queued::wait`. `parents` are the rows that only the database will lock, to check foreign
+    /// keys. They delay the request, but never fail it.
     pub async fn reserve(&mut self, xid: Option<Xid>, locks: Locks, parents: &[LockKey]) -> Progress {
         let progress = self.request_new(xid, locks, parents).await;
         self.coordinator.release(std::mem::take(&mut self.superseded));
@@ -341,6 +345,8 @@ impl Reservations {
         }
     }
 
+    /// Whether `enter_tables` has let the local transaction into this table. The `false` selects the fence of a table that is
+    /// written, and not only referenced by a foreign key.
     pub fn has_entered(&self, table: &str) -> bool {
         self.entered.locks.shared.contains(&LockKey::fence(table, false))
     }

@@ -26,16 +26,16 @@ pub trait Constants: Sync {
     /// The values of operands that are compared with one column.
     fn values(&self, table: &Table, column: usize, operands: &[&str]) -> Option<Vec<Datum>>;
 
-    /// The operands in the text of a list.
+    /// Splits the text of a comma-separated list, as in `IN (1, 2)`, into the texts of its operands.
     fn items(&self, list: &str) -> Option<Vec<String>>;
 
-    /// The elements of an array.
+    /// The values in an array that is compared with one column, as in PostgreSQL's `id = ANY($1)`.
     fn elements(&self, _table: &Table, _column: usize, _array: &str) -> Option<Vec<Datum>> {
         None
     }
 }
 
-/// For a statement whose values are not known, or a question that has no condition.
+/// Converts no operand. It serves a statement whose values are not known, and a check that has no condition to evaluate.
 pub struct NoConstants;
 
 impl Constants for NoConstants {
@@ -77,7 +77,8 @@ impl Restricted {
         columns.into_iter().map(|column| table.columns[column].name.as_str()).collect()
     }
 
-    /// Leaves the values out of the proof, for a client that may not read the compared columns.
+    /// Drops the condition, for a client that may not read the compared columns. Whether its statement waits would tell it
+    /// whether an undecided row has those values.
     pub fn forget_predicate(&mut self) {
         self.predicate = Arc::default();
     }

@@ -1,16 +1,17 @@
 //! The one wait after a statement: for the writers of the undecided rows that it has met.
 //!
-//! After their commit the statement's result stands. After an undo, or if the view cannot tell, it does not. Later writers cannot have
-//! changed what the statement has seen, so they are not waited for. A statement that undos fail again and again gets a
-//! [turn](super::starvation).
+//! After their commit the statement's result stands. After an undo, or if the view cannot tell, it does not. Later writers cannot
+//! have changed what the statement has seen, so they are not waited for. If undos make a statement fail again and again, it gets
+//! a [turn](super::starvation): its tables are closed to new global transactions while it runs.
 //!
 //! A row is *undecided* while the global transaction that has changed it, its *writer*, may still roll back. The *view* is the
 //! proxy's copy of the global locks. `examine` finds the rows that a statement has *met*: those on which its result may depend.
 //!
-//! That answer, a `Met`, is nobody, the rows of undecided writers, rows of which one has been undone, or unknown. It is unknown
-//! without a leader, or if the view has a *gap*: a time that it has missed. A `Window` is two moments on the view's clock between
-//! which a snapshot was taken, and its end is `Moment::FUTURE` while it is still open. A *split commit* is a committed
-//! transaction of whose branches the snapshot may have only some. It counts like an undo.
+//! Its answer is a `Met`. `Nobody` lets the result stand, `Writers` has the undecided rows to wait for, and `Undone` says that
+//! one of the rows has been undone since. The answer is `Unknown` without a leader, or if the view has a *gap*: a time that it
+//! has missed. A `Window` is two moments on the view's clock between which a snapshot was taken, and its end is `Moment::FUTURE`
+//! while it is still open. A *split commit* is a committed transaction of whose branches the snapshot may have only some. It
+//! counts like an undo.
 //!
 //! `planted` is true only in test builds, which plant a bug to show that the tests find it.
 
@@ -55,9 +56,10 @@ pub struct Finding {
 /// Why a statement waits.
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose {
-    /// An undo after this moment would bring back a row that it has missed, or remove the duplicate that it has met.
+    /// The statement has missed a row or met a duplicate. An undo after this moment would bring that row back, or remove the
+    /// duplicate. `Changes` says which kinds of change count.
     Keys(Moment, Changes),
-    /// An undo after this moment would take back what it has read.
+    /// The statement has read rows, in a snapshot that was taken within this window. An undo would take back what it has read.
     Read(Window, RowLocks),
     /// It holds the row locks that matter, and only the writers' global locks must end. An undo is harmless.
     Holders,
@@ -146,6 +148,7 @@ impl Finding {
         window: Window,
         locks: RowLocks,
     ) -> Self {
+        // Each `Part` is a table to ask the view about: one of its rows if the read gives a key, and otherwise all of them.
         let parts = uses.parts(Role::Read, |rows| PartKeys::only_row(rows, constants));
 
         // Undo records are read only if they can help. A read of all columns without a condition meets every change anyway.

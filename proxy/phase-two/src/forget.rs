@@ -10,18 +10,21 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 const FLUSH_POLL: Duration = Duration::from_millis(50);
 
-/// Deletes the records, and returns the primary's identity.
+/// Deletes the records, and returns the identity of the server that has done so: a text that changes with each restart or
+/// failover.
 pub(crate) async fn forget(
     backend: &Backend,
     branches: &[(Xid, BranchId)],
 ) -> Result<Arc<str>, BackendError> {
-    // The database first records the time of this deletion. After a failover, the coordinator can then tell a deleted
-    // record from a lost branch.
+    // The database first records the time of this deletion. After a failover, the coordinator can then tell a deleted record from
+    // a lost branch. `writability` says whether that write has shown the server to be writable, which spares the deletion its own
+    // check.
     let writability = backend.advance_progress().await?;
     backend.delete_records(branches, writability).await
 }
 
-/// Waits until the records of the transactions that are committed now have been deleted, by any proxy.
+/// For the proxy's shutdown: waits up to `FLUSH_TIMEOUT` until any proxy has deleted the records of the transactions that are
+/// committed now.
 #[dyn_future]
 pub async fn await_deletions(backend: &Backend, coordinator: &Client) {
     let xids = async || -> BTreeSet<Xid> {

@@ -7,8 +7,9 @@
 //! The *guard* is a row in the undo table with the same key as the branch's record (`guard`). Whichever is committed first
 //! excludes the other.
 //!
-//! The `Arc<str>` in the results is the identity of the server that has answered. The *sweep* is a background task that finishes
-//! the branches which are left prepared, and deletes the rows which committed branches have left in the undo table.
+//! The `Arc<str>` in the results is the identity of the server that has answered: a text that changes with each restart or
+//! failover. The *sweep* is a background task that finishes the branches which are left prepared, and deletes the rows which
+//! committed branches have left in the undo table.
 
 use super::{
     LIMIT,
@@ -67,6 +68,9 @@ pub(crate) async fn commit(
     branch: BranchId,
 ) -> Result<(TaskOutcome, Arc<str>), BackendError> {
     failpoint::reach("proxy.before_xa_finish").await;
+
+    // The last argument of `finish_prepared` is true for a commit and false for a rollback. The call does nothing if the branch
+    // is not prepared.
     let primary = backend.finish_prepared(xid, branch, true).await?;
     failpoint::reach("proxy.after_xa_finish").await;
     Ok((TaskOutcome::Done, primary))
@@ -125,6 +129,8 @@ pub(crate) async fn roll_back(
 /// Every proxy that can prepare branches does this. It is not left to the *maintainer*, the proxy that does the database's other
 /// background work, because that one may have `mode = "at"`, and then lacks the privileges.
 pub(crate) async fn sweep_loop(backend: &Backend, coordinator: &Client) {
+    // These sets last from round to round. `seen` has the prepared branches of the last round, and `recorded` the branches that
+    // had a row in the undo table.
     let (mut seen, mut reported) = (BTreeSet::new(), BTreeSet::new());
     let mut recorded = BTreeSet::new();
     loop {

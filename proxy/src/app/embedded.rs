@@ -1,4 +1,5 @@
-//! The embedded coordinator, which runs when `coordinators` is not set.
+//! The embedded coordinator: a coordinator inside the proxy's process, which runs when `coordinators` is not set. This file
+//! starts and stops it, builds its configuration from the proxy's, and passes the checks of `atone doctor` on to it.
 //!
 //! The `doctor` checks here give one result for each check: `Ok` has the text for a pass, and `Err` that for a problem.
 //!
@@ -12,7 +13,8 @@ use atone_tc_server::Running;
 pub(crate) struct Embedded(Option<Running>);
 
 impl Embedded {
-    /// Starts it if it is configured. Also returns the coordinator addresses to use.
+    /// Starts the embedded coordinator, unless `coordinators` is set. Also returns the addresses that the proxy must use: the
+    /// embedded coordinator's, or the configured ones.
     pub(crate) async fn start(config: &Config) -> Result<(Self, Vec<String>), String> {
         let Some(own) = settings(config) else { return Ok((Self(None), config.coordinators.clone())) };
         let running = atone_tc_server::start(own?).await.map_err(|e| format!("embedded coordinator: {e}"))?;
@@ -21,7 +23,7 @@ impl Embedded {
         Ok((Self(Some(running)), vec![address]))
     }
 
-    /// The way to call it without a socket.
+    /// The handle by which the proxy calls the embedded coordinator without a socket.
     pub(crate) fn in_process(&self) -> Option<embedded::Embedded> {
         self.0.as_ref().map(Running::embedded)
     }
@@ -31,7 +33,7 @@ impl Embedded {
         self.0.as_ref().zip(settings(config)).map(|(running, own)| running.prepare_targets(&own?)).transpose()
     }
 
-    /// Waits until it fails, and returns the reason.
+    /// Waits until the embedded coordinator fails, and returns the reason. Without one, it waits forever.
     pub(crate) async fn failure(&self) -> String {
         match &self.0 {
             Some(running) => {
@@ -63,12 +65,12 @@ pub(crate) fn missing_tokens(config: &Config) -> Option<String> {
 
 pub(crate) use atone_tc_server::OperatorToken;
 
-/// Tries to reach its targets.
+/// Tries to reach each configured target, for `doctor`.
 pub(crate) async fn probe_targets(config: &Config) -> Vec<Result<String, String>> {
     atone_tc_server::doctor::probe_targets(&translate(config).unwrap_or_default()).await
 }
 
-/// Checks the Nacos in which it registers.
+/// Checks Nacos for `doctor`. That is the service registry in which the coordinator registers for the clients of Seata.
 pub(crate) async fn probe_nacos(config: &Config) -> Vec<Result<String, String>> {
     // `diagnose` reports invalid settings.
     atone_tc_server::doctor::probe_nacos(&translate(config).unwrap_or_default()).await

@@ -64,6 +64,8 @@ pub async fn run(arguments: Vec<OsString>) -> Result<()> {
 
 /// Opens a database under the name that it has recorded. `None`: no proxy has served it.
 async fn open(database: &Database) -> Result<Option<Backend>> {
+    // The configuration may give the database another name than it has recorded, as before an `adopt`. So a read-only connection
+    // finds that name first.
     let reader = Backend::open(database, Account { read_only: true, ..database.account()? }).await?;
     let stored = reader.stored_name().await;
     reader.close().await;
@@ -94,6 +96,9 @@ async fn adopt(config: &Config, backend: &Backend, name: &str, confirmation: &Co
         "undelivered messages that are given up (atone messages list): {}",
         backend.pending_messages().await?
     );
+
+    // `obtain` asks the operator unless `--yes` was given, and logs the action in the audit log. `end` logs its result. The empty
+    // argument says that no xid is concerned.
     let audited =
         confirmation.obtain(&config.data_dir, &format!("adopt {old} at {address} as {name}"), "")?;
     audited.end(backend.adopt(name).await)?;
@@ -101,7 +106,8 @@ async fn adopt(config: &Config, backend: &Backend, name: &str, confirmation: &Co
     Ok(())
 }
 
-/// Lists the orphans, or shows one and then undoes or keeps it after a confirmation.
+/// Lists the orphans, or shows one and then undoes or keeps it after a confirmation. `rows` is the most rows that are shown of
+/// each branch.
 async fn orphans(
     invocation: &Invocation,
     config: &Config,
@@ -161,7 +167,7 @@ async fn find<'a>(
                  restart that proxy if its cluster is lost", backend.name()).into());
         }
 
-        // A stored branch is an orphan unless the coordinator has it as an open branch.
+        // A stored branch is an orphan unless the coordinator has it among the transaction's unfinished branches (`open`).
         let mut unknown = Vec::new();
         for branch in StoredBranch::all(backend)
             .await?

@@ -222,11 +222,13 @@ impl Transport for Kafka {
         Box::pin(self.produce(call))
     }
 
+    /// A broker cannot run a TCC branch or a saga step, which call a service's paths and need its answer.
     fn has_paths(&self) -> bool {
         false
     }
 
     fn probe(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        // `false`: a probe must not create the topic.
         Box::pin(async { Ok(self.find_leaders(false).await.map(drop)?) })
     }
 

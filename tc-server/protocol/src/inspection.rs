@@ -14,9 +14,9 @@ pub struct Inspection {
     pub record: String,
     /// The returned rows.
     pub rows: Vec<InspectedRow>,
-    /// The number of dirty rows, which match neither image.
+    /// The number of dirty rows: they match neither image, and so are in the way of the undo.
     pub in_the_way: u64,
-    /// The number of rows that match the after image.
+    /// The number of rows that are as the branch has left them: they match the after image.
     pub as_left: u64,
     /// The number of rows that match the before image.
     pub as_before: u64,

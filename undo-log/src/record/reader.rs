@@ -2,6 +2,10 @@
 //!
 //! A number has 32 bits and is little-endian. Bytes, texts and lists follow their length, and a flag byte precedes what may be
 //! absent.
+//!
+//! Each method reads one type, whose definition explains its fields (`crate::record`). A `Shape` describes a table, a `RowEntry`
+//! has a written row's key and after image, and a `Change` has a before image. The `Environment` has the session settings that
+//! the undo needs.
 
 use super::{Change, CounterTable, Environment, RowEntry, Shape, UndoRecord};
 use atone_sql::table::{Column, ColumnKind, Datum, Row};

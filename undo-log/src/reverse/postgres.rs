@@ -1,4 +1,7 @@
 //! Reverse statements for PostgreSQL: values are parameters in binary form, never text.
+//!
+//! A table without a key may have several equal rows, which are called *copies*. `Matching` builds the query that finds them by
+//! their values.
 
 use super::{Parameter, Statement};
 use crate::images::postgres::{Matching, array_types, equals, rows_of_arrays, target};
@@ -48,7 +51,8 @@ pub(crate) fn statement<'r>(
     Ok(Statement { sql, params: values.params })
 }
 
-/// One statement that writes many rows. `None` if a column has no PostgreSQL type.
+/// One statement that writes many rows, such as `UPDATE stock t SET n = v.column2 FROM (VALUES …) v WHERE t.item = v.column1`.
+/// `None` if a column has no PostgreSQL type.
 pub(crate) fn statement_for_many<'r>(table: &Table, many: &Many<'r>) -> Option<Statement<'r>> {
     let (mut values, target) = (Values { table, params: Vec::new() }, target(table));
     let key: Vec<usize> = table.key.parts.iter().map(|part| part.column).collect();

@@ -2,6 +2,8 @@
 //!
 //! An *open branch* is a local transaction that has written under an xid and has not ended. A global commit waits for it. The
 //! leader keeps open branches only in its memory, so it needs the list on each new stream.
+//!
+//! A *stream* is this proxy's connection to the leader. A new one begins after an election or a broken connection.
 
 use super::{Call, CallError, Client, TIMEOUT};
 use atone_protocol::Xid;
@@ -58,7 +60,8 @@ impl Client {
         self.start_call(Request::Open(branch), TIMEOUT, |_, _| Ok(()))
     }
 
-    /// Ends an open branch. Unless it has completed, this waits for the leader.
+    /// Ends an open branch. For `RolledBack`, and for `Lost`, which means that its session has ended, this waits until the leader
+    /// knows. For `Completed` it does not wait.
     pub async fn close_branch(&self, key: OpenKey, end: BranchEnd) {
         if end != BranchEnd::Completed
             && let Err(error) =

@@ -1,7 +1,8 @@
 //! The client's calls for reservations.
 //!
-//! A *reservation* is a statement's place in the queue for a global lock, taken before the row lock. Most reservations never
-//! reach the leader: see `super::holds`.
+//! A *reservation* is a statement's place in the queue for a global lock, taken before the row lock. A reservation of keys that
+//! no other session wants is taken without a wait, and is called a *hold*. Most holds are only noted in this proxy, and never
+//! reach the leader (`super::holds`).
 
 use super::{Call, CallError, Client, TIMEOUT};
 use atone_protocol::LockKey;
@@ -46,11 +47,13 @@ impl Client {
         }
     }
 
-    /// Ends reservations. Those of a broken stream have ended with it.
+    /// Ends reservations. If the connection to the leader is broken, the leader's have ended with it, so nothing is sent.
     pub fn release(&self, mut tickets: Vec<Ticket>) {
         if tickets.is_empty() {
             return;
         }
+
+        // This leaves only the tickets that the leader must end.
         self.forget_holds(&mut tickets);
         if !tickets.is_empty() && self.connected() {
             self.send(FromProxy::Release(tickets));

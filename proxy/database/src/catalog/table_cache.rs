@@ -2,6 +2,10 @@
 //!
 //! A description is trusted for a second. After that, an unchanged schema version renews it, which costs far less than
 //! reading it again. Once a local transaction has used a table, the server's locks prevent changes to it.
+//!
+//! A *description* is what the proxy has read of a table's definition. The *schema version* is a cheap value that changes with
+//! that definition (`super::schema_version`). Renewals end `MAX_AGE` after the definition was read, and it must then be read
+//! again.
 
 use super::schema_version::MAX_AGE;
 use quick_cache::{Equivalent, sync::Cache};
@@ -48,7 +52,8 @@ impl<K: Eq + Hash, V: Clone> TableCache<K, V> {
         Some((known.value, known.renewed.elapsed()))
     }
 
-    /// Renews the description if it passes the test, which judges it by versions that were read at `asked`.
+    /// Renews the description if `is_current` accepts it, and returns it. The caller's test compares schema versions that were
+    /// read at `asked`.
     pub(crate) fn renew(&self, table: K, asked: Instant, is_current: impl FnOnce(&V) -> bool) -> Option<V> {
         let known = self.0.get(&table).filter(|known| is_current(&known.value))?;
         self.0.insert(table, Cached { renewed: asked, ..known.clone() });

@@ -25,6 +25,9 @@ impl MySql {
         for (schema, table) in conn.query::<(String, String), _>(TABLES).await.map_err(wrap)? {
             entries.extend(catalog::read(&mut conn, mariadb, &schema, &table).await.map_err(wrap)?);
         }
+
+        // List the stored functions, and the views that call one or lock rows. The default is an empty cache of definitions, and
+        // `true` has the views read even if there is no function.
         let writers = writers::read(&mut conn, &Default::default(), true).await.map_err(wrap)?;
         close_quietly(conn).await;
         let mut functions = UsedFunctions::new();
@@ -34,10 +37,13 @@ impl MySql {
                 triggers::note_function(&mut functions, &writers, table, trigger);
             }
         }
+
+        // A table outside the configured `schemas` cannot be captured, because the service account could not undo a write there.
         entries.iter_mut().for_each(|entry| entry.limit_to(&account.schemas));
         Ok((entries, functions))
     }
 
+    /// The privileges that the service account lacks.
     pub async fn missing_grants(name: &str, account: &Account) -> Result<Vec<Grant>, BackendError> {
         let mut conn = Connector::new(name, account).connect().await?;
         let grants = privileges::missing_grants(&mut conn, name, &account.schemas.0).await;
@@ -56,6 +62,9 @@ impl MySql {
         // Try a user-level lock. It ends with this connection.
         let named_lock =
             conn.query_drop("SELECT GET_LOCK(CONCAT('atone doctor ', CONNECTION_ID()), 0)").await;
+
+        // `Finding::of` is a required check, and its last argument is the text for a pass. `Finding::unless` is a recommendation,
+        // with the text for a pass and then the note for a failure.
         let mut found = vec![
             Finding::of(name, settings.check_release(name), &is),
             Finding::of(

@@ -159,8 +159,8 @@ pub(super) fn locks(names: &Names) -> bool {
     pairs.any(|pair| matches!(pair, ("for", "update" | "share") | ("share", "mode")))
 }
 
-/// Loads the names. Reading views can be slow, so it is skipped unless there are functions or `may_lock` is
-/// set.
+/// Loads the names. Reading views can be slow, so it is skipped unless there are functions, or `may_lock` says that a view may
+/// have a locking clause. `definitions` supplies the functions' bodies.
 pub(super) async fn read(
     conn: &mut Conn,
     definitions: &Definitions,

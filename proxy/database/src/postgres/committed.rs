@@ -44,7 +44,8 @@ const UNVALIDATED: &str = "SELECT k.conname::text, format('t.tableoid = %s AND %
     WHERE a.attrelid = $1 AND NOT a.attisdropped AND a.attgenerated = '' AND NOT k.convalidated";
 
 impl Postgres {
-    /// The rows of `child` that reference one of `rows` of `parent`. An index on the foreign key serves the query.
+    /// The rows of `child` that reference one of `rows` of `parent`. `reference` is that foreign key. An index on it serves the
+    /// query.
     #[dyn_future]
     pub async fn referencing(
         &self,

@@ -1,4 +1,7 @@
 //! Reads and formats a branch for an operator, on PostgreSQL.
+//!
+//! Row images have their values in PostgreSQL's binary format. The proxy formats some types itself. It sends a value of another
+//! type to the server as a parameter, and reads it back as text.
 
 use super::{
     parameter_types::FIRST_USER_OID,
@@ -59,7 +62,8 @@ impl Tx {
         let pending: Vec<_> =
             pending.filter_map(|((at, raw, _, quoted), kind)| Some((at, raw, kind?, quoted))).collect();
         for pending in pending.chunks(VALUES_PER_QUERY) {
-            // A user-defined type may have a cast to text that runs code. `format` uses the output function.
+            // A user-defined type, whose OID is at least `FIRST_USER_OID`, may have a cast to text that runs code. `format` uses
+            // the output function instead. Here `kind` is the type's OID.
             let print = |(place, (_, _, kind, _)): (usize, &(usize, Raw<'_>, u32, bool))| match *kind
                 < FIRST_USER_OID
             {

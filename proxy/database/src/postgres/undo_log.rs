@@ -2,7 +2,11 @@
 //!
 //! An undo record has one row for each of its *parts*. Its status is `NORMAL` until it is `UNDONE`. A row with the status `GUARD`
 //! takes the place of a missing record, so that its branch can no longer commit. A *wait lock* is an advisory lock on which a
-//! session blocks while it waits for a global lock (`crate::service::wait_locks`). `primary` is the identity of a server.
+//! session blocks while it waits for a global lock (`crate::service::wait_locks`).
+//!
+//! A server's *identity* is a text that changes with each restart or failover. `query_connection` returns a pooled connection
+//! with its server's identity. A parameter `primary` is the identity of the server to which a pid belongs. `Session::finish`
+//! marks the connection idle, and converts the driver's error.
 
 use super::{BackendError, Postgres, tx::signed};
 use crate::own_tables::{BRANCHES_PER_DELETE, MAX_PEEKED_PARTS, RecordPart, UNDO_LOG};
@@ -28,14 +32,16 @@ fn columns(branches: &[(Xid, BranchId)]) -> (Vec<String>, Vec<i64>) {
 }
 
 impl Postgres {
-    /// Cancels the statement of one of the service account's backends, if `primary` is still the primary.
+    /// Cancels the statement of one of the service account's backends, if `primary` is still the primary. An undo that gives way
+    /// needs this, because the server would go on waiting for its lock even after the connection is closed.
     pub(crate) async fn abandon(&self, pid: u64, primary: &str) -> Result<(), BackendError> {
         let (mut session, here) = self.query_connection().await?;
         let Some(pid) = i32::try_from(pid).ok().filter(|_| *here == *primary) else { return Ok(()) };
         session.query("SELECT pg_cancel_backend($1)", &[(&pid, Type::INT4)]).await.map(drop)
     }
 
-    /// Terminates the backends that block the backend `waiter`, and returns their pids.
+    /// Terminates the backends that block the backend `waiter`, and returns their pids. Phase two calls it when the insert of a
+    /// guard row has waited too long for a session that has not committed the branch's undo record.
     pub(crate) async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
         let (mut session, here) = self.query_connection().await?;
         let Ok(waiter) = i32::try_from(waiter) else { return Ok(Vec::new()) };

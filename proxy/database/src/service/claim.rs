@@ -106,6 +106,7 @@ impl Backend {
     }
 }
 
+/// The error if another proxy holds the claim.
 const CONFLICT: &str = "another proxy serves it with its own embedded coordinator, so the two would not share global locks. \
      Set the same coordinators = [\"host:8091\"] in the configuration of both. If the other proxy has \
      stopped, retry: its lock expires after 15 s";

@@ -9,8 +9,9 @@
 //! table holds an older one, the database was restored. Nothing is written or deleted then until the coordinator has made its
 //! comparison.
 //!
-//! A server's `Standing` is the leader's verdict on whether it is the primary. While that is open, the leader runs a numbered
-//! *round*, in which proxies report the server's `Contents`.
+//! A server's *identity*, called `server` here, is a text that changes with each restart or failover. Its `Standing` is the
+//! leader's verdict on whether it is the primary. Until that is decided, the leader runs a numbered *round*, in which proxies
+//! report the server's `Contents`.
 
 use super::{Backend, Side};
 use crate::{BackendError, Writability};
@@ -92,7 +93,7 @@ impl Backend {
         server: &str,
         time: u64,
     ) -> Result<bool, BackendError> {
-        // The order matters: a round that begins meanwhile resets the known time.
+        // The known time must be read before the standing is checked, because a round that begins meanwhile resets it.
         let known = coordinator.known_progress(&self.name);
         if coordinator.standing(&self.name) != Some(Standing::Primary) {
             return Err(BackendError::ServerChanged(self.name.clone()));

@@ -1,4 +1,5 @@
-//! Lets a request that keeps losing conflicts run alone.
+//! Lets an HTTP request that keeps losing conflicts run alone. The *gateway* is the proxy's HTTP listener. It runs a request in a
+//! global transaction, and may send it again after a lock conflict. Each such run is an *attempt*.
 //!
 //! A retry keeps the age of its first attempt, which protects it in a deadlock of writers. But it still fails whenever a change
 //! that it has read is undone. Among requests that load and write the same few rows, it could lose each attempt. While it runs

@@ -124,7 +124,7 @@ impl Admission {
         Arc::new(Self { limits: Mutex::new(limits), state: Mutex::default() })
     }
 
-    /// Changes the limits. Open connections stay.
+    /// Changes the limits after a reload, and returns the same `Admission`. Open connections stay.
     pub(crate) fn with_limits(self: &Arc<Self>, limits: Limits) -> Arc<Self> {
         *self.limits.lock().unwrap_or_else(PoisonError::into_inner) = limits;
         self.state().dispatch(limits);

@@ -1,5 +1,9 @@
-//! RSA password exchange. The proxy's own key serves plaintext clients of a TLS database. The database's key
-//! is used in the opposite case. The padding is OAEP with SHA-1, as in MySQL.
+//! The RSA encryption with which MySQL sends a password over a connection without TLS. The padding is OAEP with SHA-1, as in
+//! MySQL.
+//!
+//! The proxy needs it when only one of a session's two connections has TLS. If the client's has none, the client encrypts its
+//! password with the proxy's own key (`PasswordKey`), and the proxy decrypts it. If the database's has none, the proxy encrypts
+//! the password with the database's key (`encrypt`).
 
 use aws_lc_rs::{
     encoding::{AsDer, PublicKeyX509Der},

@@ -24,6 +24,7 @@ pub(crate) struct Response {
     pub body: Vec<u8>,
 }
 
+/// An open connection that waits for its next request.
 struct Idle {
     server: String,
     since: Instant,
@@ -43,6 +44,8 @@ impl Remoting {
         Self { login: login.map(|(name, secret)| (name, key(secret))), idle: Mutex::default() }
     }
 
+    /// Sends one request to `server`, and returns its response. `code` is RocketMQ's number for the kind of request, and `fields`
+    /// are its arguments, which go into the header.
     pub(crate) async fn request(
         &self,
         server: &str,
@@ -98,6 +101,8 @@ impl Remoting {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The most recently used connection to this server. It first drops the connections that are too old, or that their server
+    /// has closed.
     fn take_idle(&self, server: &str) -> Option<TcpStream> {
         let is_open = |stream: &TcpStream| {
             stream.try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)

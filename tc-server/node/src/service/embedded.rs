@@ -1,4 +1,8 @@
 //! Serves the proxy in whose process this coordinator runs. The proxy's tasks call the leader directly.
+//!
+//! A *stream* is one proxy's connection to the leader. A remote proxy opens it over gRPC, and starts it with a `Hello`. Here the
+//! same messages are method calls on `Session`, and the leader's own messages arrive in the channel `pushed`. The stream closes
+//! when this node stops, or is no longer the leader.
 
 use super::Service;
 use super::stream::{Accepted, ProxyStream, accept};
@@ -56,6 +60,8 @@ impl EmbeddedLeader for Session {
         self.stream.report(message);
     }
 
+    /// Starts the leader's lock events, from which the proxy keeps its copy of the global locks. With `Direct`, the proxy has
+    /// applied an event when `sink` returns, so the leader needs no acknowledgement.
     fn subscribe(&self, subscription: Subscription, sink: Sink) {
         self.stream.leader.subscribe(
             self.stream.id,
@@ -97,6 +103,7 @@ impl EmbeddedLeader for Session {
         Started::Waiting(receiver)
     }
 
+    /// The index of the last applied entry of the Raft log.
     fn applied(&self) -> u64 {
         self.stream.leader.applied()
     }

@@ -4,7 +4,8 @@
 //! (see `fences`).
 //!
 //! Locks belong to transactions, and not to branches. The keys of a resource are sorted by table, index and value, so those of
-//! one table are a range. `dyn Identity` lets that map be searched with any form of a key.
+//! one table are a range. A *resource* is a database, by its configured name. `dyn Identity` lets that map be searched with any
+//! form of a key.
 
 use super::key::{Identity, Key, Keys, Space};
 use atone_protocol::feed::Outcome;
@@ -129,6 +130,7 @@ impl Locks {
 
     /// The first key in a table that a transaction other than `but` holds, ignoring fences.
     pub fn held_in(&self, resource: &str, table: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
+        // An exclusive request (`false`) conflicts with every other holder.
         self.of_table(resource, table)
             .find_map(|(key, hold)| Some((key, hold.conflicting(but, false).next()?)))
     }
@@ -175,6 +177,8 @@ impl Locks {
         let from: (Bound<&dyn Identity>, _) = (Bound::Included(&first), Bound::Unbounded);
         let mut exclusive = self.existence.get(resource)?.range::<dyn Identity, _>(from);
         let mut exclusive = exclusive.by_ref().take_while(|key| key.table() == table);
+
+        // A shared request (`true`) conflicts only with an exclusive holder.
         exclusive.find_map(|key| Some((key, self.hold_of(resource, key)?.conflicting(but, true).next()?)))
     }
 
@@ -226,7 +230,7 @@ impl Locks {
         let exclusive = Hold(Arc::new(Holders::Exclusive(xid)));
         let count = self.counts.entry(xid).or_default();
         for key in keys.each_mut() {
-            // Equal keys share their memory, and so do the names of equal spaces.
+            // Equal keys share their memory. So do equal *spaces*, which are a key's table and index names.
             match self.spaces.get(key.space()) {
                 Some(known) => key.move_to(Arc::clone(known)),
                 None => {

@@ -13,9 +13,9 @@ use std::{collections::BTreeSet, ops::Range};
 pub(super) enum Locks {
     /// Not at all, or only inside a write of the same table, as job queues do.
     Nothing,
-    /// Each such read names a table that the routine writes.
+    /// Each locking read names a table that the routine writes, as in `SELECT … FROM t FOR UPDATE; UPDATE t …`.
     ToWrite,
-    /// Some such read names no table that the routine writes.
+    /// Some locking read names no table that the routine writes.
     ToRead,
 }
 
@@ -118,7 +118,7 @@ pub fn may_search(sql: &str, table: &str) -> bool {
 
 /// How some code uses locking reads. `strings` says whether the contents of strings count.
 fn locks_by(body: &str, strings: bool) -> Locks {
-    // Rebuild the text without comments, quotes and case. A text that is too large to lex gets the worst grade.
+    // Rebuild the text without comments, quotes and case. A text that is too large to lex counts as `ToRead`, the worst case.
     let mut text = String::new();
     match tokens(body.as_bytes(), true) {
         Ok(all) => all

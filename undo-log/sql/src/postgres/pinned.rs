@@ -29,7 +29,7 @@ pub struct Comparisons {
 }
 
 impl Comparisons {
-    /// Finds those of a write. A WHERE clause that is not understood has none, and so may match any row.
+    /// Finds the comparisons of a write. A WHERE clause that is not understood has none, and so may match any row.
     pub fn of_outline(outline: &Outline<'_>) -> Self {
         let mut found = Self::default();
         let all = outline.cursor();
@@ -37,6 +37,8 @@ impl Comparisons {
             return found;
         };
         let Some((_, reference)) = block.target() else { return found };
+
+        // `first_uses` maps each parameter, such as `$1`, to the token at which the statement first uses it.
         let first_uses = first_uses(outline);
         for (column, comparison) in own_comparisons(outline, block, reference) {
             let value = outline.part(&comparison.value);
@@ -62,7 +64,7 @@ impl Comparisons {
         found
     }
 
-    /// Like [`Self::of_outline`], for a text.
+    /// Like [`Self::of_outline`], for a text. `standard` is the session's `standard_conforming_strings`.
     pub fn of(sql: &str, standard: bool, write: &Write) -> Self {
         outline(&sql[..write.end], standard).map(|outline| Self::of_outline(&outline)).unwrap_or_default()
     }
@@ -99,7 +101,8 @@ pub fn own_comparisons<'b>(
     block: &'b Block,
     reference: usize,
 ) -> Vec<(String, &'b Comparison)> {
-    // The token list of a statement this long may lack some values of a list, so no comparison is returned.
+    // The lexer may drop the elements of a list after its first `LISTED`. A statement this long may thus lack some values, so no
+    // comparison is returned.
     let is_complete = outline.cursor().len() < LISTED;
     let reference = outline.cursor().name(reference);
     let own = |comparison: &'b Comparison| {

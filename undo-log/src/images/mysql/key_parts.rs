@@ -14,7 +14,8 @@ pub(super) const SHOWN_LIMIT: usize = 120;
 pub(crate) fn push_part(bytes: &mut KeyBytes, kind: &ColumnKind, compared: &[u8], across: bool) {
     // -0 and 0 are one key.
     let compared = if matches!(kind, ColumnKind::Float) && compared == b"-0" { b"0" } else { compared };
-    // ENUM and SET keep the `Ordinal` code, so that their lock keys match those of older versions.
+    // ENUM and SET keep the `Ordinal` code, so that their lock keys match those of older versions. `code()` returns the kind's
+    // number and a string, and only the number (`.0`) goes into the key.
     let code = if let ColumnKind::Labels(_) = kind { ColumnKind::Ordinal.code() } else { kind.code() };
     // The two columns of a foreign key may be CHAR and VARCHAR, and one of them ZEROFILL.
     let (code, compared) = match (across, kind) {

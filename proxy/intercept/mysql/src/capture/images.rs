@@ -26,6 +26,8 @@ pub(crate) async fn read_inserts(
     table: Option<usize>,
 ) -> Result<AfterImages, CommitError> {
     let lookups = inserted_rows(branch, table)?;
+
+    // Neither the count of opened tables nor `auto_increment_increment` is read here. `read_after_images` does that.
     read_and_resolve(server, branch, lookups, false, false).await
 }
 

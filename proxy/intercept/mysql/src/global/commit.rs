@@ -59,6 +59,7 @@ pub(crate) async fn run_commit(
         return link.fail(&failure).await;
     }
     let Some(branch) = tx.branch.take() else {
+        // `relay` returns whether the server has accepted the statement. `None` says that the commit has had no branch.
         if tx.relay(link, command).await? {
             // The relayed statement has succeeded. `None` says that the local transaction has committed without a branch.
             tx.binding.write_log.note_commit(None);
@@ -137,6 +138,8 @@ pub(crate) async fn commit_relayed(
     };
     match (&committed.reply, held) {
         (Ok(_), held) => {
+            // The statement has run in a transaction of the proxy, which the client must not notice. So its row counts and
+            // warnings are saved for later queries, and the last packet is made to look as after an autocommit.
             link.autocommit_left(diagnostics);
             link.client.write(&held.unwrap_or_default()).await?;
 

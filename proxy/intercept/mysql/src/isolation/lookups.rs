@@ -58,6 +58,7 @@ impl Lookup {
             queries.extend(rows_with(table, &columns, &Vec::from_iter(values.iter().cloned())));
         }
         if !self.copies.is_empty() {
+            // The query finds the rows by their column values. `|_| false` leaves no column unrestricted.
             queries.push(Scope::around(table, &self.copies, |_| false)?.query(table));
         }
         Some(queries)

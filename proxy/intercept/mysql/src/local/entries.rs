@@ -47,8 +47,9 @@ pub(crate) fn write_entries(
 /// The entry for a statement that names one row by an integer key, provided that the row exists. `None`: the row must be read
 /// first.
 ///
-/// If an UPDATE assigns no key, unique column or foreign key (`keeps_links`), only the row's key must be free. A holder of one of
-/// its other values also holds the row, unless the value came from a write that was itself checked.
+/// If an UPDATE assigns no key, unique column or foreign key (`keeps_links`), only the row's key must be free. A global
+/// transaction that has a lock on one of the row's other values also has one on the row. The exception is a value from a write
+/// that was itself checked.
 pub(crate) fn entry_by_key(plan: &RunPlan) -> Option<WriteEntry> {
     let named = plan.named.as_ref()?;
     let table = plan.table()?;
@@ -70,6 +71,9 @@ fn inserted(plan: &RunPlan, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>
 
     // The best source is the rows themselves, if they were read behind the write.
     let found = seen.behind.and_then(|behind| read_behind(table, behind));
+
+    // `linked`: the values of their foreign keys are checked too. `again` is false, because these rows need not be read once
+    // more.
     if let Some(rows) = found.filter(|rows| rows.len() as u64 == ok.affected) {
         return Some(vec![WriteEntry::Rows { entry, rows, linked: true, again: false }]);
     }

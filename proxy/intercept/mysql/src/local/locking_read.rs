@@ -3,6 +3,9 @@
 //! The usual way is by key: the read waits for its rows, a key query locks and identifies them (`crate::isolation`), and then the
 //! client gets its result. A read whose rows cannot be identified is checked *by table*: it waits for all holders of global locks
 //! in its tables (`super::opaque_read`).
+//!
+//! A read may need several runs. Each returns an `Attempt`: `Answered` if the client has its reply or its error, and `Repeat` if
+//! the read must run again. `Rerun` has what it keeps from run to run.
 
 use super::{
     commit::finish_relayed,
@@ -32,6 +35,8 @@ pub(crate) async fn read_in_local(
     statement: &Statement,
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
+    // A read that may write is checked by the tables that it may reach. The `false` says that it is no INSERT, UPDATE or DELETE,
+    // whose text the proxy could rewrite.
     match side_effect(link, &statement.sql).await? {
         SideEffect::Writes => Box::pin(run_unparsed(link, tx, statement, false, rerun)).await,
         SideEffect::Locks => Box::pin(lock_by_table(link, tx, statement, rerun)).await,
@@ -61,7 +66,8 @@ pub(crate) async fn lock_in_local(
         return Box::pin(lock_by_table(link, tx, statement, rerun)).await;
     }
 
-    // Find the keys that it locks. A read whose keys are unclear is checked by table.
+    // Find the keys that it locks. A read whose keys are unclear is checked by table. The `None` for `analyze_read` says that
+    // there is no xid.
     let settings = link.settings().await?;
     if *link.frontend.plans.in_utf8(&statement.sql, &settings).plan.locks() == Locks::None {
         return tx.relay(link, command).await.map(|_| Attempt::Answered);
@@ -81,6 +87,8 @@ pub(crate) async fn lock_in_local(
         return Box::pin(lock_by_table(link, tx, statement, rerun)).await;
     }
     let autocommit = link.state.autocommits();
+
+    // The `None` sets no limit on the number of rows.
     match lock_and_wait(link, tx, &read, reserved, None, rerun).await {
         Ok(Locked::Rows(taken)) if !read.is_left_to_the_server(&taken) => {
             return_rows(link, tx, &read, taken, autocommit).await?;

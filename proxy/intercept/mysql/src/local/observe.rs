@@ -1,4 +1,7 @@
 //! Brings the session's state up to date before a local statement is routed.
+//!
+//! A *local* statement is one outside any global transaction. `tx.writes` has what the open local transaction has written, whose
+//! keys are checked for global locks before it commits.
 
 use crate::{
     link::{End, Link},
@@ -20,7 +23,8 @@ pub(crate) async fn observe_local(
     let plan = statement.plan();
     note_effect(link, statement);
 
-    // With `local_writes = "pass"`, only the parameter types and LOCK TABLES are followed.
+    // With `local_writes = "pass"`, only LOCK TABLES and the parameter types are followed. A later execution may omit those
+    // types.
     if !link.resource.checks_writes {
         if command.code() == command::STMT_BULK_EXECUTE {
             link.statements.note_types(&command.payload, link.server.has_attributes());
@@ -37,6 +41,8 @@ pub(crate) async fn observe_local(
     if !command.is_query() && (plan.text().is_empty() || !matters() && !names_view()) {
         return Ok(statement.sql.clone());
     }
+
+    // The statement may turn on the server's tracking of the transaction state.
     link.state.checked_statement_sent(plan.session_text());
 
     // Forget the writes of a transaction that has ended. An ERR packet does not say whether its error has ended the transaction,
@@ -69,5 +75,7 @@ fn note_effect(link: &mut Link, Statement { command, body, sql }: &Statement) {
             link.settings.note_effect(plan.effect(), Some(&[sql.text(), values].concat()));
         }
     }
+
+    // A stored function or trigger may create a temporary table, so the session may have to forget which names are real tables.
     link.settings.note_unchecked(plan, || link.mysql.catalog.had_writing_views());
 }

@@ -3,6 +3,10 @@
 //! For example, `INSERT IGNORE` skips the address `Cy` because an undecided row has `cy`, and the index is on `lower(mail)`. If that
 //! row is undone, the insert should have taken place. In an index on columns, `touched` finds the lock that the statement has left
 //! on the existing entry. In an index on an expression it cannot, so the values are checked instead.
+//!
+//! A `WriteEntry` tells the check before a local commit which global locks to look for: exact keys, or whatever the statement has
+//! touched in some tables. `reach` has the tables that the statement may write. `Table::derived` has a table's keys on
+//! expressions and generated columns, and `Locked::WithRow` marks the unique indexes among them.
 
 use crate::transaction::{Trace, WriteEntry};
 use atone_protocol::LockKey;

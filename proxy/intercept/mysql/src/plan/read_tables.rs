@@ -28,7 +28,8 @@ pub(crate) struct ReadTables {
     pub uses: Arc<TableUses>,
     /// The names of those tables.
     pub reach: Arc<Reach>,
-    /// The [`query_of_compared_columns`] for each table in `uses`.
+    /// The [`query_of_compared_columns`] for each table in `uses`. It tests the client's privileges: if the client may not run
+    /// it, the check drops that condition, because a wait would reveal the values of those columns.
     pub compared_queries: Vec<Option<String>>,
 }
 
@@ -49,6 +50,8 @@ pub(crate) fn query_of_compared_columns(rows: &Restricted) -> Option<String> {
 impl<C: Catalog> Planner<'_, C> {
     /// The tables that a statement reads. `None` if it may use a view, or if its conditions are not understood.
     pub(crate) async fn read_tables(&self, plan: &Plan) -> Option<Arc<ReadTables>> {
+        // Use the cached table plan if its tables are unchanged. This plan does not depend on the isolation level, so it is
+        // always stored under `Unknown`.
         let slot = &plan.tables.read_tables;
         if let Some(current) = slot.current(self.catalog, IsolationLevel::Unknown).await {
             return current;

@@ -1,7 +1,8 @@
 //! The table plan for the capture of a write: its tables, the method that finds its rows, and its image query.
 //!
 //! A *table plan* is the part of a statement's plan that depends on the definitions of its tables. The *image query* locks and
-//! reads the rows that an UPDATE or DELETE matches. A *guard* is a test of the values that each run makes (`crate::plan`).
+//! reads the rows that an UPDATE or DELETE matches. A *guard* is a test that the values of each run must pass for the plan to
+//! apply (`crate::plan`).
 //!
 //! A write is *direct* if it changes only the rows that it names or matches in one table with a key. Any other write is captured
 //! *by comparison*: a wider set of rows is read before and after it. That concerns a join, a cascade, IGNORE, an upsert, and a
@@ -14,6 +15,9 @@
 //! A `Prediction` says how reliably the image query foretells the write (`super::reads`). It is `Locked` if the query's row locks
 //! keep its rows as they are. At worst it is `Stale`: the query may read a view, and so an old snapshot. Such a write keeps its
 //! own condition, and is captured by comparison.
+//!
+//! Three plans meet here. The `Plan` follows from the statement's text alone. `build_write` adds the tables' definitions, which
+//! gives the cached `WritePlan`. `fill` adds the values of one run, which gives the `RunPlan` that the capture uses.
 
 use super::keys::are_stored_as_given;
 use super::{

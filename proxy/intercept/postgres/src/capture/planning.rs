@@ -40,7 +40,8 @@ pub(crate) fn withhold_bind(
         return None;
     }
 
-    // Only the Bind of the unnamed portal is withheld, and not while the proxy handles kept messages again (`replay`).
+    // Only the Bind of the unnamed portal is withheld, and not while the proxy runs a failed batch again from its saved messages
+    // (`replay`).
     if !bind.portal.is_empty() || link.replay.is_pending() {
         return None;
     }
@@ -55,7 +56,8 @@ pub(crate) fn withhold_bind(
     is_withheld.then_some(Delivery::Withheld { described: execute.described })
 }
 
-/// Whether a statement on this predicted table may run as one that was prepared earlier for the same text.
+/// Whether a statement may run as one that was prepared earlier for the same text. `table` is the table that the proxy expects
+/// its name to mean.
 ///
 /// It may not if the two could differ. A literal such as `'now'` is evaluated when it is parsed. Inferred parameter types and result
 /// columns stay as they were, although DDL may just have changed the table.

@@ -1,6 +1,10 @@
 //! Computes the net change of rows whose keys were updated, when RETURNING gave their old values.
 //!
 //! For example, an update of the key from 1 to 2 and another from 2 to 3 become one move from 1 to 3.
+//!
+//! The branch has one `Change::Returned` for each row that a statement has returned: `row` has its values, `old` those before the
+//! statement, and `gone` says that it was deleted. `collapse` follows these to get each row's first state (`before`) and last
+//! state (`now`). `net` then pairs the two.
 
 use crate::transaction::Branch;
 use atone_proxy_branch::{AfterImages, Change};
@@ -8,8 +12,8 @@ use atone_sql::table::{Captured, Datum};
 use atone_undo_log::images::postgres::search::{Net, net};
 use std::collections::BTreeMap;
 
-/// Replaces a table's returned rows with their net changes. Returns false, and changes nothing, unless every
-/// old value is known.
+/// Replaces a table's returned rows with their net changes. It adds the rows' last states to `after`. Returns false, and changes
+/// nothing, unless every old value is known.
 pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages) -> bool {
     let mut at = None;
     // Each current row, with the index of the before image that it came from.
@@ -60,6 +64,9 @@ pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages)
         .changes
         .retain(|change| !matches!(change, Change::Returned { table, .. } if tables[*table].name == name));
     let made: Vec<Captured> = now.into_values().map(|(row, _)| row).collect();
+
+    // `net` takes the created rows, the old rows at their keys, and the removed rows. Every row in `before` has been updated or
+    // deleted, so that list serves as both of the last two.
     record(branch, at, net(&table, &made, before.clone(), before));
     after.extend(made.into_iter().map(|row| ((at, row.key.bytes.clone()), row)));
     true

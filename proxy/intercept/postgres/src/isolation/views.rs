@@ -58,12 +58,16 @@ async fn expand_once(
     };
     let mut edits = Vec::new();
     for place in conditions.uses() {
+        // Each `place` is one name of a table or view in the read. A table stays. `true` lets the lookup ask the server.
         if find_table(link, txn, place.text(), true).await?.is_some() {
             continue;
         } else if !place.is_expandable() {
             return Ok(None);
         }
         let name = [Param::of_type_text(place.text())];
+
+        // The query runs on the client's own connection, and returns at most one row. It returns none if the view must not be
+        // expanded.
         let rows = side_query(link, txn, Place::before_statement(link), DEFINITION, &name, 1).await?;
         let Some(query) = rows.first().and_then(|row| text_at(row, 0)) else { return Ok(None) };
         edits.extend(place.replace(query.trim_end_matches(';')));
@@ -71,6 +75,8 @@ async fn expand_once(
     if edits.is_empty() {
         return Ok(None);
     }
+
+    // The edits refer to the statement's template. `source_of` maps their positions to the text that the client has sent.
     let text = edited(read.sent(), outline, |bytes| read.values().lexed.source_of(bytes), edits);
     Ok(Some(Statement::read(&text, read.types.clone(), link.syntax(), &link.plans)))
 }

@@ -1,8 +1,10 @@
 //! Sorts the server's replies to a pipeline: into the client's reply, into the proxy's [`RunResult`], or away. The `ReplyAction`
-//! of the message that they answer decides where.
+//! of the message that they answer decides where. `Expected` is the kind of that message, such as Parse or Execute.
 //!
 //! A *captured* statement is a write or locking read with extra columns, which go to the `RunResult`. A *held* reply is that of a
-//! read which is not checked yet. It collects in `RunResult::held`, apart from the client's reply.
+//! read which is not checked yet. It collects in `RunResult::held`, apart from the client's reply. A *gate* is the proxy's query
+//! for `atone.isolation` before such a read. If the level needs no check, it sets `held.passed`, and the reply goes straight to
+//! the client.
 //!
 //! The message tags:
 //!
@@ -76,7 +78,7 @@ impl<'a> Replies<'a> {
         self.reply
     }
 
-    /// Records that the client's part of the replies has been sent early.
+    /// Records that the client's part of the replies has been sent early. The offsets into that buffer are reset.
     pub(crate) fn flushed(&mut self) {
         self.reply.clear();
         self.start = self.start.map(|_| 0);
@@ -149,7 +151,8 @@ impl<'a> Replies<'a> {
         self.rows.clear();
     }
 
-    /// Any other message that does not end the expected reply.
+    /// Handles a message within a reply, such as a row. Notices and errors have their own methods, and `end` takes the last
+    /// message.
     pub(crate) fn part(
         &mut self,
         message: &Message,
@@ -214,7 +217,9 @@ impl<'a> Replies<'a> {
         Ok(())
     }
 
-    /// Splits a row of a write or locking read into the client's columns and the proxy's, and buffers both.
+    /// Splits a row of a write or locking read into the client's columns and the proxy's, and buffers both. `write` is the
+    /// statement's index among the captured ones. `limit` is the row limit of the client's Execute, or 0 for all rows. `reads` is
+    /// the number of tables of a locking read, or 0 for a write.
     fn capture(&mut self, message: &Message, write: usize, limit: usize, reads: usize) -> io::Result<()> {
         self.start();
         let ran = &mut self.ran;

@@ -51,13 +51,13 @@ enum Ending {
 }
 
 impl ServerConnection {
-    /// All messages have been answered, and the last was a Sync that has left this status.
+    /// Records that all messages have been answered, and that the last was a Sync which has left this transaction status.
     pub(super) fn has_synced(&mut self, status: u8) {
         self.round_trip_ended((status != FAILED).then_some(Ending::Sync));
     }
 
-    /// A ReadyForQuery with this status has answered all that was sent, which may have ended with a simple Query. PostgreSQL 18
-    /// keeps the batch's implicit transaction open after a Query, so that reply does not count as a Sync's.
+    /// Records that a ReadyForQuery with this status has answered all that was sent. The last message may have been a simple
+    /// Query. PostgreSQL 18 keeps the batch's implicit transaction open after a Query, so that reply does not count as a Sync's.
     pub(crate) fn is_ready_in(&mut self, batch: &Batch, status: u8) {
         if status == OPEN && batch.survives_query() {
             self.has_flushed(false);
@@ -66,7 +66,8 @@ impl ServerConnection {
         }
     }
 
-    /// All messages have been answered, and the last was no Sync.
+    /// Records that all messages have been answered, and that the last was no Sync. After an error (`has_failed`) the server
+    /// skips all messages until a Sync, so no wait can run there.
     pub(crate) fn has_flushed(&mut self, has_failed: bool) {
         self.round_trip_ended((!has_failed).then_some(Ending::Flush));
     }
@@ -100,8 +101,8 @@ impl Waits {
     }
 }
 
-/// A query that returns once it has had the lock. A `Check` fails at the server's `lock_timeout`. The other kinds have limits of
-/// their own, so their query turns that setting off, and restores it afterwards.
+/// A query that waits for the advisory lock, and releases it at once. The wait of a lock check (`Check`) fails at the server's
+/// `lock_timeout`. The other kinds have limits of their own, so their query turns that setting off, and restores it afterwards.
 fn query(lock: WaitLockId, kind: WaitKind) -> String {
     let lock = lock.for_postgres();
     let wait = format!(
@@ -118,6 +119,7 @@ fn query(lock: WaitLockId, kind: WaitKind) -> String {
 }
 
 impl ServerWait for ServerConnection {
+    /// Sends the query that waits, as a prepared statement and a portal that it closes again. Returns whether it was sent.
     fn begin_wait(&mut self, lock: WaitLockId, kind: WaitKind) -> BoxFuture<'_, Result<bool, Stopped>> {
         Box::pin(async move {
             // False: the server's state is not known, or it can run no statement, so the session cannot wait there.
@@ -138,6 +140,7 @@ impl ServerWait for ServerConnection {
         })
     }
 
+    /// Reads the reply to that query. It fails if the server has cancelled the query, or its `lock_timeout` has passed.
     fn end_wait(&mut self) -> BoxFuture<'_, Result<(), Stopped>> {
         Box::pin(async move {
             let mut ending = self.waits.ending.take().unwrap_or(Ending::Sync);
@@ -145,6 +148,9 @@ impl ServerWait for ServerConnection {
             let mut fault = None;
             loop {
                 let message = self.packets.message(LIMIT).await?;
+
+                // The tags are NotificationResponse (`A`), ParameterStatus (`S`), ErrorResponse (`E`), CloseComplete (`3`) and
+                // ReadyForQuery (`Z`).
                 match message.tag {
                     b'A' | b'S' => self.waits.async_messages.extend(&message.frame),
                     b'E' => {

@@ -8,6 +8,10 @@
 //! `ExpectedRows` is what the statement's text says of its rows, and its `Intent` is what happens to them: insert, update, delete
 //! or a shared lock. `txn.targets` caches which table a name means in the session. `Folds` are the key values that only the
 //! server can compute, such as those of a unique index on an expression.
+//!
+//! A *side query* is a query that the proxy runs on the client's connection before the statement. `Place` is the server's state
+//! at that time: idle, in a block between BEGIN and COMMIT, or in the implicit transaction of a pipeline. A *record* is one row's
+//! key values, packed into one binary value. `Stop` says why the statement does not go on.
 
 use crate::{
     catalog::{backend_of, entry_of, entry_unless_locked},
@@ -276,6 +280,7 @@ impl<'a> ExpectedKeys<'a> {
         let statement = &self.execution.statement;
         let rows = match self.tables.only_entry() {
             Some(table) if statement.has_reusable_body() => {
+                // The query stays prepared while the table's definition has this version.
                 let version = Some(table.confirmed.version());
                 Box::pin(recurring_query(link, txn, place, &query.sql, &params, wanted, version)).await?
             }
@@ -351,7 +356,8 @@ pub(crate) async fn compares_unreadable_column(
     Ok(compared.any(|name| unreadable.iter().any(|row| text_at(row, 0) == Some(&name))))
 }
 
-/// The rows of a local statement that cannot return their keys, if its text gives all keys that it must check.
+/// The keys of a statement outside any global transaction, taken from its text and parameters. It serves a statement whose rows
+/// the proxy cannot have returned. `None` unless they are all keys that must be checked for global locks.
 pub(crate) async fn rows_named_by(
     link: &Link,
     txn: &Transaction,

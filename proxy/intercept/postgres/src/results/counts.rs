@@ -3,6 +3,9 @@
 //!
 //! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). The *baseline* is their
 //! reading before the write.
+//!
+//! A change is *uncaptured* if the server has counted it but no statement has returned its row, as with the write of a trigger. A
+//! *search* at the commit then finds those rows in the table (`commit::search`).
 
 use super::{errors::UNCOUNTED, keys::record_uncaptured, rejection::Rejection, temporary_tables};
 use crate::{
@@ -30,6 +33,8 @@ pub(crate) fn set_baseline(
     request: &BaselineRequest,
     rows: &Rows,
 ) -> Result<(), ClientError> {
+    // The query's last column is the session's `atone.lock_wait`. An invalid value is an error, but the counts are recorded all
+    // the same.
     let is_valid = link.settings.lock_wait_returned(rows);
     let counts = match Counters::read_baseline(rows) {
         Some(counts) => Ok(counts),
@@ -58,7 +63,10 @@ pub(crate) async fn compare_counts(
     rows: &Rows,
     last: usize,
 ) -> Result<Vec<UncapturedChange>, Rejection> {
+    // This query returns `atone.lock_wait` too.
     link.settings.lock_wait_returned(rows).map_err(|error| Rejection { offset: last, error })?;
+
+    // There are no counts if `track_counts` is off.
     let Some(counts) = Counters::read(rows) else {
         let counts = without_counts(link, txn).map_err(Rejection::after_results)?;
         txn.writes.counters.restart_at(counts);
@@ -86,6 +94,7 @@ pub(crate) async fn compare_counts(
             Ok(())
         };
         if let Err(failure) = noted {
+            // A COMMIT that is skipped because of this error must still end the transaction.
             link.recovery.commit_refused();
             return Err(Rejection { offset: last, error: failure });
         }
@@ -126,7 +135,8 @@ pub(crate) async fn note_uncaptured(
     entry.restorable().map_err(|why| refused(&why))?;
     let branch = txn.writes.open_branch();
 
-    // Record how many changes the search at commit must find.
+    // Record what the search at commit needs. `referred` has the parent tables that the uncaptured rows may reference, and
+    // `unexplained` has the number of changes that the search must find.
     branch.specific.referred.extend(entry.parents.iter().cloned());
     branch.specific.written.insert(uncaptured.oid, entry.name.clone());
     *branch.specific.unexplained.entry(entry.name.clone()).or_default() +=

@@ -92,6 +92,8 @@ impl Session {
         // statement's CommandComplete in those results.
         let complete = link.reply.complete;
         let results = link.reply.take();
+
+        // `None`: a Sync commits, so there is no COMMIT of the client's to send.
         let committed = commit_writes(link, txn, branch, None).await?;
 
         // A failed commit cannot be repeated if the database connection is `lost`, or if its error is deferred.
@@ -179,7 +181,7 @@ impl Session {
     async fn ready(&mut self, status: Option<u8>) -> Result<(), End> {
         let Self { link, txn, .. } = self;
         if status == Some(IDLE) && !link.skips() {
-            // A write that changes no row has no phase one.
+            // A write that changes no row has no phase one, so its commit is recorded here, without a branch.
             txn.binding.write_log.note_commit(None);
         }
         txn.binding.write_log.statement_ended();
@@ -201,6 +203,9 @@ impl Session {
     /// write. After a lock conflict, the batch runs again when the key is free.
     async fn replay(&mut self, status: Option<u8>) -> Result<bool, End> {
         let Self { link, txn, .. } = self;
+
+        // `due` has the batch's saved messages. After a lock conflict it also has the keys to wait for, and the time from which
+        // that wait counts.
         let due = if txn.binding.has_refused_late_write().await {
             link.replay.batch_refused().map(|messages| (messages, None))
         } else {
@@ -235,8 +240,8 @@ impl Session {
     }
 }
 
-/// Drops the results from the reply, before the `error` of a failed commit. The messages before the first result stay, because
-/// clients remember a ParseComplete.
+/// Drops the results from the reply, because the commit has failed with `error` and the client must not rely on them. The
+/// messages before the first result stay, because clients remember a ParseComplete.
 fn retract_results(link: &mut Link, error: &[u8]) {
     // These tags are ParseComplete, BindComplete, CloseComplete, the three descriptions, and asynchronous messages.
     let before = messages(&link.reply.bytes)
@@ -269,6 +274,7 @@ pub(crate) async fn abort_for_global_rollback(link: &mut Link, txn: &mut Transac
         let status = link.run_internal().await?.ready;
         link.block.aborted(status, error);
     } else if is_between {
+        // The client gets the error with its next message. With `true`, that holds even for a lone Sync.
         link.recovery.deferred(error::response(&error), true);
     } else {
         // The client's coming Sync must not look like a success.

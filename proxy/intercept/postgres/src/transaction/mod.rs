@@ -5,6 +5,10 @@
 //!
 //! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). A *block* is a
 //! transaction between BEGIN and COMMIT. The proxy opens an *internal* one where the client has none.
+//!
+//! A *batch* is the client's messages up to a Sync. Outside a block, its statements form an *implicit* transaction. Messages that
+//! need nothing pass through the *relay*, which calls `relayed_ready` for each ReadyForQuery. A batch that the proxy has handled
+//! ends in `synchronized`. To *take back* a statement is to roll back that statement alone, so that it can run again.
 
 mod branch;
 mod budget;
@@ -78,7 +82,8 @@ pub(crate) struct Transaction {
     pub unchecked: UncheckedWrites,
     /// The session's `atone.isolation`, and whether its transactions may keep a snapshot or it may hold advisory locks.
     pub reads: ReadSettings,
-    /// The moment before the snapshot of the client's block. It matters at REPEATABLE READ and SERIALIZABLE.
+    /// A moment before the snapshot of the client's block, in the order in which this proxy learns of registrations and undos. It
+    /// matters at REPEATABLE READ and SERIALIZABLE, where the block keeps its snapshot.
     pub snapshot_mark: Moment,
 }
 
@@ -109,7 +114,9 @@ impl Transaction {
         link.block.is_at_start() && !self.writes.may_have_written()
     }
 
-    /// Call it when the block has learned of a statement in this role, before the server gets that statement.
+    /// Sets `snapshot_mark` if this statement may take the block's snapshot. `role` says whether it is a BEGIN, sets the
+    /// isolation level, or is something else. Call it after `link.block` has learned of the statement, and before the server gets
+    /// it.
     pub(crate) fn note_snapshot(&mut self, link: &Link, role: BlockRole) {
         if link.block.may_take_snapshot(role) {
             self.snapshot_begins(&link.resource);
@@ -128,6 +135,7 @@ impl Transaction {
 
     /// Records a write or locking read, for operators to see.
     pub(crate) fn show_statement(&self, statement: &Statement) {
+        // `is_new` is false if the branch has had the same statement before, apart from its values.
         let is_new = self.binding.write_log.note_write(self.binding.is_bound());
         if let Some(xid) = self.binding.xid() {
             let activity = self.binding.activity();
@@ -204,6 +212,7 @@ impl Transaction {
     /// Sends the queued messages and reads their replies, without recording them.
     pub(crate) async fn run_pipeline(&mut self, link: &mut Link) -> std::io::Result<RunResult> {
         if link.block.is_explicit() {
+            // `false`: no further write is about to run, so only the earlier and the queued writes count.
             self.announce_branch(&mut link.client, false);
         }
         link.pipeline.run(&mut link.server, &mut link.client, &mut link.reply.bytes).await
@@ -214,6 +223,8 @@ impl Transaction {
     pub(crate) async fn fail_at(&mut self, link: &mut Link, at: usize, response: &[u8]) -> Result<(), End> {
         link.reply.bytes.truncate(at);
         link.reply.bytes.extend(response);
+
+        // `poison` binds a statement that does not exist, so the server raises an error.
         link.pipeline.poison();
         let ran = link.run_internal().await?;
         debug_assert!(ran.error.is_some());
@@ -222,7 +233,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// How a statement that has not run yet could be taken back, or why it could not.
+    /// How a statement that has not run yet could be taken back, or why it could not. Inside a block that needs the proxy's
+    /// savepoint of the name `savepoint`.
     pub(crate) fn rewind(
         &self,
         link: &Link,
@@ -289,6 +301,8 @@ impl Transaction {
         if !link.replay.is_pending() {
             self.keep_locked(link);
         }
+
+        // A guess at a write's table that is still open has not been confirmed, so it ends as after an error (`true`).
         self.targets.take_prediction(true);
         self.writes.running.clear();
         self.writes.to_check.clear();

@@ -9,6 +9,9 @@
 //! A *reservation* is a session's place in the queue for a global lock. A *fence* is a lock that stands for a whole table. An XA
 //! branch has no locks, so it is announced separately, with a description of its writes. A *snapshot* here is the first events of
 //! a stream, and not Raft's.
+//!
+//! `Changes` has the columns that each branch has reported as changed. `XaWrites` has the descriptions of the XA branches'
+//! writes. A `SessionId` names a proxy's stream.
 
 use super::changes::Changes;
 use super::xa_writes::XaWrites;
@@ -48,8 +51,9 @@ pub enum Delivery {
     Direct,
 }
 
-/// One proxy's end of the feed. A Register must wait until each lease holder has its branch. For that, `last_registered` is
-/// compared with `acknowledged`, and `last_requested` avoids a second request for the same events.
+/// One proxy's end of the feed. A proxy with a *lease* relies on its view without asking the leader. So the reply to a branch's
+/// registration must wait until each such proxy has acknowledged that branch. For that, `last_registered` is compared with
+/// `acknowledged`, and `last_requested` avoids a second request for the same events.
 pub(in crate::leader) struct Subscriber {
     pub subscription: Subscription,
     pub delivery: Delivery,

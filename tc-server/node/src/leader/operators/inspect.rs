@@ -28,7 +28,8 @@ impl Drop for InspectionGuard<'_> {
 }
 
 impl Leader {
-    /// Reads the rows of a branch through a proxy that serves its database.
+    /// Reads the rows of a branch through a proxy that serves its database. `target` says which proxies qualify. At most `rows`
+    /// rows are returned. Without `all`, those are only the dirty ones, which match neither of their images.
     #[dyn_future]
     pub async fn inspect_rows(
         &self,
@@ -39,6 +40,8 @@ impl Leader {
         all: bool,
     ) -> Result<Inspection, InspectError> {
         let resource = &target.resource;
+
+        // The proxy needs this key to check the signature of the undo record.
         let undo_key = self.node.read(|state| state.undo_key((xid, branch)));
         let task = Task {
             id: TaskId(rand::random()),
@@ -82,6 +85,7 @@ impl Leader {
         }
     }
 
+    /// Chooses a proxy, and sends it the task. Its outcome will arrive in `reply`.
     fn assign_inspection(
         &self,
         task: Task,

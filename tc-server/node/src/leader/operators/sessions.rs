@@ -27,7 +27,8 @@ pub struct FromProxies<T> {
 }
 
 /// Sends a request to the proxies for which `request` returns one, given the request's id and the proxy. The returned future
-/// collects the replies, and is awaited after the memory's lock is released. `name` gets each item with the name of its proxy.
+/// collects the replies, and is awaited after the memory's lock is released. `name` is called with each item and the name of its
+/// proxy, so that it can record where the item is from.
 fn query<T, R: Fn(u64, &Session) -> Option<ToProxy>>(
     (proxies, requests): (&BTreeMap<SessionId, Session>, &mut Replies<Vec<T>>),
     request: R,
@@ -37,6 +38,8 @@ fn query<T, R: Fn(u64, &Session) -> Option<ToProxy>>(
     let mut replies = Vec::new();
     for (id, proxy) in proxies {
         let Some(request) = request(number, proxy) else { continue };
+
+        // If the request could not be sent, `replied` fails at once, and the proxy counts as missing.
         let replied = requests.expect(*id, proxy.outbox.try_send(request).is_ok());
         let name = proxy.name.clone();
         replies.push(async move { (name, tokio::time::timeout(TIMEOUT, replied).await) });

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 const KEPT_FOR: Duration = Duration::from_secs(10);
 
 /// A proxy's claim to maintain a database. The least wins: the healthiest, then the present maintainer, then the oldest stream.
+/// The `bool` is false for the present maintainer, so that it sorts first.
 type Rank = (Fitness, bool, SessionId);
 
 impl Proxies {
@@ -56,7 +57,7 @@ impl Proxies {
             }
         }
 
-        // Send the changes. One that finds no room is sent after the next check.
+        // Send the changes. If a proxy's queue is full, its change is sent after the next check.
         for (id, session) in &mut self.sessions {
             for (name, served) in &mut session.resources {
                 let maintainer = chosen.get(id).and_then(|all| all.get(name)).copied().unwrap_or_default();

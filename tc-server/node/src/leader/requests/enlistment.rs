@@ -3,6 +3,10 @@
 //! A table is *enlisted* before global transactions lock rows in it. A proxy with a *lease* on a database's set of those tables
 //! lets local writes to other tables pass unchecked. So a new table can be locked only when every *holder* of a lease has
 //! acknowledged it, or its lease has ended. A table that stays unused is *retired* from the set.
+//!
+//! The set has a *version*, which grows when a table is added. A holder acknowledges a table in a renewal of its lease: it has
+//! seen that version, and no longer runs an unchecked write on the table. The *sweep* is one round of `maintain_enlistments`. The
+//! Raft log has the sets and their holders, and only the leader's memory (`self.leases`) has the expiry times.
 
 use super::{plain, unavailable};
 use crate::leader::Leader;
@@ -49,7 +53,8 @@ impl Leader {
         }
     }
 
-    /// Proposes a Register, and again once its new tables can be locked.
+    /// Writes a branch's registration to the Raft log. If the reply is that some of its tables cannot be locked yet
+    /// (`Unenlisted`), this waits for those tables and writes it again.
     pub(in crate::leader) async fn propose_register(&self, entry: &Entry) -> Answer {
         loop {
             match self.proposer.propose(entry.clone()).await {
@@ -65,6 +70,7 @@ impl Leader {
 
     /// Waits until all holders have acknowledged these tables.
     async fn await_enlisted(&self, resource: &str, tables: &[String]) -> Result<(), String> {
+        // Wake the renewals that wait, so that their holders learn of the new tables at once.
         self.leases.announce();
         let mut changed = self.leases.changes();
         let deadline = Instant::now() + ENLIST_WAIT;
@@ -90,6 +96,8 @@ impl Leader {
     async fn lease(&self, LeaseRequest { resource, holder, seen, busy }: LeaseRequest) -> Answer {
         let mut changed = self.leases.changes();
         let waits = busy.is_empty();
+
+        // Extend the lease in memory. `current` is the set's version, if the log has this holder.
         let current = self.node.read(|state| {
             if !self.leases.renew((resource.clone(), holder), seen, busy) {
                 return Err("the lease has run out; take a new one");

@@ -27,24 +27,32 @@ impl State {
         self.format >= 9
     }
 
-    /// Discards what the last entry has added, and the log's format did not keep.
+    /// Discards the data that the last entry has added, if the release that wrote the log did not keep such data. `self.format`
+    /// is the log's format at that entry.
     pub(in crate::state) fn discard_data_of_later_formats(&mut self, effects: &Effects) {
+        // Format 8 has added the counts of released locks, the rows of committed transactions, and what is needed to notice a
+        // restore.
         if self.format < 8 {
             self.locks.releases.clear();
             self.retention.rows.clear();
             self.restores = Restores::default();
         }
+
+        // Format 7 has added the record of commits that a database has lost.
         if self.format < 7 {
             self.losses = Losses::default();
             self.discard_keys_of_undone_branches(effects);
         }
+
+        // Format 6 has added the ids of sagas that are no longer retained in full.
         if self.format < 6 {
             self.callback_data.ended_sagas = Default::default();
         }
     }
 
     /// Drops the undo keys of finished branches. From format 7 on they are kept, so that an undo can be repeated after a
-    /// failover.
+    /// failover. An *undo key* signs a branch's undo record. `effects.moved` has the transactions in which the entry has changed
+    /// a branch.
     fn discard_keys_of_undone_branches(&mut self, effects: &Effects) {
         for xid in &effects.moved {
             let Some(tx) = self.transactions.get_mut(xid).map(Arc::make_mut) else { continue };

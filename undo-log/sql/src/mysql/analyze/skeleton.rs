@@ -4,6 +4,8 @@
 //! sqlparser does not know all expressions of MySQL. Its syntax tree also takes hundreds of bytes per token, and is dropped
 //! recursively. The cross-check (`super::cross_check`) uses that third-party parser as a second opinion on a write's table and
 //! columns. It compares only names and clauses, which the skeleton keeps.
+//!
+//! For example, `INSERT INTO t (a, b) VALUES (1 + 2, f(x)), (3, 4)` becomes `INSERT INTO t (a, b) VALUES (0, 0)`.
 
 use crate::{
     outline::{Block, ClauseKind, InsertedRows, Outline},
@@ -31,7 +33,7 @@ pub(super) fn is_small(tokens: Cursor<'_>) -> bool {
     tokens.len() <= WHOLE_TOKENS && tokens.indexes().all(is_shallow)
 }
 
-/// The parts of a basic write to leave out, in order.
+/// The parts of a write that its skeleton leaves out, in order. `block` is the write's INSERT, UPDATE or DELETE in the `outline`.
 pub(super) fn omissions(outline: &Outline<'_>, block: &Block) -> Result<Vec<Omission>, Unsupported> {
     // Each assigned value and each value of the first row becomes `0`. The further rows become nothing.
     let mut values = Vec::from_iter(block.assignments.iter().map(|assignment| assignment.value.clone()));
