@@ -14,6 +14,10 @@
 //!
 //! The record has an *entry* in `rows` for each key that the branch has written, with its after image. Its `changes` list each
 //! change in order, with the index of its entry and the image before it. `moved_to` is the entry of the new key.
+//!
+//! For example, a branch updates `n` from 50 to 49 and then to 48. The record has one entry, with the after image 48, and two
+//! changes, with the before images 50 and 49. If the row has 48, the steps set it to 49 and then to 50. If it has 50, it is
+//! restored already. Any other value is dirty.
 
 mod merged;
 mod mysql;
@@ -114,13 +118,14 @@ pub fn reverse<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<R
     plan(record, tables, current, false)
 }
 
-/// The record with each after image replaced by the current row, except for rows that are already restored.
-/// Undoing it overwrites dirty writes, but only in the columns that the branch has changed.
+/// Prepares a forced undo. Returns the record with each after image replaced by the current row, except for rows that are already
+/// restored. Undoing it overwrites dirty writes, but only in the columns that the branch has changed.
 pub fn as_found(record: &UndoRecord, current: &[Option<Row>]) -> UndoRecord {
     let mut found = record.clone();
 
     // Where someone has changed a column that the branch has left alone, the before images take the current value, so that the
-    // undo keeps it. `left` is the value that the branch has left in the column.
+    // undo keeps it. `left` is the value that the branch has left in the column. For example, the branch has changed only `n`,
+    // and a dirty write has set `note`. The before images get that `note`, so only `n` is undone.
     for (at, changes) in updates_by_row(record) {
         let (Some(after), Some(Some(row))) = (&record.rows[at].after, current.get(at)) else { continue };
         // If the old key of a moved row is in use again, the two are restored separately.
@@ -290,8 +295,9 @@ fn vanished(
     origin.into_iter().filter_map(gone).collect()
 }
 
-/// MySQL: the UPDATE that writes these columns of a restored row once more, and that matches nothing if the row equals `image`.
-/// `row` is its index in the record. `None` if there is no column, or if a value does not match its column's type.
+/// MySQL: the UPDATE that writes these columns of a restored row once more, because a trigger may have set them during the undo.
+/// It gives them the values of `image`, and matches nothing if the row equals that. `row` is its index in the record. `None` if
+/// there is no column, or if a value does not match its column's type.
 pub fn rewrite_columns(
     table: &Table,
     record: &UndoRecord,

@@ -40,7 +40,8 @@ pub trait ControlSession {
     /// Checks that the open local transaction, if any, has not written outside a global transaction.
     fn check_unwritten(&mut self) -> impl Future<Output = Result<(), ControlError<Self::End>>> + Send;
 
-    /// Checks that the session may enter a global transaction now.
+    /// Checks that the session may enter a global transaction now. That includes `check_unwritten`. On MySQL it also lets the
+    /// session's account insert undo records.
     fn prepare_to_enter(&mut self) -> impl Future<Output = Result<(), ControlError<Self::End>>> + Send;
 
     /// Runs `sql`, which is an INSERT into the proxy's own `table`, such as the outbox or the barrier. It runs in the session's
@@ -51,6 +52,7 @@ pub trait ControlSession {
         sql: &str,
     ) -> impl Future<Output = Result<bool, ControlError<Self::End>>> + Send;
 
-    /// Rolls back the open local transaction.
+    /// Rolls back the open local transaction. A session does so before it rolls back its own global transaction, because its row
+    /// locks would block the undo.
     fn discard_writes(&mut self) -> impl Future<Output = Result<(), Self::End>> + Send;
 }

@@ -25,6 +25,7 @@ impl From<&CommitError> for BranchOutcome {
                 ) => Self::Decided,
                 CallError::Unavailable(_) => Self::NoCoordinator,
             },
+            // The wait for a global lock was cancelled, has timed out or has lost its connection.
             CommitError::Stopped(_) => Self::LockWait,
             CommitError::Database(_) | CommitError::Backend(_) => Self::Database,
             CommitError::NotFound(..)

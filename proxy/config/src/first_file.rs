@@ -21,6 +21,7 @@ data_dir = "atone-data"
 # The hashes of the tokens that the embedded coordinator's API and console accept.
 "#;
 
+/// The keys of a `[[database]]` section in the order in which they are written, each with the comment above it.
 const SECTION_KEYS: [(&str, &str); 5] = [
     ("name", "The first start records it in the database. It cannot change afterwards."),
     ("listen", "Applications connect here, with their own accounts. Use 0.0.0.0 to admit other machines."),
@@ -70,6 +71,8 @@ impl FirstFile {
         Ok(file)
     }
 
+    /// Appends one `[[database]]` section. `url` is that section's URL as the user has given it, split into the parameters that
+    /// the proxy keeps and those that it drops.
     fn add_section(
         &mut self,
         mut section: Table,

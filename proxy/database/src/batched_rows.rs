@@ -8,8 +8,11 @@ use atone_sql::table::{Captured, Datum, Table};
 
 /// Some rows of one table, by key.
 pub struct KeyedRows<'a> {
+    /// The catalog's cached description of the table.
     pub entry: &'a Entry,
+    /// The table's columns and keys.
     pub table: &'a Table,
+    /// The values of each row's key columns.
     pub keys: Vec<Vec<Datum>>,
     /// The undo only updates these rows, and changes no value that a foreign key references. So they are locked in a mode that
     /// lets others go on adding children to them. See [`Tx::rows`](crate::Tx::rows).
@@ -43,5 +46,6 @@ pub struct Taken {
     /// The rows as they were locked just before the steps. `None` if a table no longer matches its entry, or if they were not
     /// read at that moment.
     pub before: Found,
+    /// The rows after the steps. `None` if a table no longer matches its entry, or if the steps could not be taken in one batch.
     pub after: Found,
 }

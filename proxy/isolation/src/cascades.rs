@@ -30,8 +30,9 @@ pub struct Cascade {
 }
 
 impl Cascade {
-    /// The query for all columns of the rows at its end. `written` is such a query for the rows that the statement itself matches, and
-    /// `quote` writes a name as the dialect does.
+    /// The query for all columns of the rows at its end. `written` is such a query for the rows that the statement itself
+    /// matches, and `quote` writes a name as the dialect does. For the header's example it is `SELECT * FROM shop.lines WHERE
+    /// (order_id) IN (SELECT id FROM (written) p)`.
     pub fn rows(&self, written: &str, quote: impl Fn(&str) -> String) -> String {
         self.keys.iter().fold(written.to_owned(), |parents, key| {
             let referencing = Vec::from_iter(key.columns.iter().map(|(child, _)| quote(child))).join(", ");
@@ -49,6 +50,7 @@ pub struct Cascading<'a> {
     pub intent: Intent,
     /// The columns that an UPDATE assigns.
     pub assigned: &'a [String],
+    /// The write's global transaction, if it has one. The write does not wait for that transaction's undecided rows.
     pub xid: Option<Xid>,
 }
 

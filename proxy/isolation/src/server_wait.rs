@@ -24,7 +24,8 @@ use std::{
 /// Most waits end within this time, and cost the database nothing.
 pub const BRIEF_WAIT: Duration = Duration::from_millis(100);
 
-/// Which of the server's rules concern a wait, beside cancellation and the statement's and transaction's timeouts.
+/// Says how the server's lock timeout applies to a wait. Cancellation and the statement's and transaction's timeouts apply to all
+/// kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitKind {
     /// The wait for a reservation. The statement has not run, and the wait's own limit covers the server's lock timeout.
@@ -35,15 +36,16 @@ pub enum WaitKind {
     Check,
 }
 
-/// Why a wait has ended before its request.
+/// Why a wait has ended before its request was answered.
 #[derive(Debug)]
 pub enum Stopped {
     /// The connection to the client or to the server has ended.
     Disconnected,
+    /// The client has sent a cancel request through a proxy.
     Cancelled,
     /// The server has failed the waiting statement with this message, for a cancel request or a statement timeout.
     CancelledByServer(String),
-    /// MySQL and MariaDB each have an error number for a statement timeout.
+    /// The statement has timed out, with this error number. MySQL and MariaDB use different ones.
     StatementTimeout(u16),
     LockTimeout,
 }

@@ -131,8 +131,8 @@ async fn contain(request: Request, next: Next) -> Response {
 }
 
 /// Tells load balancers whether to send clients here. Unlike [`health`] it ignores an outage of the coordinator, which reads and
-/// many writes do not need. But a proxy leaves its clients to the others if it alone has no leader. A proxy that has never
-/// reached a coordinator assumes that it is alone in that, until it finds that the others reach none either.
+/// many writes do not need. But it reports 503 if other proxies reach the leader and this one does not, so that the clients go to
+/// those. A proxy that has never reached a coordinator reports 503 too, until it finds that the others reach none either.
 async fn serving(State(page): State<HttpState>) -> impl IntoResponse {
     let status_view = page.status_view.borrow().clone();
     let (code, status) = if page.shutdown.is_cancelled() {

@@ -1,7 +1,7 @@
 //! The listeners: each accepts the connections of one database, and runs a session task for each.
 //!
-//! A PostgreSQL client names its database at login, and that need not be the one of the listener that it came through, its
-//! *entry*. It is then handed to a *sibling*: the listener of that database on the same server.
+//! The listener that a client connects to is its *entry*. A PostgreSQL client names its database at login, which may be another
+//! one than the entry's. The client is then handed to a *sibling*: the listener of that database on the same server.
 //!
 //! A `Resource` is the state that all sessions of one database share, and a *frontend* logs its clients in. A *section* is one
 //! `[[database]]` of the configuration, and its *pattern* (`also_serve`) matches further databases of the same server.
@@ -49,6 +49,7 @@ pub(crate) struct Listeners {
     directory: Mutex<Directory>,
     /// Signals a new listener in the directory.
     added: Notify,
+    /// Finds the databases that the patterns match.
     pub discovery: Arc<Discovery>,
 }
 

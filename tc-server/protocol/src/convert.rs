@@ -2,7 +2,8 @@
 //! need not validate them.
 //!
 //! The module `wire` is generated from `proto/atone.proto`. The domain types, such as `Request` and `Answer`, are documented in
-//! `messages.rs`. Protobuf's empty string or 0 stands for a missing xid, lineage or undo key.
+//! `messages.rs`. Protobuf's empty string or 0 stands for a missing xid, lineage or undo key. A *lineage* is the id that a
+//! database shares with its replicas and backups. An *undo key* is the secret with which a branch's undo record is signed.
 //!
 //! Each message has an `id`. A request has one above 0, and its answer repeats it. A message that has no answer has the id 0.
 

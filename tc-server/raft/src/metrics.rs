@@ -21,7 +21,8 @@ pub enum RetryReason {
 /// Values of the `reason` label, in the order of [`RetryReason`].
 const RETRY_REASONS: [&str; 4] = ["put off", "no report", "proxy gone", "proxy unhealthy"];
 
-/// How a call to a target has ended.
+/// How a call to a *target* has ended. That is a service or broker that the coordinator calls for a TCC branch, saga step or
+/// message.
 #[derive(Debug, Clone, Copy)]
 pub enum CallOutcome {
     /// The target accepted it.

@@ -108,7 +108,7 @@ pub(super) fn router(routes: Vec<Route>) -> Router<SharedAdmin> {
 }
 
 /// The OpenAPI document. Requests and replies have separate schema generators, because only the fields of replies become
-/// required.
+/// required. Only the leader serves `leader_routes`, and other nodes redirect to it. Every node serves `node_routes` itself.
 pub(super) fn document(leader_routes: &[Route], node_routes: &[Route]) -> Value {
     let mut settings = SchemaSettings::draft2019_09();
     settings.definitions_path = "#/components/schemas/".to_owned();

@@ -1,4 +1,5 @@
-//! Recognizes additive DDL, in either dialect. Undo records from before it still apply after it. When in doubt, it is not additive.
+//! Recognizes additive DDL, in either dialect. DDL is *additive* if undo records from before it still apply after it. When in
+//! doubt, it is not additive.
 //!
 //! Such DDL can run while global transactions are undecided. Examples are a new column that an INSERT may omit, an index that is
 //! not unique, and a change from `VARCHAR(20)` to `VARCHAR(40)`.
@@ -113,7 +114,8 @@ pub fn additive_index(sql: &[u8], definition: &[Token]) -> Option<Extension> {
 }
 
 impl Redefinition {
-    /// Whether it can hold every value of the old definition, whose tokens start at its type, and an undo can convert them.
+    /// Whether the new definition can hold every value of the old one, and an undo can convert those values. `old` are the tokens
+    /// in `sql` of the column's present definition, from its type on.
     pub fn widens(&self, sql: &[u8], old: &[Token], is_postgres: bool) -> bool {
         let old = words(sql, old);
         let [old, new] = [&old, &self.words].map(|words| Vec::from_iter(words.iter().map(String::as_str)));

@@ -39,7 +39,7 @@ pub fn formatted(kind: &ColumnKind, value: &[u8]) -> Formatted {
             Some(literal) => Formatted::Computed(format!("CAST({literal} AS CHAR)")),
             None => Formatted::Ready(bytes(value)),
         },
-        // A leading zero byte only marks the image as inexact, and is no part of the text.
+        // A leading zero byte is no part of the text. It marks an image whose text would not give the same document again.
         ColumnKind::Json => Formatted::Ready(text(&lossy(value.strip_prefix(&[0]).unwrap_or(value)))),
         ColumnKind::Binary | ColumnKind::Geometry => Formatted::Ready(bytes(value)),
         ColumnKind::Postgres(name) => match name.strip_prefix("pg_catalog.").unwrap_or_default() {
@@ -112,7 +112,7 @@ pub fn text(value: &str) -> String {
     }
 }
 
-/// A value that needs no quotes, such as a number.
+/// A value that needs no quotes, such as a number. One that is truncated keeps the quotes that `text` gives it.
 pub fn bare(value: &str) -> String {
     let quoted = text(value);
     match quoted.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')) {

@@ -48,8 +48,8 @@ impl<T> TtlCache<T> {
     }
 
     /// Compares the cached value with `now`, a newer one that the caller has begun to read at `asked`. If they differ, the cached
-    /// value expires. If they are equal, it lasts until twice the minimum time to live after `asked`. The caller renews it once
-    /// in each time to live, so the second one leaves the next read time to finish.
+    /// value expires. If they are equal, it lasts for twice the minimum time to live, counted from `asked`. With a minimum of 1
+    /// s, the caller renews it every second, and the further second gives the next read time to finish.
     pub(crate) fn renew(&self, asked: Instant, now: &T)
     where
         T: PartialEq,
@@ -103,8 +103,9 @@ impl<T> TtlCache<T> {
                 all
             }
         };
-        // A caller that always reloads gains nothing from these names. Its name may be a procedure's, and would then hide a new
-        // function of that name from the other callers.
+        // Remember the names that are still missing, so that they cause no further reload. A caller that sets `now` does not,
+        // because it reloads anyway. Its name may be a procedure's, and would then hide a new function of that name from the
+        // other callers.
         if !now && !self.is_full() {
             for name in missing(&all) {
                 self.unknown_names.insert(name);
@@ -113,7 +114,7 @@ impl<T> TtlCache<T> {
         Ok(all)
     }
 
-    /// The cached value, after the start of its load and its time to live.
+    /// The start of the last load, the time to live, and the cached value.
     fn known(&self) -> Option<(Instant, Duration, Arc<T>)> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         known.as_ref().map(|known| (known.asked, known.fresh, known.all.clone()))

@@ -4,7 +4,7 @@
 //! and when a proxy last confirmed that. A proxy uses it to refuse a foreign cluster, or one whose log has gone back.
 //!
 //! A *run* is one period of leadership, and `entry` is the last log index that its leader has applied. `since` is the index at
-//! which a run began.
+//! which a run began. A `LogPosition` has all three, and the row stores `run` and `entry`.
 
 use super::MySql;
 use super::text_query::with_values;
@@ -57,8 +57,8 @@ impl MySql {
     pub(crate) async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
         let LogPosition { cluster, entry, run, since, .. } = now;
 
-        // A proxy without a leader dates the row back, so that a newer date shows that another proxy has one. The row must change
-        // in either case, or the server would report no match.
+        // A proxy that reaches no leader writes a date `LEADERLESS_LAG_S` in the past, so a newer date shows that another proxy
+        // reaches one. The row must change in either case, or the server would report no match.
         let seen = match self.primary.has_leader() {
             true => "NOW(6)".to_owned(),
             false => format!(

@@ -1,8 +1,9 @@
 //! Finds the time zone in which an undo evaluates a table's own expressions as the write did, and has the server confirm it.
 //!
-//! That is the writer's zone, with one exception. When clocks go back, an hour occurs twice, and a session in that zone can name only
-//! one of its two instants. To restore the other, the undo needs a fixed offset. That offset must be the one that the writer's zone
-//! has at every time which the expressions read.
+//! That is the writer's zone, with one exception. When clocks go back, an hour occurs twice, and a session in that zone can name
+//! only one of its two instants. To restore the other, the undo needs a fixed offset. That offset must be the one that the
+//! writer's zone has at every time which the expressions read. In Berlin, for example, 02:30 on the last Sunday of October occurs
+//! at `+02:00`, and again at `+01:00`.
 //!
 //! The *environment* is stored in the undo record. It has that zone, and digests of the expressions' results for the old rows,
 //! with which the undo compares its own. The *writer* is the client's session.
@@ -52,7 +53,8 @@ pub struct WrittenTable<'a> {
     pub old: Vec<&'a Row>,
     /// The after images, and those of inserted rows.
     pub new: Vec<&'a Row>,
-    /// The queries of [`super::index_value_queries`] for those images, each with its result in the writer's session.
+    /// The queries that compute the indexed expressions for those images ([`super::index_value_queries`]), each with its result
+    /// in the writer's session.
     pub index_values: Vec<(String, Option<String>)>,
 }
 
@@ -81,6 +83,8 @@ impl MySql {
         writer_zone: &str,
     ) -> Result<Result<Environment, (String, String)>, BackendError> {
         let (mut conn, _) = self.connection().await?;
+
+        // The search changes the session's settings, so the pool must reset this connection afterwards.
         conn.reset_connection(true);
         let found = find_environment(&mut conn, tables, writer_zone, self.mariadb).await;
         found.or_else(|error| {
@@ -290,7 +294,8 @@ fn is_stored_result(column: &str, column_type: &str, expression: &str) -> String
 }
 
 impl Tx {
-    /// Whether the expressions give for these restored rows what they gave before the branch.
+    /// Whether the expressions give for these restored rows what they gave before the branch. `recorded` is the undo record's
+    /// `Environment::computed`.
     pub(crate) async fn has_computed_values(
         &mut self,
         entry: &Entry,

@@ -243,7 +243,8 @@ impl<'a> Expressions<'a> {
                 Place::Check | Place::UnenforcedCheck => return None,
             };
 
-            // Find out which times it converts. A pure expression converts none, and needs no entry.
+            // Find out which times it converts. A pure expression needs no entry. One with `Converts::Nothing` converts no time,
+            // but may depend on another setting, such as `sql_mode`.
             let all = self.expanded(expression);
             let inputs = self.inputs(&all);
             let reads_text = inputs.iter().any(|column| {

@@ -1,17 +1,21 @@
 //! The time zone that triggers see during an undo.
 //!
-//! A trigger's `NOW()` must give the time that it would give the writer. But in a zone with daylight saving time, one hour in autumn
-//! occurs twice, and a TIMESTAMP in that hour could not be restored. So the undo uses the zone's current offset, which has no such hour.
+//! A trigger's `NOW()` must give the time that it would give the *writer*, the client's session that made the change. But in a
+//! zone with daylight saving time, one hour in autumn occurs twice, and a TIMESTAMP in that hour could not be restored. So the
+//! undo uses the zone's current offset, which has no such hour.
 
 use atone_sql::mysql::sql::hex;
 use mysql_async::{Conn, Error, prelude::Queryable};
 
+/// The server's error number for a time zone or offset that it does not accept.
 pub(super) const UNKNOWN_TIME_ZONE: u16 = 1298;
 
-/// A select list with a session's time zone. It is NULL if that is the server's default, or if both are names of UTC.
+/// An expression for a session's time zone, which the proxy reads from the writer if the undo will fire a trigger. It is NULL if
+/// that is the server's default, or if both are names of UTC.
 pub const OWN_TIME_ZONE: &str = "CAST(IF(@@session.time_zone = @@global.time_zone OR @@session.time_zone IN ('+00:00', 'UTC') \
     AND IF(@@global.time_zone = 'SYSTEM', @@system_time_zone, @@global.time_zone) IN ('+00:00', 'UTC'), NULL, @@session.time_zone) AS BINARY)";
 
+/// Replaces the session's zone by the fixed offset that it has at present, such as `+02:00`.
 const SET_CURRENT_OFFSET: &str = "SET SESSION time_zone = CONCAT(IF(NOW() < UTC_TIMESTAMP(), '-', '+'), \
     TIME_FORMAT(SEC_TO_TIME(ABS(TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), NOW()))), '%H:%i'))";
 

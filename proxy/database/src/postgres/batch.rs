@@ -8,8 +8,8 @@ use futures_util::future::join_all;
 use std::borrow::Cow;
 use tokio_postgres::{Error, Row, Statement, types::Type};
 
-/// Begins a transaction for statements by key. It forbids sequential scans, because a prepared plan that was made for a small
-/// table stays in use when the table has grown.
+/// Begins a transaction whose statements find their rows by key. It forbids sequential scans, because a prepared plan that was
+/// made for a small table stays in use when the table has grown.
 pub(super) const BEGIN: &str = "BEGIN; SET LOCAL enable_seqscan = off";
 
 /// The setting of [`BEGIN`] alone.
@@ -128,6 +128,7 @@ impl Session {
 
     /// The rows of each request, or the first error. In a transaction, nothing runs after an error but ROLLBACK.
     pub(crate) async fn batch(&mut self, requests: &[Request<'_>]) -> Result<Vec<Vec<Row>>, BackendError> {
+        // `ask` gives the connection and marks it busy. `finish` marks it idle again, and converts the driver's error.
         let client = self.ask();
         let results = Box::pin(run(&client, requests)).await;
         if results.is_err() {

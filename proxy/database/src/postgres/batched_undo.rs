@@ -1,4 +1,5 @@
-//! The two middle parts of a batched undo on PostgreSQL: it locks and reads the rows, and then restores and reads them again.
+//! The two parts of a batched undo on PostgreSQL between its guard row and its commit. `lock_rows` locks and reads the rows, and
+//! `take_all` restores them and reads them again.
 //!
 //! Each takes one round trip. A table's owner does both in one [call of a function](super::as_owner) where it can, because the session
 //! must be cleaned and checked after every call. The first round trip then only locks and examines the tables.
@@ -38,8 +39,8 @@ const COLUMNS: &[&str] = &["int8", "oid", "bytea"];
 const CHECK_CONSTRAINTS: &str = "SET CONSTRAINTS ALL IMMEDIATE";
 
 impl Postgres {
-    /// The entry that this name had last, if an undo in batches may write that table. Its owner must be trusted, or the
-    /// statements must be able to run as that owner.
+    /// Like `entry_named`, but only if an undo in batches may write that table. Its owner must be trusted, or the statements must
+    /// be able to run as that owner.
     pub(crate) async fn entry_for_batches(
         &self,
         schema: &str,
@@ -51,7 +52,8 @@ impl Postgres {
         }))
     }
 
-    /// The entry that this name had last.
+    /// The catalog's entry for the table that last had this name. The name may have passed to another table since, which
+    /// `lock_rows` notices.
     pub async fn entry_named(&self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         let oid = match self.catalog.oid_of(schema, table) {
             // Only other proxies have written the table so far.
@@ -71,8 +73,8 @@ struct Reads<'k> {
 }
 
 impl<'k> Reads<'k> {
-    /// `also` are further parts of its WITH clause, which have the first `params_before` parameters. The tables are numbered from
-    /// `first_number` on.
+    /// Builds the statement. `also` are further parts of its WITH clause, such as `MARK_UNDONE`. They use the first
+    /// `params_before` parameters, and the keys follow those. The tables are numbered from `first_number` on.
     fn new(
         wanted: &'k [KeyedRows<'_>],
         also: Option<&str>,
@@ -152,8 +154,8 @@ impl Tx {
             Some(owner) => assert_owner(rows.entry, name, owner, &trusted),
             None => assert_trusted(name, &trusted),
         }));
-        // Those queries may run the neighbors' code, so that must have no untrusted author either. A table without neighbors
-        // needs no check: a new foreign key changes its version, and the steps are then not taken.
+        // The server's queries for foreign keys may run the neighbors' code, so that must have no untrusted author either. A
+        // table without neighbors needs no check: a new foreign key changes its version, and the steps are then not taken.
         let with_neighbors = wanted.iter().zip(&names).filter(|(rows, _)| may_reach_neighbors(rows.entry));
         requests.extend(with_neighbors.map(|(_, name)| assert_no_authors(name, &trusted)));
 
@@ -272,6 +274,8 @@ impl Tx {
         }
         // Record this owner, so that the deferred triggers that its code may queue are fired as this owner before the commit.
         self.switch_to(owner).await?;
+
+        // The function gets no `search_path` of its own (`""`), and has the statements' texts in its body if there is room.
         let call = self.session.plan_call(owner, "", statements, Texts::InBody).await?;
         let called = Box::pin(self.session.call_between(first, &call, None)).await;
         if let Err(error) = &called {

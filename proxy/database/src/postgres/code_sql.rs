@@ -63,8 +63,9 @@ macro_rules! t_is_simple {
 /// Two recursive WITH queries: the stored `expressions` of the tables in `family`, and the user `types` that they or the columns of
 /// this table use.
 ///
-/// The surrounding query must define `family`, with a column `oid`. `$table` is the SQL for the OID of "this table". The
-/// expressions are those of constraints, indexes, generated columns, statistics and partition keys.
+/// The surrounding query must define `family`, with a column `oid`. It lists this table and the relatives whose expressions count
+/// too, such as the partitioned tables above it. `$table` is the SQL for the OID of "this table". The expressions are those of
+/// constraints, indexes, generated columns, statistics and partition keys.
 macro_rules! expressions_and_types {
     ($table:literal) => {
         concat!(

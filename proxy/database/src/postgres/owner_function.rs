@@ -1,7 +1,10 @@
 //! The temporary SECURITY DEFINER functions through which statements run as a table's owner.
 //!
-//! Creating one takes the server several milliseconds, so a connection keeps its functions. They are then committed, and belong to
-//! the owner. Three rules keep that safe:
+//! A table's owner chooses the code that runs in its CHECKs, indexes and generated columns, and that code must not get the
+//! service account's rights. Inside such a function it cannot leave the owner's role (`super::as_owner`).
+//!
+//! Creating one takes the server several milliseconds, so a connection keeps its functions. They are then committed, and belong
+//! to the owner. Three rules keep that safe:
 //!
 //! * Only the owner and the service account may execute a function. So the code of another owner cannot call it.
 //! * Another session of the owner cannot replace its body, because nobody may create in a foreign temporary schema. With
@@ -30,8 +33,9 @@ const MAX_REPEATED: usize = 8;
 const ALTERED: &str = "39A01";
 /// Drops all functions, whoever owns them by now.
 pub(super) const DROP_ALL: &str = "DISCARD TEMP";
-/// Deals with the two effects of an owner's code that no rollback takes back. It releases advisory locks. And it divides by zero if
-/// there is a statement that SQL has prepared, which may have replaced one of the proxy's.
+/// Deals with the two effects of an owner's code that no rollback takes back: advisory locks and prepared statements. It releases
+/// the locks. And it fails, by a division by zero, if the session has a statement from SQL's `PREPARE`, which may have replaced
+/// one of the proxy's.
 pub(super) const CHECK_SESSION: &str = "SELECT pg_catalog.pg_advisory_unlock_all(), \
     1 / pg_catalog.bool_and(NOT from_sql)::pg_catalog.int4 FROM pg_catalog.pg_prepared_statement()";
 
@@ -75,7 +79,8 @@ pub(super) struct FunctionStatement {
 }
 
 /// A function that runs statements in order. Its one argument is a row. For each statement in turn, that row has the text unless
-/// the function has it, and then the parameters.
+/// the function has it, and then the parameters. For one statement with two parameters, that is `ROW(text, a, b)` with
+/// `Texts::InArguments`, and `ROW(a, b)` with `Texts::InBody`.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Function {
     pub owner: String,
@@ -202,7 +207,8 @@ pub(super) struct OwnerFunctions {
     /// The session's temporary objects after the last call, which show whether an owner's code has changed any. `None` if the
     /// proxy has changed them since.
     pub temporary_objects: Option<BTreeSet<String>>,
-    /// How many functions the connection has made, including those that are gone.
+    /// How many functions the connection has made, including those that are gone. The server keeps the compiled form of each, so
+    /// the pool replaces a connection that has made too many.
     pub made: u32,
 }
 

@@ -5,7 +5,8 @@ use super::{BackendError, Connector};
 use crate::Finding;
 use tokio_postgres::Client;
 
-/// Fails if clients share server connections. Session settings and locks would then move between them.
+/// Fails if clients share server connections. Session settings and locks would then move between them. `first` is an open
+/// connection, `connector` opens a second one, and `name` is the database's name for the error.
 pub(super) async fn check_pooler(
     first: &Client,
     connector: &Connector,
@@ -54,7 +55,8 @@ impl Publications {
         Self { created: false, ..self }
     }
 
-    /// Fails if creating the schema would stop a subscriber, unless the operator has `allowed` that.
+    /// Fails if a publication would include tables that the proxy is about to create. A subscriber that lacks those tables would
+    /// stop. `allowed` is the setting `allow_publication`, with which the operator accepts that.
     pub(crate) fn check(&self, name: &str, allowed: bool) -> Result<(), BackendError> {
         let Some(names) = self.names.as_ref().filter(|_| !self.created && !allowed) else { return Ok(()) };
         let what = format!(
@@ -66,6 +68,7 @@ impl Publications {
         Err(BackendError::misconfigured(name, what))
     }
 
+    /// The result of `check` for `atone doctor`. If the published tables exist already, it is only a note.
     pub(crate) fn finding(&self, name: &str, allowed: bool) -> Finding {
         match (self.check(name, allowed), &self.names) {
             (Ok(()), Some(names)) if !allowed => Finding::Note(format!(

@@ -7,8 +7,10 @@
 //! A `Runner` says as whom a table's statements run, which may be its owner. A *hold* is a short row lock for SKIP LOCKED reads
 //! (`crate::hold`).
 //!
-//! The functions before `Tx` size queries and build their parameters, also for other modules. Many rows *travel as arrays* if
-//! their types allow it: the query then has one array parameter for each column, and not one parameter for each value.
+//! The functions before `Tx` size queries and build their parameters, also for other modules. An `Entry` is the catalog's
+//! description of a table, and its `Layout` is the table's binary row format. `Raw` is a value in that format. Many rows *travel
+//! as arrays* if their types allow it: the query then has one array parameter for each column, and not one parameter for each
+//! value.
 
 use super::{
     BackendError, Entry, Postgres, Server,
@@ -53,7 +55,8 @@ const PREPARED_LIMIT: usize = 256;
 pub(super) const SUPPRESS_TRIGGERS: &str = "SET LOCAL session_replication_role = replica";
 const FIRE_TRIGGERS: &str = "SET LOCAL session_replication_role = origin";
 
-/// How many keys of this table one query can name.
+/// How many keys of this table one query can name. `as_owner` says that the query runs as the table's owner, which allows fewer
+/// parameters.
 pub(super) fn keys_per_query(table: &Table, as_owner: bool) -> usize {
     if key_array_types(table, ROWS_PER_ARRAY).is_some() {
         return ROWS_PER_ARRAY;
@@ -73,7 +76,7 @@ pub fn rows_per_query(values: usize) -> usize {
     ROWS_PER_QUERY.min(PARAMS_AS_OWNER / values.max(1)).max(1)
 }
 
-/// The values of a condition on rows of this table, with their types.
+/// The parameters of `matching`, a condition that finds given rows of this table, each with its column's type.
 pub(super) fn values<'r>(entry: &Entry, matching: &Matching<'r>) -> Vec<(Raw<'r>, Type)> {
     let Some(layout) = &entry.as_postgres().layout else { return Vec::new() };
     matching.params.iter().map(|(column, value)| (Raw(*value), type_of(layout, *column))).collect()
@@ -161,12 +164,13 @@ pub struct Tx {
 }
 
 impl Postgres {
-    /// Begins a transaction, and returns the primary's identity. Unless it is only `reading`, the server's transaction starts
-    /// with `place_guard`.
+    /// Returns a new transaction, and the identity of the primary on which it runs. One that is only `reading` sends BEGIN here.
+    /// For an undo, `place_guard` sends it.
     pub async fn begin(&self, reading: bool) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut session, primary) = self.connection().await?;
         if reading {
-            // Even a read needs the current catalog, and may have to create the function that runs it as the owner.
+            // Even a read needs the current catalog, and may have to create the function that runs it as the owner. So this BEGIN
+            // has no options, such as READ ONLY.
             session.begin("").await?;
         }
         let client = session.ask();
@@ -206,6 +210,7 @@ impl Postgres {
 }
 
 impl Tx {
+    /// The server's process id for this connection.
     pub fn session(&self) -> u64 {
         self.pid
     }
@@ -240,6 +245,8 @@ impl Tx {
         self.session.finish(row.try_get(0))
     }
 
+    /// Locks the parts of the undo record and returns them in order, each with the expected number of parts. `place_guard` has
+    /// already read a record that has only one.
     pub async fn parts(&mut self, xid: Xid, branch: BranchId) -> Result<Vec<(u16, Vec<u8>)>, BackendError> {
         if let Some(record) = self.record.take() {
             return Ok(vec![(1, record)]);
@@ -259,7 +266,8 @@ impl Tx {
         self.session.batch(&requests).await.map(drop)
     }
 
-    /// The table's current catalog entry. It locks the table first. `None` if there is no such table.
+    /// The table's current catalog entry. It locks the table first, through `runner`. `None` if there is no such table, for which
+    /// `number` finds no OID.
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         if self.session.number(schema, table).await?.is_none() {
             return Ok(None);
@@ -277,7 +285,8 @@ impl Tx {
         }
     }
 
-    /// Gives all statements on tables the writer's settings. It must precede the first.
+    /// Makes the statements on tables run with the settings of the client's session that wrote the branch. Call it before the
+    /// first of them.
     pub(crate) fn adopt(&mut self, environment: &Environment) {
         self.environment.clone_from(environment);
     }
@@ -402,6 +411,8 @@ impl Tx {
     ) -> Result<Option<Vec<Captured>>, BackendError> {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(None) };
         let records = self.session.finish(records(rows))?;
+
+        // `folds` are the key values that the server must compute, such as a `citext` in lower case.
         let folds = self.session.folds(entry, &records).await?;
         Ok(records.iter().map(|record| layout.decode(table, record, &folds)).collect())
     }
@@ -466,6 +477,8 @@ impl Tx {
         }
         let params: Vec<&(dyn ToSql + Sync)> = values.iter().map(|(value, _)| value as _).collect();
         let client = self.session.ask();
+
+        // These statements apply the runner's settings for the step, and take them back. They are empty if it has none.
         let (set, restore) = runner.around();
         let before = format!("SAVEPOINT step; {set}");
         let after = format!("RELEASE SAVEPOINT step; {restore}");

@@ -1,4 +1,5 @@
-//! Prepared transactions on PostgreSQL.
+//! Prepared transactions on PostgreSQL. An XA branch stays prepared until its global transaction is decided. The service account
+//! then *finishes* it, with `COMMIT PREPARED` or `ROLLBACK PREPARED`.
 //!
 //! Only a superuser, or the role that prepared a transaction, can finish it. So the service account must be able to set
 //! that role.
@@ -25,7 +26,7 @@ pub fn may_finish(service: &str, owner: &str) -> String {
     )
 }
 
-/// The problem and its fix, if that condition does not hold.
+/// The message, with its remedy, for a role `owner` for which `may_finish` is false.
 pub fn unfinishable(service: &str, owner: &str) -> String {
     format!(
         "the service account cannot finish the XA branches of {owner}. Ask a DBA to run: GRANT {} TO {}",
@@ -34,7 +35,8 @@ pub fn unfinishable(service: &str, owner: &str) -> String {
     )
 }
 
-/// The `doctor` checks.
+/// The checks of `atone doctor`: the server allows enough prepared transactions, and the role `service` can finish those of every
+/// role that can log in. `name` is the database's name.
 pub(super) async fn diagnose_xa(
     client: &Client,
     name: &str,
@@ -61,6 +63,8 @@ pub(super) async fn diagnose_xa(
         may_finish("current_user", "oid")
     );
     let roles = client.query_typed(&roles, &[]).await.map_err(database)?;
+
+    // Each role that the service account cannot set gets a note. With `false`, `unless` always gives its last argument.
     for role in &roles {
         found.push(Finding::unless(
             name,
@@ -76,6 +80,7 @@ pub(super) async fn diagnose_xa(
 }
 
 impl Postgres {
+    /// Fails if the server has prepared transactions turned off.
     pub(crate) async fn check_xa(&self) -> Result<(), BackendError> {
         let rows = self.query_connection().await?.0.query(LIMITS, &[]).await?;
         match rows.first().and_then(|row| row.try_get::<_, i32>(0).ok()) {
@@ -84,7 +89,7 @@ impl Postgres {
         }
     }
 
-    /// The names of this database's prepared transactions, and the server's identity.
+    /// The names of this database's prepared transactions, and the server's *identity*, which says which primary has answered.
     pub(crate) async fn prepared(&self) -> Result<(Vec<String>, Arc<str>), BackendError> {
         let (mut session, primary) = self.query_connection().await?;
         let rows = session
@@ -113,8 +118,11 @@ impl Postgres {
         session.run(&finish).await.map(|()| primary)
     }
 
-    /// The definitions of the views, functions and policies that SQL may reach, and a query of each table that shares rows with one
-    /// that it names. The search is by name, and over-approximates.
+    /// The texts of the views, functions and policies that `sql` may reach. An inheritance parent or child of a reached table is
+    /// added as `TABLE name`. The search is by name, so it may find too much.
+    ///
+    /// The caller looks in these texts for the tables that its own global transaction has written in a prepared branch. A read
+    /// would miss those writes.
     #[dyn_future]
     pub async fn definitions_reached(&self, sql: &str) -> Result<Vec<String>, BackendError> {
         const REACHED: &str = "WITH RECURSIVE sources(source, is_given) AS (SELECT $1::text COLLATE \"C\", true \

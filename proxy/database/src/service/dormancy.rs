@@ -1,15 +1,16 @@
 //! A database that nobody uses becomes **dormant**: its pools are closed, and its background tasks pause.
 //!
-//! One connection stays, on which the monitor sends a heartbeat. That single statement keeps the cluster's hold on the database, and
-//! finds out whether any of the paused tasks would have work. A client's statement or a task from the coordinator ends the dormancy.
+//! One connection stays, on which the monitor sends a heartbeat. That single statement renews the record that this coordinator
+//! cluster owns the database, and finds out whether any of the paused tasks would have work. A client's statement or a task from
+//! the coordinator ends the dormancy.
 //!
 //! The *monitor* is the proxy's periodic task for a database. The state goes from `ACTIVE` to `QUIET` when the monitor calls
 //! `take_activity`, and from there to `DORMANT` in `fall_dormant`. A use takes it back to `ACTIVE`: from `QUIET` in
 //! `note_activity`, and from `DORMANT` in `wake`.
 //!
 //! The heartbeat is an UPDATE of the one row in `atone.coordinators`, whose WHERE has all the conditions for staying dormant. So
-//! it changes no row if there is work. `known_progress` is the time in `atone.progress` that the database is known to have
-//! reached (`super::progress`).
+//! it changes no row if there is work. `known_progress` is the newest time that has been seen in `atone.progress`
+//! (`super::progress`), or 0. If the table has an older one, the database has *gone back in time*, as by a restore.
 
 use super::{Backend, Side, claim::Dedicated};
 use crate::{BackendError, own_tables::UNDO_LOG, primary::Server};
@@ -91,8 +92,9 @@ impl Backend {
         let _ = self.dormancy.tasks_are_paused.subscribe().wait_for(|is_paused| !is_paused).await;
     }
 
-    /// Sends the heartbeat. Returns whether the database can stay dormant. With `claims`, it uses the connection that holds the
-    /// embedded coordinator's lock, and otherwise the caller's `own`, which it opens if necessary.
+    /// Sends the heartbeat. Returns whether the database can stay dormant. `claims` says that the coordinator runs inside this
+    /// proxy. The proxy then holds a lock in the database that keeps a second such proxy out, and the heartbeat uses that lock's
+    /// connection. Otherwise it uses the caller's `own`, which it opens if necessary.
     #[dyn_future]
     pub async fn heartbeat(
         &self,

@@ -13,13 +13,18 @@ use tokio::sync::Semaphore;
 
 /// State shared by all sessions of one MySQL or MariaDB database.
 pub struct Frontend {
+    /// The database's state that does not depend on the protocol.
     pub resource: Arc<Resource>,
+    /// The service account's access to the server and its catalog.
     pub(crate) mysql: Arc<MySql>,
+    /// The cache of analysed statements.
     pub(crate) plans: Plans,
+    /// Predicts a session's settings from the statements that it has run.
     pub(crate) settings_cache: SettingsCache,
     pub(crate) service_reads: ServiceReads,
     /// Decrypts the passwords of clients without TLS.
     pub password_key: Arc<PasswordKey>,
+    /// The server's address, and the listener's rules for TLS, access and connection limits.
     pub route: Route,
 }
 
@@ -45,13 +50,14 @@ impl Frontend {
 /// How many reads the service account runs for sessions at once. They share their pool with the catalog queries.
 const CONCURRENT_READS: usize = 4;
 
+/// The most entries in each cache of `ServiceReads`.
 const REMEMBERED_RIGHTS: usize = 2000;
 
 /// An account, its default schema and the names in a query.
 type ReadRight = (String, Option<String>, Arc<[String]>);
 
-/// What the sessions of one database share for the reads that the service account makes with their conditions
-/// (`crate::service_reads`).
+/// The service account runs some reads for sessions, with the conditions of their statements (`crate::service_reads`). This
+/// limits those reads, and remembers what the sessions' own accounts may read.
 pub(crate) struct ServiceReads {
     /// Has a permit for each read that may run at once.
     pub(crate) running: Semaphore,

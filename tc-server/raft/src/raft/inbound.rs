@@ -1,4 +1,7 @@
 //! Answers the Raft requests of other nodes.
+//!
+//! In openraft's terms, a *vote* is a term together with that term's leader. A *transfer* hands the leadership to a chosen
+//! successor.
 
 use super::message::{AppendRequest, PeerReply, PeerRequest, SnapshotChunk, TransferRejection};
 use super::node::Node;
@@ -65,7 +68,8 @@ impl Node {
         self.raft.stream_append(requests.map(Into::into)).map(append_reply).boxed()
     }
 
-    /// Resets the election timer, and notes the first commit index that this node learns from a current leader.
+    /// Resets the election timer, and notes the first commit index that this node learns from a current leader. The node has
+    /// caught up once it has applied that entry.
     fn observe_append(&self, request: &AppendRequest) {
         if self.observe_leader(request.vote)
             && let Some(committed) = request.leader_commit

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 /// The version that is written. The previous release reads it too, so a snapshot can be sent to any node.
 const VERSION: u8 = FORMAT;
 const MAGIC: &[u8; 7] = b"ATONESN";
+/// The number of bytes before the image.
 const HEAD: usize = 20;
 
 /// The state as of a log entry.

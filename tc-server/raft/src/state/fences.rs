@@ -16,7 +16,8 @@ use atone_protocol::{EXISTENCE, FENCE, Xid};
 use std::collections::BTreeSet;
 
 impl Locks {
-    /// A fence that keeps `tx` from these keys, and its holder.
+    /// A fence that keeps `tx` from locking these `exclusive` and `shared` keys in the database `resource`, and that fence's
+    /// holder.
     pub(super) fn fence_against(
         &self,
         tx: &Transaction,
@@ -41,7 +42,7 @@ impl Locks {
     fn fences_around(&self, resource: &str, exclusive: &Keys, shared: &Keys) -> Vec<(&Key, Xid)> {
         let mut found = Vec::new();
         for (keys, exclusive) in [(exclusive, true), (shared, false)] {
-            // The keys are sorted, and those of one table and index share a space. The same fences cover all of them.
+            // The keys are sorted, and those of one table and index have the same `space`. The same fences cover all of them.
             let indexes = keys.chunk_by(|a, b| a.space() == b.space());
             for key in indexes.filter_map(|keys| keys.iter().find(|key| !key.is_fence())) {
                 // Look up the three forms of a fence. The third applies only to an exclusive existence lock.

@@ -19,7 +19,7 @@ pub struct Locking {
     pub tables: Vec<(Range<usize>, Range<usize>)>,
     /// FOR UPDATE or FOR NO KEY UPDATE.
     pub exclusive: bool,
-    /// FOR KEY SHARE, which does not conflict with FOR NO KEY UPDATE.
+    /// Its only lock is FOR KEY SHARE, which does not conflict with FOR NO KEY UPDATE.
     pub weak: bool,
     /// SKIP LOCKED.
     pub skips: bool,
@@ -69,8 +69,9 @@ pub(super) fn locking(outline: &Outline<'_>) -> Option<Locking> {
         locked.splice(..0, tables);
         clauses.extend(&inner.locking);
     }
-    // Give up if another subquery has a locking clause. Also give up if the outer query may group its rows. The server rules that
-    // out only if the query has a locking clause of its own.
+    // Give up if another subquery has a locking clause. Also give up if the outer query may group its rows, because it could then
+    // not return the extra columns. A query with a locking clause of its own needs no such test, since the server refuses
+    // grouping there.
     if clauses.len() != outline.locking_clauses() || outer.locking.is_empty() && may_group(outline, outer) {
         return None;
     }

@@ -57,7 +57,8 @@ impl View {
                 }
             }
         }
-        // The only table is read through `narrowed`. If the view's condition has a subquery, all its reads stay.
+        // A read of a plain view reaches its table through `narrowed`, which adds the outer condition. So `reads` need not list
+        // that table. If the view's condition has a subquery, all its reads stay.
         if table.is_some() && blocks.len() == 1 {
             code.reads.clear();
         }
@@ -78,6 +79,8 @@ impl View {
     /// For a plain view: the search on its only table that the `outer` search on the view amounts to. `None` for any other view.
     pub(super) fn narrowed(&self, outer: &Search) -> Option<Search> {
         let table = self.table.as_ref()?;
+
+        // This is the outer search, with the table's names in place of the view's.
         let names = Search {
             written: table.written.clone(),
             name: table.name.clone(),

@@ -6,8 +6,8 @@
 use super::{Canonical, Captured, ColumnKind};
 use std::sync::Arc;
 
-/// The name suffix of a key whose values cannot be compared. They all share one lock, and the bytes only show
-/// whether a row's value changed.
+/// The suffix in the name of a key whose values the proxy cannot compare as the server does. All values of that key share one
+/// lock. Their bytes only show whether a row's value has changed.
 pub const ANY_VALUE: &str = ", any value";
 
 /// When and how the values of a [`Derived`] are locked.
@@ -15,9 +15,9 @@ pub const ANY_VALUE: &str = ", any value";
 pub enum Locked {
     /// Exclusively, whenever the row is locked: a unique index.
     WithRow,
-    /// Exclusively, when a value appears or disappears: a referenced key.
+    /// Exclusively, when a value appears or disappears: a key that a foreign key references.
     WhenChanged,
-    /// Shared, in this parent table, when a row starts or stops referencing a value.
+    /// Shared, in this parent table, when a row starts or stops referencing a value: a foreign key.
     InParent(Arc<str>),
 }
 

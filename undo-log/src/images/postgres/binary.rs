@@ -61,7 +61,8 @@ impl Nesting {
     /// `None` if the value is malformed. Its flags then stay as they are from there on.
     pub(super) fn normalize(&self, value: &mut [u8]) -> Option<()> {
         let int = |value: &[u8], at: usize| Some(i32::from_be_bytes(*value.get(at..)?.first_chunk()?));
-        // Returns the offset after the part whose length is at this one, and whether that part is NULL.
+        // Normalizes one element or field, whose four length bytes begin at `at`. Returns the offset after it, and whether it is
+        // NULL.
         let part = |nesting: &Self, value: &mut [u8], at: usize| match int(value, at)? {
             -1 => Some((at + 4, true)),
             length => {

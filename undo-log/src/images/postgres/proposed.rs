@@ -12,7 +12,8 @@
 //! result. A column is *known* if the subquery has the value that the write will store. Any other column is NULL there, and
 //! yields no key.
 //!
-//! The parameter `given` has the values of one run. A `Derived` is a key on expressions or generated columns, or a partial index.
+//! The parameter `given` has the literals and parameters of one run. A `Derived` is a key on expressions or generated columns, or
+//! a partial index.
 
 use super::{
     folds::Folds,
@@ -234,7 +235,8 @@ impl ProposedRows {
         columns.extend(keys.layout.key_columns(keys.table));
         let Relation { sql: rows, known } = self.relation(keys, &columns, given, &mut params)?;
 
-        // The index expressions are included only if every role may evaluate them.
+        // The index expressions are included only if every role may evaluate them (`for_all`). `sent` encodes the parts as a
+        // record.
         let expressions = Some(keys.index_values).filter(|values| values.for_all());
         let parts = keys.layout.key_parts(keys.table, expressions);
         let sql = format!("SELECT {} FROM {rows}", sent("v", Some(&parts)));
@@ -304,6 +306,8 @@ impl ProposedRows {
         params: &mut Vec<usize>,
     ) -> Option<String> {
         let last = *places.keys().next_back()?;
+
+        // One row as a list of casts. Each value is wrapped in a call of `function`, or only in parentheses if that is empty.
         let mut values_of = |row: &[Option<Fragment>], function: &str| {
             let values = places.iter().map(|(place, column)| {
                 let value = row.get(*place)?.as_ref()?.fill(given, params)?;

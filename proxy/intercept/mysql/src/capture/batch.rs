@@ -71,8 +71,9 @@ impl Batch {
         Some(Self { payload, leading: queries.len(), begins, reads_found_rows, reads_settings })
     }
 
-    /// Returns the results from the write's own onward. Those of BEGIN and of the plan's queries stay in `results`. Those of the
-    /// queries for FOUND_ROWS() and the settings are taken out, and stored in `link`.
+    /// Splits the batch's `results` in three. Those of the write and of any later queries are returned. Those of BEGIN and of the
+    /// plan's leading queries stay in `results`. Those of the queries for FOUND_ROWS() and the settings are taken out, and stored
+    /// in `link`.
     pub(crate) fn split(&self, link: &mut Link, results: &mut Vec<QueryResult>) -> Vec<QueryResult> {
         let rest = results.split_off(self.leading.min(results.len()));
         let at = usize::from(self.begins);
@@ -90,7 +91,7 @@ impl Batch {
 
 /// The results of the queries around a write.
 pub(crate) struct Seen {
-    /// The values of its key expressions.
+    /// The values of its *key expressions*, the expressions with which an INSERT gives key columns their values.
     pub key_queries: Vec<QueryResult>,
     /// The distance between its generated keys, if it has been read.
     pub step: Option<u64>,
@@ -132,6 +133,7 @@ impl KeyedOutcome {
                 Ok(Self::Done { ok, payload, seen: Seen { key_queries: before, step, image, behind } })
             }
             QueryResult::Error(error) => Ok(Self::Failed(error, behind.and_then(|behind| behind.reply))),
+            // Such a write returns no rows, so this reply ends the session.
             QueryResult::Rows(_) | QueryResult::TooMany => Err(End::Done),
         }
     }

@@ -49,14 +49,15 @@ struct Matched {
     restricted: bool,
 }
 
-/// Runs the write, and adds its rows to `branch`. Once the write has run, a failure to find its rows is in the second part of the
-/// result.
+/// Runs the write, and adds its rows to `branch`. `job` is the statement with its plan. The result is a pair: the server's reply,
+/// and an error if the write has run but its rows could not all be found.
 pub(crate) async fn capture_matching(
     link: &mut Link,
     branch: &mut Branch,
     job: Job<'_>,
     targets: &[Target],
 ) -> Result<Compared, WriteError> {
+    // The write may change rows that the branch has inserted and not read yet. So read those first, in all tables (`None`).
     images::read_inserts(&mut link.server, branch, None).await?;
 
     // Lock and read the matching rows, and the children that a cascade would reach.
@@ -70,7 +71,7 @@ pub(crate) async fn capture_matching(
     watch_with_children(link, branch, &mut watch, written.collect()).await?;
     read_before(link, &mut watch).await?;
 
-    // Run the statement, restricted to the matched rows if necessary, and compare.
+    // Run the statement, restricted to the matched rows if necessary, and compare. The `false` says that it generates no keys.
     let rewritten = restricted(job, targets, &matched.rows, &mut watch);
     matched.restricted = rewritten.is_some();
 
@@ -170,6 +171,8 @@ async fn compare_matching(
     let moved = images::read_keys(&mut link.server, table_of(&watch.0[0].entry)?, &matched.new_keys).await;
     add_late_rows(link, branch, &mut watch.0[0], moved?).await?;
     find_moved_children(link, branch, &mut watch).await?;
+
+    // The `false` says that the statement inserts no rows.
     let differences: Option<Vec<Difference>> =
         watch.0.into_iter().map(|table| table.difference(false)).collect();
     let differences = differences.ok_or_else(not_found)?;
@@ -188,11 +191,13 @@ async fn compare_matching(
         // The server does not count a row that a cascade has deleted first.
         Verb::Delete => ok.affected == differing || matched.restricted && ok.affected < differing,
         Verb::Update | Verb::Insert => {
-            // The server may count more changed rows than differ, because rows may have taken each other's values. That is
-            // accepted only if it is certain that no other row was matched. The statement must have matched as many rows as were
+            // The server's info has the number of matched rows, and then that of `changed` rows. The latter may exceed
+            // `differing`, because rows may have taken each other's values. For example, `SET id = id + 1 ORDER BY id DESC` on
+            // the ids 1 and 2 changes two rows, but the key 2 may have an equal row before and after.
+            //
+            // That is accepted only if no other row can have been matched. The statement must have matched as many rows as were
             // captured. It must also be restricted to them, or be sure to find them again: it is `stable`, the rows are locked,
-            // and the server cannot have converted its values (`has_proven_values`). The second number of the info is the count
-            // of changed rows.
+            // and the server cannot have converted its values (`has_proven_values`).
             let captured = if write.join.is_some() { own.len() } else { matched.rows[0].len() };
             let is_same_query =
                 write.stable && job.plan.prediction == Prediction::Locked && job.plan.has_proven_values;
@@ -203,12 +208,15 @@ async fn compare_matching(
         }
     };
     if !complete {
-        // The cause may be a value that the server has converted. No retry would cure that, so it gets an error of its own.
+        // The cause may be a value that the server has converted. No retry would cure that, so it gets an error of its own. The
+        // `false` says that the write is not known to have missed a captured row.
         if !job.plan.has_proven_values {
             refuse_converted(link, job, false).await?;
         }
         return Err(not_found());
     }
+
+    // The `false` says that the unchanged rows need no shared locks.
     record_differences(&link.resource, branch, differences, false)
 }
 

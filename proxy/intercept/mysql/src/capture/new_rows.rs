@@ -9,12 +9,15 @@ use atone_proxy_database::MySql;
 use atone_sql::table::Captured;
 use std::collections::{BTreeMap, HashMap};
 
-/// Fails unless each inserted row of the branch was missing before its INSERT. All of them must have been read.
+/// Fails if a row that the branch takes for inserted has existed before its INSERT. The caller must have read the images of all
+/// inserted rows, which turns each `Change::Inserted` into a `Change::Resolved`.
 pub(crate) async fn confirm_new_rows(mysql: &MySql, branch: &Branch) -> Result<(), CommitError> {
     // Where the branch has written a key before, its own changes say whether the row existed. `exists` follows them in order.
     // `unseen` collects, by table, the inserted rows whose keys the branch has not written before.
     let mut exists = HashMap::new();
     let mut unseen = BTreeMap::<usize, Vec<&Captured>>::new();
+
+    // The error for `inserted` rows of which `old` have existed before. It reports only the others as found.
     let not_found = |table: usize, inserted: usize, old: usize| {
         CommitError::NotFound(branch.tables[table].name.clone(), inserted, inserted - old)
     };

@@ -1,7 +1,7 @@
 //! INSERT … RETURNING in a global transaction, as Django and Rails send it to MariaDB.
 //!
-//! Its reply has no insert id and no affected-row count. The rows are buffered until the write is captured
-//! and, in autocommit, committed.
+//! Its reply has no insert id and no affected-row count, which the capture needs to find the new rows. So the proxy counts the
+//! returned rows, and asks for the id. The rows are buffered until the write is captured and, in autocommit, committed.
 
 use super::{
     job::{Job, Ran, ReturnedRows},
@@ -26,14 +26,16 @@ const MAX_RETRIES: usize = 10;
 /// Returns the first generated key of the last INSERT. On MariaDB it preserves that INSERT's warnings.
 pub(crate) const LAST_ID: &str = "SELECT LAST_INSERT_ID() LIMIT 1";
 
-/// Runs the command unchanged and buffers its rows. `generated`: the server generates keys.
+/// Runs the command unchanged and buffers its rows. `generated` says that the server generates keys for the new rows.
 pub(crate) async fn run_returning(
     link: &mut Link,
     command: &Command,
     generated: bool,
     job: Job<'_>,
 ) -> Result<Ran, WriteError> {
-    // Send the command between at most two queries: one for `auto_increment_increment`, and one for the first generated key.
+    // Send the command between at most two queries: one for `auto_increment_increment`, and one for the first generated key. The
+    // result of the former, `step`, is the distance between generated keys. The `false` leaves out the query for the session's
+    // settings.
     let before = &[STEP_QUERY][..usize::from(job.plan.needs_step())];
     let behind = &[LAST_ID][..usize::from(generated && link.mysql.is_mariadb())];
     let step =
@@ -105,7 +107,7 @@ pub(crate) async fn send_autocommit_reply(
     commit: Option<&[u8]>,
 ) -> Result<(), End> {
     // An OK packet is combined with the COMMIT's. A result set ends with one only under CLIENT_DEPRECATE_EOF. Otherwise its EOF
-    // packet gets the status of a session outside a transaction.
+    // packet gets the status of a session outside a transaction. The `false` says that the statement has not failed.
     let deprecate_eof = link.server.deprecates_eof();
     let reply = match (&ran.returned, OkPacket::read(&ran.payload)) {
         (Some(_), Some(own)) if deprecate_eof => combined(&own, &ran.payload, commit),

@@ -6,8 +6,8 @@ use atone_proxy_config::Mode;
 use atone_proxy_io::wire::mysql::capability::IN_TRANS;
 
 impl Link {
-    /// Defers the running command if it is a plain BEGIN in `mode = "xa"`. Returns whether it has, and then the caller must
-    /// answer it.
+    /// Defers the running command if it is a plain BEGIN in `mode = "xa"`. If this returns true, the caller must send the client
+    /// its OK.
     pub(crate) fn defer_begin(&mut self, command: &Command) -> bool {
         let state = &self.state;
 
@@ -21,6 +21,7 @@ impl Link {
             && self.settings.current().is_some()
             && self.transaction_start.is_plain_begin(self.running.session_text());
         if may_defer {
+            // Update the session's state as if the server had run the BEGIN.
             self.has_deferred_begin = true;
             self.state.server_replied(self.state.lasting_status() | IN_TRANS);
             self.transaction_start.query_succeeded(self.running.session_text());
@@ -28,7 +29,8 @@ impl Link {
         may_defer
     }
 
-    /// Returns whether a BEGIN was deferred. The caller begins the transaction in another way.
+    /// Returns whether a BEGIN was deferred, and clears that. If so, the caller must begin the transaction itself, as by XA
+    /// START.
     pub(crate) fn take_deferred_begin(&mut self) -> bool {
         std::mem::take(&mut self.has_deferred_begin) && self.state.in_transaction()
     }

@@ -35,13 +35,14 @@ impl FoundRows {
         self.0 = Some(rows.cast_signed());
     }
 
-    /// The server has answered [`FOUND_ROWS_QUERY`]. After the first time, it counts the proxy's own rows.
+    /// Saves the server's answer to [`FOUND_ROWS_QUERY`], unless a value is saved already. A later answer would count the rows of
+    /// the proxy's own queries.
     pub(super) fn queried(&mut self, result: &QueryResult) {
         self.0 = self.0.or_else(|| result.number());
     }
 
-    /// Like [`Self::queried`], for the first query of a pipeline whose later results were read already. It replaces the value
-    /// that a later query has left.
+    /// Like [`Self::queried`], but it replaces the saved value. A pipeline may have that query twice, and the second result may
+    /// have been handled first. Only the first has the client's value.
     pub(crate) fn queried_first(&mut self, result: &QueryResult) {
         self.0 = result.number();
     }

@@ -38,7 +38,8 @@ impl Interrupts {
         (self.gate, self.prepared_wait) = (Some(gate), prepared_wait);
     }
 
-    /// The snapshot of the next statement is from after this moment.
+    /// Records a moment before the snapshot that the next statement uses. Only an undo after that `mark` can explain MariaDB's
+    /// error for a row that has changed since the snapshot.
     pub(crate) fn snapshot_follows(&mut self, resource: &Arc<Resource>, mark: Moment) {
         self.snapshot.get_or_insert_with(|| (resource.clone(), mark)).1 = mark;
     }
@@ -52,7 +53,7 @@ impl Interrupts {
         self.deadlock.is_some()
     }
 
-    /// The caller rolls back if the statement was a deadlock victim. Returns the client's error in that case.
+    /// Takes the client's error, if the statement was a deadlock victim. The caller must then roll the transaction back.
     pub(crate) fn deadlock_handled(&mut self) -> Option<ClientError> {
         self.deadlock.take()
     }

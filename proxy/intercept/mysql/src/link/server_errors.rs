@@ -14,8 +14,9 @@ use std::io;
 /// The maximum length of a SIGNAL message, in characters.
 const SIGNALLED: usize = 128;
 
-/// Reports a failed statement, and rolls back the transaction that the proxy opened for it. `reply` has its diagnostics, if
-/// they were already fetched.
+/// Reports a failed statement, and rolls back the transaction that the proxy opened for it. `autocommit` says that there is such
+/// a transaction. `reply` has the statement's *diagnostics*, which are what SHOW WARNINGS would return, if they were already
+/// fetched.
 pub(crate) async fn report_failure(
     link: &mut Link,
     error: ServerError,
@@ -28,9 +29,12 @@ pub(crate) async fn report_failure(
         return Err(End::Done);
     }
     if autocommit {
-        // The queries that were pipelined behind the write have cleared its error. MariaDB would keep that error for more than
-        // one statement, so it is raised again.
+        // If there is a `reply`, queries were pipelined behind the write, and have cleared its error on the server. Without the
+        // proxy, MariaDB would keep that error for more than one statement, so it is raised again below.
         let forgotten = reply.is_some() && link.mysql.is_mariadb();
+
+        // Save the diagnostics for the client before the rollback. ROW_COUNT() is `NO_ROWS` after an error, and `true` says that
+        // there are messages to keep.
         let diagnostics = match reply {
             Some(reply) => reply.left(NO_ROWS, true),
             None => Diagnostics::keep(&mut link.server, NO_ROWS, true).await?,

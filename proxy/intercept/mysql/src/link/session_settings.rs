@@ -3,8 +3,8 @@
 //! Each statement has an [`Effect`], judged by its first word. It is noted before the statement runs, and invalidates the
 //! settings when the next command arrives.
 //!
-//! While the settings are unknown, they can be *predicted*: a session may have run the same statements before, and the cache has
-//! the result.
+//! While the settings are unknown, they can be *predicted*: a session may have run the same statements before, and the
+//! `SettingsCache` that all sessions share has the result.
 //!
 //! A prepared statement keeps the meaning that it had when it was prepared. So it remembers the `Epochs` of that moment, which
 //! are counters of possible changes. An epoch also rises for a statement that changes nothing, such as a USE of the same schema.
@@ -68,7 +68,7 @@ pub(crate) struct SessionSettings {
     skipped_foreign_keys: bool,
     /// What the running statement may change. It applies from the next statement on.
     pending: Effect,
-    /// The text of that statement, if it is known.
+    /// The text of that statement, or `None` if it is not known. It is empty while nothing is pending.
     pending_sql: Option<Vec<u8>>,
     /// The statements that have run since the settings were last known. They are the basis of a prediction.
     since: ChangeLog,

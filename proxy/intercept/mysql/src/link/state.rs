@@ -123,7 +123,7 @@ impl ProtocolState {
         }
     }
 
-    /// The caller finds out what the unverified error has done, or makes that irrelevant. Returns the error.
+    /// Takes the unverified error. The caller must find out whether it has ended the transaction, or make that irrelevant.
     pub(crate) fn error_handled(&mut self) -> Option<u16> {
         self.unverified_error.take()
     }

@@ -56,6 +56,8 @@ pub(crate) async fn run_fenced(
         Err(Stop::Refused(failure)) => return link.fail(&failure).await,
         Err(Stop::End(end)) => return Err(end),
     };
+
+    // A procedure may PREPARE statements anew, so the proxy may have to forget the names that it knows.
     invalidate_prepared(link, statement.plan(), &reach);
     // The statement needs no BEGIN and no later check. Any row that it leaves uncommitted keeps its row lock, so no global
     // transaction can lock that row.
@@ -94,6 +96,9 @@ pub(crate) async fn raise_fence(link: &mut Link, reach: Reach) -> Result<Option<
     if reach.is_nothing() {
         return Ok(None);
     }
+
+    // Raising the fence may have to wait for the global transactions that have locks in those tables. With `Optional`, the
+    // server's lock timeout does not end that wait.
     let site = link.resource.fence_site(reach, link.server.id());
     let raised = ddl_queue::raise_fence(site, link.lock_wait(), link.interrupter());
     let waited = Box::pin(link.waiter().wait(WaitKind::Optional, Instant::now(), raised)).await;

@@ -48,13 +48,14 @@ pub(crate) struct ReadPlan {
 }
 
 impl ReadPlan {
-    /// A key query with the client's parameters, unless their literals are proven to choose the same rows. `query` has numbered
-    /// markers.
+    /// The key query as a prepared statement with the client's parameters. `None` if it can run as plain text: it has no
+    /// parameter, or literals in their place are proven to choose the same rows. `query` has numbered markers.
     ///
     /// The server may convert a parameter in another way than its literal. For example, MySQL compares a YEAR column with the literal
     /// 25 as with 2025, and with the parameter 25 as with 25.
     pub(crate) fn prepared_keys(&self, query: &Fragments, values: &Values) -> Option<PreparedQuery> {
-        // With a YEAR column, two kinds of parameter are in doubt: a number from 1 to 99, and a string of zeros.
+        // With a YEAR column, two kinds of parameter are in doubt: a number from 1 to 99, and a string of zeros. The 0 is the
+        // index of the first parameter to look at.
         let are_years_alike =
             self.has_no_year || !values.has_short_year(query) && !values.has_zero_as_text(0);
         if are_years_alike && values.compare_as_literals(query) {
@@ -84,6 +85,7 @@ pub(crate) enum NoReadPlan {
 impl<C: Catalog> Planner<'_, C> {
     /// How a locking read finds its rows.
     pub(crate) async fn locking_read(&self, plan: &Plan) -> Result<Arc<ReadPlan>, NoReadPlan> {
+        // The plan caches two results: one for local and one for global transactions. Neither depends on the isolation level.
         let slot = &plan.tables.reads[usize::from(self.scope == Scope::Global)];
         if let Some(current) = slot.current(self.catalog, IsolationLevel::Unknown).await {
             return current;
@@ -99,7 +101,7 @@ impl<C: Catalog> Planner<'_, C> {
             None => self.analyze_with_functions(plan).await.ok_or(NoReadPlan::Unclear)?,
         };
 
-        // Look up the tables.
+        // Look up the tables. `keyed` gives a table's entry, and its definition with only the key columns if it has a usable key.
         let mut tables = Vec::new();
         let mut keyless = BTreeSet::new();
         for locked in &locking.tables {
@@ -140,7 +142,7 @@ impl<C: Catalog> Planner<'_, C> {
             return Ok(read);
         }
 
-        // Build the queries.
+        // Build the queries. The key query gets an empty list of rows to pass over.
         let markers = numbered_markers(read.locking.params.len());
         let keys = tables.iter().map(|(_, keys)| keys).collect();
         let queries = LockingRead { sql: &read.sql, locking: &read.locking, params: &markers, tables: keys };

@@ -70,7 +70,8 @@ pub(crate) fn release_if_ended(link: &Link, tx: &mut Transaction) {
     }
 
     // A session in a global transaction keeps its reservations only while it has a branch. Any other session keeps them while its
-    // local transaction is open. A deadlock has ended that transaction, although no status flags show it yet.
+    // local transaction is open. A deadlock has ended that transaction, although no status flags show it yet. `keep` without keys
+    // releases only the statement's expected ones.
     let continues = match tx.binding.is_bound() {
         true => tx.branch.is_some(),
         false => link.state.in_transaction() && link.state.unverified_error() != Some(DEADLOCK),

@@ -1,4 +1,5 @@
-//! Reserves the rows that the routines and triggers of a local statement search for.
+//! Reserves the rows that the routines and triggers of a local statement search for. A *local* statement is one outside a global
+//! transaction.
 //!
 //! A *search* is a condition by which stored code chooses rows of a table. An undecided change may *hide* a row from it, so the
 //! statement waits for such changes before it runs. For example, a trigger runs `UPDATE orders … WHERE state = 'open'` while a
@@ -21,8 +22,11 @@ use atone_proxy_isolation::{restricted::Restricted, table_uses::Namesakes};
 use atone_sql::stored_code::{RowUse, Searches};
 use std::time::Instant;
 
-/// Waits for the rows of the searches of a local statement that is not planned, and of the routines and triggers that it runs.
-/// `reach` has their tables. Returns what must be checked before the commit, or `None` if the client has its error.
+/// Waits for the undecided changes that hide rows from `searches`. Those are the searches of a local statement of which only the
+/// names are known (`local::unparsed`), and of the routines and triggers that it runs. `reach` has the tables that they may
+/// write, and `literals` the statement's values.
+///
+/// Returns what must be checked before the commit. `None` means that the statement has failed, and that its error has been sent.
 pub(crate) async fn reserve_for_routines(
     link: &mut Link,
     tx: &mut Transaction,
@@ -81,7 +85,8 @@ pub(crate) async fn reserve_for_routines(
             let mut rows = Restricted::new(&entry, restriction);
 
             // A client can time a wait, so the condition may use only columns that it may read. That check costs a query, and
-            // matters only while the table has undecided rows.
+            // matters only while the table has undecided rows. `limit_to_readable` drops any other condition, so that every row
+            // counts. The `None` here and below is the statement's xid.
             if link.resource.undecided.has_holders(&entry.name, None) {
                 limit_to_readable(link, &mut rows).await?;
             }

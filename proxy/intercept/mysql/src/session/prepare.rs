@@ -74,7 +74,8 @@ pub(crate) async fn prepare(
     }
 }
 
-/// The call of one of Atone's functions that a text is, if it is one. It fails if the text addresses Atone in another way.
+/// The parsed call, if the text is a *control statement*: a call of one of Atone's functions, such as `SELECT atone_begin()`. It
+/// fails if the text addresses Atone in another way, as by naming the schema `atone`.
 fn control_of(sql: &Sql) -> Result<Option<Control>, ClientError> {
     match sql.plan.mentions() {
         Some(Mentions { invalid_value: Some(why), .. }) => Err(ClientError::invalid_value(why)),
@@ -154,6 +155,8 @@ async fn prepare_shared(
     let id = match found {
         Some((id, _)) => id,
         None => {
+            // Buffer the server's reply. An error goes to the client as it is. A success is stored, and the client gets it with
+            // the handle as the statement's id.
             link.client.hold();
             let sql = link.read_sql(text.clone());
             let prepared = relay(link, tx, &preparing(&text), sql, None, Carried::default()).await;

@@ -1,4 +1,7 @@
-//! `require_xid`: whether a write may run outside a global transaction.
+//! Enforces the setting `require_xid`, which makes a write outside a global transaction an error.
+//!
+//! No rollback undoes a write that has lost its xid. So an operator can list accounts, tables, or tables for one account, whose
+//! writes must have one.
 
 use crate::{
     link::{End, Link},
@@ -35,7 +38,8 @@ pub(crate) async fn required(link: &mut Link) -> Result<Required, End> {
     })
 }
 
-/// The error for this write, if it needs an xid. Through a join, trigger or routine it may write any table that it reaches.
+/// The error for this write, if it needs an xid. Every table counts that it may write through a join, trigger or routine. Those
+/// tables are its *reach*, which is `Everything` if they are not known.
 pub(crate) async fn missing_xid(link: &mut Link, statement: &Statement) -> Result<Option<ClientError>, End> {
     let listed = match required(link).await? {
         Required::Nothing => return Ok(None),
@@ -53,7 +57,8 @@ pub(crate) async fn missing_xid(link: &mut Link, statement: &Statement) -> Resul
     Ok(table.map(|table| ClientError::xid_required(Some(table))))
 }
 
-/// The table of a write that changes no other by a trigger, cascade or function.
+/// The table of a write that changes no other by a trigger, cascade or function. `None` for any other statement, and if that
+/// cannot be established.
 pub(crate) async fn sole_table(link: &mut Link, sql: &Sql) -> Result<Option<String>, End> {
     let settings = link.settings().await?;
     let mysql = link.mysql.clone();
@@ -63,6 +68,8 @@ pub(crate) async fn sole_table(link: &mut Link, sql: &Sql) -> Result<Option<Stri
     let Some(schema) = target.schema.as_ref().or(settings.schema.as_ref()) else { return Ok(None) };
     // If the catalog fails, the write counts as one that may change other tables too.
     let Ok(Some(entry)) = mysql.table(schema, &target.name).await else { return Ok(None) };
+
+    // `refuse_writers` succeeds if the statement calls no stored function that may write, not even through a view.
     let is_sole = entry.triggers.is_empty()
         && entry.cascades.is_empty()
         && link.frontend.planner(&settings, Scope::Global).refuse_writers(sql.plan.names()).await.is_ok();

@@ -1,4 +1,7 @@
-//! The rows that the open local transaction has written. Its snapshot shows its own version of those, so no image may replace them.
+//! The rows that the open local transaction has written.
+//!
+//! At `read_committed` the proxy may run a read again, with before images in place of undecided rows. The transaction's snapshot
+//! shows its own version of the rows that it has written, so no before image may replace those.
 
 use super::{state::Transaction, write_set::WriteEntry};
 use atone_protocol::LockKey;
@@ -22,6 +25,8 @@ impl OwnRows {
     /// The rows of the transaction's writes, after the first `skipped` that it has [recorded](Transaction::recorded).
     pub(crate) fn of(tx: &Transaction, skipped: usize) -> Self {
         let mut own = Self::default();
+
+        // Writes outside a global transaction are in `tx.writes`, and those inside one are in `tx.branch`.
         for entry in tx.writes.entries().iter().skip(skipped) {
             match entry {
                 WriteEntry::Rows { entry, rows, .. } => {
@@ -56,7 +61,8 @@ impl OwnRows {
         own
     }
 
-    /// Adds the rows among these locks. A table that has only unique values there may have any row changed.
+    /// Adds the rows among these locks. If a table has locks on unique values there but none on a row key, the rows are not
+    /// known, so any row of it counts.
     fn add_keys(&mut self, locks: &Locks) {
         let all = locks.exclusive.iter().chain(locks.counter.iter());
         let (rows, values): (Vec<_>, Vec<_>) = all.partition(|key| key.index() == "PRIMARY");

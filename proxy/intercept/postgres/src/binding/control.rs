@@ -93,11 +93,12 @@ fn read_argument(
     }
 }
 
-/// Whether the proxy can answer this control statement without a round trip, because no transaction is open on the server, or it
-/// is a join that leaves the open one as it is.
+/// Whether the proxy can answer this control statement without a round trip. Either no transaction is open on the server, or the
+/// statement only joins the open one to a global transaction.
 ///
 /// `SET atone.xid` and the functions that store data always run on the server. Nothing else may be pending either: no earlier
-/// message of the batch, no queued message, and no check of the row counters.
+/// message since the client's last Sync, no queued message, and no check of the row counters, the server's counts of changed
+/// rows.
 fn needs_no_server(link: &Link, txn: &Transaction, control: &Control) -> bool {
     // In the client's block, only a join of that block qualifies, and only while the block has not failed (`OPEN`).
     let keeps_status = if link.block.is_explicit() {
@@ -168,7 +169,7 @@ pub(crate) async fn run_control(
         .into_iter()
         .for_each(|value| txn.binding.activity().note_trace(value));
 
-    // `atone_own` makes this connection stand for the client's process, so a dead client must be noticed soon.
+    // After `atone_own`, this connection is the sign that the client's process is alive. So a dead client must be noticed soon.
     if function == Function::Own {
         link.client.shorten_keepalive();
     }

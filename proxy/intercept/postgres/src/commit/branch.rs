@@ -71,7 +71,8 @@ struct LocalCommit<'a> {
     commit: Option<&'a [u8]>,
     /// The client's COMMIT has AND CHAIN.
     chains: bool,
-    /// The isolation level of the next transaction in the chain, once this one is about to be prepared.
+    /// This transaction's isolation level, which `check_finishable` reads before the prepare. With AND CHAIN, the next
+    /// transaction needs the same level.
     prepared_at: Option<String>,
 }
 
@@ -214,7 +215,7 @@ impl Local for LocalCommit<'_> {
     }
 
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
-        // The Parse and Bind of the client's COMMIT wait behind the undo record.
+        // Take the queued Parse and Bind of the client's COMMIT out of the pipeline, so that they can follow the undo record.
         let queued = self.link.pipeline.split();
         let link = &mut *self.link;
 
@@ -230,6 +231,9 @@ impl Local for LocalCommit<'_> {
             values.push(Some(link.resource.backend.account().user.clone().into_bytes()));
             link.queue_prepared(&RECORD_XA_BRANCH, values, ReplyAction::Drop);
         }
+
+        // The parts go from the last to the first. Part 0 is the row for which an undo's guard row competes, and must be inserted
+        // last.
         for (at, part) in undo.parts.iter().enumerate().rev().filter(|_| undo.prepare.is_none()) {
             let values = vec![
                 Some(undo.xid.to_string().into_bytes()),
@@ -249,7 +253,8 @@ impl Local for LocalCommit<'_> {
             None => finish(link, pipeline, self.commit).await?,
         };
 
-        // The reply to a Sync after a Query does not always prove the commit. See `probe_commit`.
+        // After a Query in a pipeline, PostgreSQL 18 answers a Sync as if it had committed, although the next message may still
+        // roll everything back. `probe_commit` sends a harmless message to find out.
         let may_be_undone = undo.prepare.is_none() && self.commit.is_none() && link.batch.ends_in_query();
         if may_be_undone
             && matches!(attempt, CommitAttempt::Done(_) | CommitAttempt::Unconfirmed(_))
@@ -258,6 +263,9 @@ impl Local for LocalCommit<'_> {
             self.write_log.note_unnoticed_commit_failure();
             attempt = undone;
         }
+
+        // Count the proxy's new prepared statements as existing (`false`: no error). After an error, all of them are dropped
+        // below.
         link.statements.own.answered(false);
         if matches!(attempt, CommitAttempt::Refused(_)) {
             // The error may mean that one of the proxy's own prepared statements no longer exists on the server, or that the role

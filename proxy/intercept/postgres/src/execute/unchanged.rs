@@ -31,8 +31,8 @@ use atone_sql::{
     postgres::{Class, Counted},
 };
 
-/// Fails if the proxy has aborted the block, unless the statement ends it. Otherwise notes that the statement is about to be
-/// queued.
+/// Call it before a statement is queued. It fails if an earlier message has failed. It also fails if the proxy has aborted the
+/// transaction *block*, unless the statement ends that block. Otherwise it notes the statement's effect on the settings.
 pub(crate) fn admit_statement(link: &mut Link, statement: &Statement) -> Result<(), Stop> {
     link.proceed()?;
     if statement.ends_transaction() {
@@ -45,7 +45,8 @@ pub(crate) fn admit_statement(link: &mut Link, statement: &Statement) -> Result<
     Ok(())
 }
 
-/// Refuses a statement that cannot be protected. The server's syntax error takes precedence.
+/// Refuses a statement that cannot be protected. A simple Query is still sent to be parsed, so that the server's syntax error
+/// takes precedence.
 pub(crate) fn refuse_statement(
     link: &mut Link,
     execution: &Execution,
@@ -76,8 +77,10 @@ pub(crate) async fn run_watched(
             txn.binding.open_branch.has_written |= link.effects_of(statement).reached.local.writes;
             begin_counting(link, txn);
         }
+        // The last argument of `rely_on_counts` says whether the statement is a CALL or DO.
         Watch::LockingRead if statement.calls() => rely_on_counts(link, txn, false),
         Watch::Untracked | Watch::Read | Watch::LockingRead => {}
+        // `show_statement` only records the statement for operators.
         Watch::ByText => txn.show_statement(statement),
         Watch::Counted(how) => prepare_counted(link, txn, how, statement).await?,
         // A SAVEPOINT whose name the proxy cannot parse.

@@ -21,8 +21,9 @@ use atone_sql::{condition::TableUse, postgres::Class};
 /// 4. The OID, if it is a *plain* table: a read of it reaches no other table.
 /// 5. Whether it may have been written.
 ///
-/// A flag is NULL if it is false. A policy may reach other tables if it has a subquery, or uses another object such as a user's
-/// function.
+/// A flag is NULL if it is false. OIDs below 16384 are built in, and are left out. A table is not plain if it has inheritance
+/// children, or a row security policy that may reach other tables. A policy may do so if it has a subquery, or uses another
+/// object such as a user's function.
 pub(crate) const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL THEN 'w' END, \
     t.kind, t.name, t.locks, t.plain, t.writes FROM (VALUES (1)) one \
     LEFT JOIN (SELECT c.relkind::pg_catalog.text AS kind, (n.nspname || '.' || r.relname)::pg_catalog.text AS name, \
@@ -78,7 +79,9 @@ impl Touched {
         Some(touched)
     }
 
-    /// What the statement has read. The locks also show the tables of earlier statements, and those that it writes.
+    /// The rows that the statement has read. Where its conditions cannot be used, or `statement` is `None`, all rows of all
+    /// locked tables count (`whole`). That may be too much, because the locks also show the tables of earlier statements, and
+    /// those that it writes.
     pub(crate) async fn table_uses(&self, link: &Link, statement: Option<&Statement>) -> TableUses {
         // The server sends the names in the session's encoding, in which lock keys do not have them.
         if !link.uses_utf8() && !self.tables.iter().all(|table| table.is_ascii()) {
@@ -95,8 +98,8 @@ impl Touched {
             return whole();
         };
 
-        // Match each name in the text with a locked relation. A name without one may belong to a `WITH` query. If it is
-        // ambiguous, or is no plain table, the conditions cannot be used, and all accessed tables count whole.
+        // Match each `place`, where the text names a table, with a locked relation. A name without one may belong to a `WITH`
+        // query. If it is ambiguous, or is no plain table, the conditions cannot be used, and all accessed tables count whole.
         let mut uses = Vec::new();
         for place in conditions.uses().filter(|place| place.is_only_read()) {
             match self.named_by(&place)[..] {
@@ -110,8 +113,8 @@ impl Touched {
             }
         }
 
-        // In a block, a further table may be that of an earlier statement. For a plain read outside one, it must have been read
-        // by an operator or a cast.
+        // A table may be locked although the text does not name it. In a transaction block, an earlier statement may have locked
+        // it. For a plain read outside one, an operator or a cast must have read it, so all tables count whole.
         let is_alone = is_plain_read && !link.block.is_explicit();
         let is_named = |table: &String| uses.iter().any(|(_, entry)| entry.name == *table);
         if is_alone && !self.tables.iter().all(is_named) { whole() } else { TableUses::read(uses) }

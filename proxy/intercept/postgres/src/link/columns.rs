@@ -1,7 +1,7 @@
 //! Separates the columns that the proxy added to a write or locking read from the client's own.
 //!
-//! The four columns are the OID of the table that the statement names, the OID of the row's own table or partition, the row in
-//! hexadecimal, and its old version.
+//! The proxy adds four columns for each table. They are the OID of the table that the statement names, the OID of the row's own
+//! table or partition, the row in hexadecimal, and its old version.
 
 use super::{
     end::invalid,
@@ -15,8 +15,8 @@ use std::io;
 /// The number of columns added per table, after the client's.
 pub(crate) const ADDED_COLUMNS: usize = 4;
 
-/// Gives the captured rows of a DataRow to `capture`, and appends the client's part to `reply`. `reads`: the number
-/// of tables of a locking read, or 0 for a write.
+/// Gives the captured rows of a DataRow to `capture`, and appends the client's part to `reply`. `reads` is the number of tables
+/// of a locking read, or 0 for a write.
 ///
 /// `write` is the index of the statement among the pipeline's captured ones. A write without a `RETURNING` of its own gives the
 /// client no row.
@@ -62,7 +62,7 @@ pub(crate) fn split_row(
     Ok(())
 }
 
-/// Appends the RowDescription of the client's own columns, if it has any.
+/// Appends the RowDescription of the client's own columns, if it has any. `reads` is as in `split_row`.
 pub(crate) fn split_description(message: &Message, reads: usize, reply: &mut Vec<u8>) -> io::Result<()> {
     let body = message.body();
     let malformed = || invalid("a malformed RowDescription");

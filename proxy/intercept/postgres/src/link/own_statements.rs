@@ -17,7 +17,7 @@ const CAPACITY: usize = 100;
 pub(crate) enum OwnQuery {
     /// The query with this text.
     Constant(&'static str),
-    /// The query that confirms the table with this OID.
+    /// The *probe* for the table with this OID: the small query behind a write that confirms which table the write has changed.
     Probe(u32),
 }
 
@@ -37,7 +37,8 @@ pub(crate) enum Form {
     Unchanged(Vec<Version>),
 }
 
-/// A statement whose user awaits its result at once. It is taken out for each use, and put back only after a success.
+/// A statement whose result the caller awaits before it goes on, such as a side query. The caller takes it out of the cache for
+/// each use, and puts it back only after a success.
 pub(crate) struct Kept {
     pub name: Arc<str>,
     /// The caller must queue its Parse.
@@ -50,7 +51,7 @@ pub(crate) struct Kept {
     version: Option<Version>,
 }
 
-/// Serves any unnamed or tagged statement with the same text and parameter types.
+/// A prepared statement that stands in for any unnamed or tagged statement of the client with the same text and parameter types.
 struct Reused {
     name: Arc<str>,
     form: Form,
@@ -100,7 +101,8 @@ impl OwnStatements {
         prepared
     }
 
-    /// This rewritten form of the client's statement with the name `original`.
+    /// The proxy's statement for the client's named statement `original`, rewritten as `rewrite` says. It replaces one with
+    /// another rewrite.
     pub(crate) fn rewritten(&mut self, original: &[u8], rewrite: &Arc<Rewrite>) -> Prepared {
         match self.named.get(original) {
             Some((name, known)) if known == rewrite => return Prepared { name: name.clone(), is_new: false },
@@ -111,7 +113,8 @@ impl OwnStatements {
         prepared
     }
 
-    /// This form of a statement that comes again with other tags.
+    /// The proxy's statement for an unnamed or tagged statement of the client, in this `form`. Texts that differ only in the
+    /// comments around them share one.
     pub(crate) fn reused(&mut self, statement: &Statement, form: Form) -> Prepared {
         if let Some(known) = self.reused.iter().find(|one| one.form == form && one.serves(statement)) {
             return Prepared { name: known.name.clone(), is_new: false };
@@ -184,13 +187,13 @@ impl OwnStatements {
         self.stale.extend(self.named.remove(original).map(|(name, _)| name));
     }
 
-    /// A statement that is kept by its text has turned out to be outdated.
+    /// Drops all of `reused` and `kept`. Call it when one of their statements has turned out to be outdated.
     pub(crate) fn forget_reused(&mut self) {
         self.stale.extend(self.reused.drain(..).map(|one| one.name));
         self.stale.extend(self.kept.drain(..).map(|one| one.name));
     }
 
-    /// The server may have dropped any of them.
+    /// Empties all four caches. Call it when the server may have dropped any of their statements.
     pub(crate) fn forget_all(&mut self) {
         self.stale.extend(std::mem::take(&mut self.queries).into_values());
         self.stale.extend(std::mem::take(&mut self.named).into_values().map(|(name, _)| name));
@@ -202,6 +205,7 @@ impl OwnStatements {
         self.stale.push(name);
     }
 
+    /// Takes the names of the statements for which the caller must queue a Close.
     pub(crate) fn take_stale(&mut self) -> Vec<Arc<str>> {
         std::mem::take(&mut self.stale)
     }

@@ -31,7 +31,7 @@ pub(crate) enum Place {
 }
 
 impl Place {
-    /// Before a client's message is handled.
+    /// The state before a client's message is handled. `link.batch` has the client's messages since its last Sync.
     pub(crate) fn before_message(link: &Link) -> Self {
         if link.block.is_open() {
             Self::Block
@@ -42,12 +42,13 @@ impl Place {
         }
     }
 
-    /// After a statement was executed.
+    /// The state after a statement was executed.
     pub(crate) fn after_statement(link: &Link) -> Self {
         if link.block.is_open() { Self::Block } else { Self::Implicit }
     }
 
-    /// Before a statement is executed.
+    /// The state before a statement is executed. It is `Idle` only if the proxy may put a query with its own Sync before that
+    /// statement.
     pub(crate) fn before_statement(link: &Link) -> Self {
         if link.block.is_open() {
             Self::Block
@@ -86,7 +87,7 @@ impl Extent {
     }
 }
 
-/// Like [`side_query`], for a query that also returns the client's own columns.
+/// Like [`side_query`], for a query that also returns the client's own columns. Only the last `wanted.columns` are kept.
 pub(crate) async fn side_query_keeping(
     link: &mut Link,
     txn: &mut Transaction,
@@ -112,7 +113,7 @@ pub(crate) async fn recurring_query(
     wanted: Extent,
     version: Option<Version>,
 ) -> Result<Rows, Stop> {
-    // The client's queued statements may deallocate it.
+    // The client's queued statements may deallocate the prepared query, so they run first.
     if place != Place::Idle {
         send_statements(link, txn).await?;
     }
@@ -146,7 +147,8 @@ pub(crate) async fn recurring_query(
     }
 }
 
-/// The row of a query for the session's settings. It takes no lock and cannot fail, so it needs no savepoint.
+/// The row of a query for the session's settings. It takes no lock and cannot fail, so it needs no savepoint. A block therefore
+/// counts as `Implicit`, for which none is set.
 pub(crate) async fn read_settings(
     link: &mut Link,
     txn: &mut Transaction,
@@ -157,8 +159,9 @@ pub(crate) async fn read_settings(
     Box::pin(recurring_query(link, txn, place, sql, &[], Extent::rows(1), None)).await
 }
 
-/// Like [`run_aside`] for a portal that stays open: in a block, its savepoint is released. `place` is that before the client's
-/// current statement, which has run and has only read.
+/// Like [`run_aside`], for messages that bind a portal which must stay open. So in a block the savepoint is released, and not
+/// rolled back. Returns the replies, or `None` if a message fails. `place` is the state before the client's current statement,
+/// which has run and has only read.
 pub(crate) async fn bind_aside(
     link: &mut Link,
     place: Place,
@@ -217,8 +220,8 @@ fn leave_no_trace(pipeline: &mut Pipeline) {
     SAVEPOINT.release(pipeline);
 }
 
-/// Takes back a query of the proxy that has failed. The client gets the error if that is impossible, or if it is the client's
-/// own. `is_synced`: a Sync has followed the query already.
+/// Restores the transaction's state after a side query has failed. The client gets the error if that is impossible, or if the
+/// error is among `CLIENT_ERRORS`. `is_synced` says that a Sync has followed the query already.
 async fn recover(
     link: &mut Link,
     mut pipeline: Pipeline,

@@ -49,7 +49,7 @@ impl Execution {
 
     /// The value for a marker of its plan, from a literal or a parameter. `None` if it is NULL or cannot be read.
     ///
-    /// A *marker* is a `$n` in the plan's template, counted from 0.
+    /// A *marker* is a `$n` in the plan's template. They are counted from 0, so `$1` is marker 0.
     pub(crate) fn argument(&self, marker: usize) -> Option<Argument<'_>> {
         let operand = self.statement.values().get(marker)?;
         let MarkerValue::Parameter(at) = operand else { return Argument::of_literal(operand) };
@@ -78,6 +78,7 @@ impl Execution {
     }
 }
 
+// Converts the operands of the statement's conditions, such as the `$1` of `id = $1`, to the form that row images have.
 impl Constants for Execution {
     fn values(&self, table: &Table, column: usize, operands: &[&str]) -> Option<Vec<Datum>> {
         let kind = &table.columns[column].kind;

@@ -15,10 +15,12 @@
 //! | A Bind, or the start of a simple Query | An [`Execution`]: the statement with its parameters | For each run |
 //! | [`route`] | The one decision that the session acts on, given its [`Situation`] | For each run |
 //!
-//! The stages read the plan and the values, and never the statement's tokens. A statement that has no template, such as DDL or a bulk
-//! insert, takes the same path. Its plan is built from its own text, and is dropped with it.
+//! The steps that run a statement, its *stages*, read the plan and the values, and never the statement's tokens. A statement that
+//! has no template, such as DDL or a bulk insert, takes the same path. Its plan is built from its own text, and is dropped with
+//! it.
 //!
-//! A [`Subject`] holds the statements that one message is about. The relay and the intercepting loop both decide by it.
+//! A [`Subject`] holds the statements that one message is about. Both loops of a session decide by it: the relay, which forwards
+//! the messages that need nothing, and the intercepting loop, which takes the others.
 //!
 //! A *tag* is the comment that carries an xid. A *template* is a statement's text with a marker, such as `$1`, in place of each
 //! literal.

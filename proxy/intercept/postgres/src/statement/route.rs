@@ -42,7 +42,7 @@ pub(crate) enum Scope {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Situation {
     pub scope: Scope,
-    /// The client has a block open.
+    /// The client has a transaction block open.
     pub in_block: bool,
     /// The session's transaction block has failed.
     pub failed: bool,
@@ -63,9 +63,10 @@ pub(crate) struct Situation {
 pub(crate) enum Route<'a> {
     /// The proxy executes it.
     Control(&'a Control),
-    /// The statement returns the rows that it writes, if its table allows that.
+    /// The statement is rewritten to return the rows that it writes, if its table allows that.
     Write,
-    /// The statement returns the rows that it locks. A local one runs unchanged if its tables do not allow that.
+    /// The statement is rewritten to return the rows that it locks. If its tables do not allow that, a local one runs as the
+    /// `Unchanged` says.
     LockingRead(Unchanged<'a>),
     /// The next rows of a `Write` or `LockingRead` that has already run.
     Resume,
@@ -110,9 +111,10 @@ pub(crate) enum Watch<'a> {
 /// What a buffered reply waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadCheckKind {
-    /// The writers of its rows, if the session turns out to use `read_committed`.
+    /// The undecided transactions that have written its rows, if the session turns out to use `read_committed`.
     Writers,
-    /// The writers of its rows as for [`Self::Writers`], and under any setting the lock holders of the tables in which it has locked rows.
+    /// The same as [`Self::Writers`]. At any isolation level it also waits for the holders of global locks in the tables in which
+    /// it has locked rows.
     Holders,
 }
 
@@ -122,7 +124,8 @@ pub(crate) enum Command<'a> {
     Setting,
     ResetAll,
     DiscardAll,
-    /// The statement makes or removes an object that ends with the session. If that turns out to be wrong, it is refused for this reason.
+    /// In a global transaction: DDL that seems to make or remove an object that ends with the session. If the object turns out to
+    /// be of another kind, the statement is refused with the `Unsupported`.
     OnSessionObject(SessionObject, &'a Unsupported),
     Begin,
     /// COMMIT, or a local PREPARE TRANSACTION.
@@ -166,6 +169,7 @@ pub(crate) fn route(statement: &Statement, now: Situation) -> Route<'_> {
             Route::LockingRead(unchanged(Watch::LockingRead))
         }
         Class::Locking(_) if is_local => Route::Unchanged(unchanged(Watch::LockingRead)),
+        // `locks_within` says that the statement contains a read that locks other rows.
         Class::Counted(how) if is_local || !statement.locks_within() => {
             Route::Unchanged(unchanged(Watch::Counted(how)))
         }
@@ -207,7 +211,8 @@ impl Situation {
     /// Whether a local statement may return locked rows that cannot be identified.
     pub(crate) fn locks_opaquely(self, statement: &Statement) -> bool {
         let locks = self.source_locks || matches!(statement.class(), Class::Locking(_));
-        // A procedure that commits has a fence instead, and could not commit after the proxy's query.
+        // A procedure that commits by itself is protected by a fence instead of this check. It could not commit after a query of
+        // the proxy.
         let is_fenced =
             self.fenced && !self.in_block && *statement.class() == Class::Counted(Counted::Procedure);
         self.scope == Scope::Local

@@ -112,7 +112,7 @@ pub(crate) const BASELINE_OF_SOME: &str = concat!(
 pub(crate) const COUNTS_OF_SOME: &str = concat!(counts_from!(), changed_among!());
 
 /// Fails with an error that names a table, if anything changed since the baseline. The error is that of casting the text `changed
-/// [table]` to an integer.
+/// [table]` to an integer. The commit of a transaction that should only have read runs it.
 pub(crate) const PROOF: &str = concat!(
     "SELECT (SELECT CASE WHEN pg_catalog.current_setting('track_counts') <> 'on' THEN 'uncounted' \
      WHEN pg_catalog.count(*) = 0 THEN '0' ELSE 'changed [' || pg_catalog.min(name) || ']' END FROM ",
@@ -164,11 +164,11 @@ impl Count {
     }
 }
 
-/// The rows of one table that statements have returned.
+/// The rows of one table that statements have returned, and that are therefore *captured*.
 #[derive(Debug, Clone, Copy, Default)]
 struct Captured {
     rows: u64,
-    /// The most versions that they stand for.
+    /// An upper bound on the row versions that they have created and removed.
     versions: RowVersions,
 }
 
@@ -233,7 +233,8 @@ pub(crate) struct Counters {
     old: bool,
     /// Rows captured since the baseline, by table.
     captured: BTreeMap<u32, Captured>,
-    /// The most versions that the transaction has created and removed apart from those, by table.
+    /// An upper bound on the row versions that the transaction has created and removed, by table. It leaves out those in
+    /// `captured`.
     versions: BTreeMap<u32, RowVersions>,
     /// Changes to system catalogs are expected in the next comparison.
     ignores_catalogs: bool,
@@ -321,6 +322,7 @@ impl Counters {
 
     /// Counts the rows that a write has returned.
     pub(crate) fn captured(&mut self, table: u32, rows: u64, write: &Write) {
+        // An INSERT with assignments is an upsert, which may update a row and so remove its old version.
         let may_replace_rows = write.verb != Verb::Insert || !write.assigned.is_empty();
         let captured = self.captured.entry(table).or_default();
         captured.rows += rows;
@@ -330,14 +332,16 @@ impl Counters {
         };
     }
 
-    /// The most row versions that the transaction has created and removed in each table. Call it after the last comparison.
+    /// An upper bound on the row versions that the transaction has created and removed in each table. Call it after the last
+    /// comparison.
     pub(crate) fn take_versions(&mut self) -> BTreeMap<u32, RowVersions> {
         self.keep_captured_of(&CountedTables::default());
         std::mem::take(&mut self.versions)
     }
 
-    /// Call it when a new baseline has been read. Only the captured rows of the `counted` tables stay to be compared, since those
-    /// tables keep an older baseline. The new one includes the rows of all others, so only their versions are kept.
+    /// Call it when a new baseline has been read. The `counted` tables keep an older baseline, so their captured rows must still
+    /// be compared. For all other tables the new baseline includes those rows, so they are dropped from `captured`, and only
+    /// added to `versions`. `CountedTables::default()` has no table, and so drops all.
     pub(crate) fn keep_captured_of(&mut self, counted: &CountedTables) {
         self.captured.retain(|oid, captured| {
             if !counted.contains(*oid) {
@@ -387,7 +391,8 @@ impl Counters {
         self.keep_captured_of(&counted_before);
     }
 
-    /// Starts without a baseline, so every counted row is assumed to be new.
+    /// Starts without a baseline, so every counted row is assumed to be new. This is for a procedure that may commit, before
+    /// which no baseline query may run.
     pub(crate) fn begin_without_baseline(&mut self) {
         self.tables = CountedTables::All;
         self.restart_at(Counts::new());

@@ -24,7 +24,8 @@ impl UncheckedWrites {
         self.latest.is_some()
     }
 
-    /// Records a possible write, sent while `earlier` ReadyForQuery messages were outstanding.
+    /// Records a possible write, sent while `earlier` ReadyForQuery messages were outstanding. `admitted` is its admission, or
+    /// `None` if it runs unchecked for another reason, such as a session whose writes are never checked.
     pub(crate) fn sent(&mut self, admitted: Option<Unchecked>, earlier: usize) {
         self.latest = Some(earlier);
         self.admitted.extend(admitted.map(|admitted| (admitted, earlier)));

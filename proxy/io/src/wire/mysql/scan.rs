@@ -2,8 +2,8 @@
 
 use crate::wire::text::{mentions, places};
 
-/// Whether a text that has the word `atone` may name the proxy's own schema. The caller asks this if the server may execute the
-/// text's strings, or may end them elsewhere than the lexer does.
+/// Whether a text that has the word `atone` may name the proxy's own schema. The caller asks this if the word may be live even
+/// inside a string: the server may execute that string as SQL, or may find its end at another byte than the lexer does.
 ///
 /// The word counts if it is a whole token, bare or in backticks or double quotes. Inside a string it counts only together with
 /// the undo table, or in dynamic SQL, so `SET @a = 'atone'` passes.

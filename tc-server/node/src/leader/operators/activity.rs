@@ -1,7 +1,7 @@
 //! Records waits, origins and samples, and reports them to operators.
 //!
-//! An *origin* is the session that has run a branch or a begin. A *sample* is the cluster's counts at one time, from which rates
-//! are computed.
+//! A *wait* is a request that waits for a lock. An *origin* describes the client session that has run a branch, or has begun a
+//! global transaction. A *sample* is the cluster's counts at one time, from which rates are computed.
 
 use crate::leader::{
     Leader,
@@ -24,8 +24,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The most keys that are listed for one waiting request.
 const MAX_KEYS_SHOWN: usize = 16;
 
-/// The keys that a reservation, which is a session's place in the queue for global locks, waits for. Each comes with its holders.
-/// A key without one has the waiters ahead instead.
+/// The keys that a reservation waits for, each with those who block it. A reservation is a session's place in the queue for
+/// global locks. The blockers are the key's holders, or the waiters ahead if it has no holder.
 fn blockers_of<'a>(
     reservations: &'a Reservations,
     position: Position,
@@ -40,7 +40,8 @@ fn blockers_of<'a>(
     };
 
     // The blockers come key by key, and for each key the holders of the global lock come first. Only those as strong as the first
-    // are shown.
+    // are shown. A global lock is the strongest. Next are a granted reservation and a lock that can be overtaken (`Passable`),
+    // and a waiting reservation is the weakest.
     let by_key = all.chunk_by(|one, next| one.0 == next.0).take(MAX_KEYS_SHOWN);
     by_key
         .map(|of_key| {
@@ -51,7 +52,7 @@ fn blockers_of<'a>(
         .collect()
 }
 
-/// Shows a wait to operators until it is dropped.
+/// Shows a wait to operators until it is dropped. The number is the wait's id.
 pub(in crate::leader) struct ShownWait<'a>(&'a Leader, u64);
 
 impl Drop for ShownWait<'_> {
@@ -61,7 +62,7 @@ impl Drop for ShownWait<'_> {
 }
 
 impl Leader {
-    /// This lock comes last in the lock order.
+    /// Locks the recorded waits, origins and samples. This mutex comes last in the leader's lock order.
     fn activity(&self) -> MutexGuard<'_, Observations> {
         self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -91,7 +92,8 @@ impl Leader {
         ShownWait(self, self.activity().begin_wait(CurrentWait { kind, waiter, want, position, since }))
     }
 
-    /// Records a proxy's description of a branch or of a begin.
+    /// Records the origin of a branch, or of the transaction's begin if `branch` is `None`. It ignores an unknown transaction:
+    /// one that is neither in the state nor among the `accepted` begins, which have been answered but are not in the state yet.
     pub fn report_details(&self, proxy: &str, Details { xid, branch, mut origin, elapsed }: Details) {
         if self.node.read(|state| state.transaction(xid).is_none() && self.accepted.tenant_of(xid).is_none())
         {
@@ -175,13 +177,15 @@ impl Leader {
 
     /// The counts now.
     pub fn sample(&self) -> Sample {
+        // `counts().1` is the number of undecided transactions.
         let (totals, active, locks) =
             self.node.read(|state| (state.totals(), state.counts().1, state.locks().len()));
         let waiters = self.counts().waiters;
         Sample { at: self.now(), totals, active, locks, waiters, waits: self.activity().ended_waits() }
     }
 
-    /// Takes samples, and logs origins and problems, forever.
+    /// Runs forever. Once a second it writes problems to the node's log output, takes a sample, and copies the origins of blocked
+    /// and slow transactions to the Raft log.
     pub async fn observe(&self) {
         let mut deliveries = BTreeSet::new();
         let mut problems = BTreeSet::new();
@@ -200,7 +204,8 @@ impl Leader {
         }
     }
 
-    /// Hands the transactions that these effects finished to the trace exporter, if there is one.
+    /// Hands the transactions that these effects finished to the trace exporter, if there is one. `effects` names the
+    /// transactions that applied log entries have decided, or in which they have changed a branch (`moved`).
     pub(in crate::leader) fn export_finished(&self, state: &State, effects: &Effects) {
         let Some(exporter) = self.inbox.exporter.get() else { return };
         let origins = &mut self.activity().origins;
@@ -208,7 +213,8 @@ impl Leader {
             let finished = state.transaction(xid).filter(|tx| tx.finished_at.is_some());
             let Some(tx) = finished.filter(|_| !origins.of(xid).exported) else { continue };
 
-            // `grow` gives the record, and creates it if there is none.
+            // `grow` gives the record, and creates it if there is none. The 0 is the number of bytes of text that are added to
+            // it.
             let record = origins.grow(xid, 0);
             record.exported = true;
             if exporter.try_send(Finished { xid, transaction: tx.clone(), record: record.clone() }).is_err() {

@@ -23,6 +23,7 @@ pub struct Counts {
 /// A connected proxy.
 pub struct ProxyInfo {
     pub name: String,
+    /// The names of the databases that it serves.
     pub resources: BTreeSet<String>,
     pub tenant: String,
     /// The proxy's protocol version.
@@ -74,6 +75,9 @@ impl Leader {
         let memory = self.memory();
         let undos =
             memory.jobs.table.iter().filter(|(_, job)| matches!(job.kind, RollBack | Restore | RollBackXa));
+
+        // `unreached` says why no proxy can run the task. Otherwise `job.why` says why it was postponed, and is empty if it was
+        // not.
         let reasons = undos.map(|((xid, branch), job)| {
             (*xid, *branch, memory.proxies.unreached(&job.target).unwrap_or_else(|| job.why.clone()))
         });

@@ -7,7 +7,8 @@
 //! | 5 to 9 | [`Core`], and the first of the [`Sections`]. A writer may leave out the empty ones at the end. |
 //!
 //! The *core* has the transactions, deadlines and totals. Each *section* holds data that a later version has added. Sections are
-//! only ever appended, so an older snapshot simply ends earlier.
+//! only ever appended, so an older snapshot simply ends earlier. The old types below have the field names of `Core`,
+//! `Transaction` and `Branch`.
 
 use crate::state::stored::{Core, Sections};
 use crate::state::{

@@ -26,7 +26,7 @@ pub struct Source {
     pub name: TableName,
     /// Its alias, or its name without the schema.
     pub alias: String,
-    /// The text that qualifies its columns.
+    /// The bytes of the statement that qualify its columns: the alias, or else the name as it is written.
     pub reference: Range<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! What decides the rows of a query that runs ahead of a write, and whether the write will find the same ones.
+//! Analyzes a query that the proxy runs ahead of a write, to tell whether the write will find the same rows.
 //!
 //! An example is the SELECT of an `INSERT … SELECT`, which the proxy runs first to learn the keys of the new rows. A query
 //! *block* is one SELECT within it.
@@ -59,7 +59,7 @@ impl<'a> Selection<'a> {
         self.tables.as_ref().map(|tables| tables.iter())
     }
 
-    /// The text with a locking clause in every query block. `by_table`: the server has `FOR SHARE OF`.
+    /// The text with a locking clause in every query block. `by_table` says that the server has `FOR SHARE OF`.
     pub fn locked(&self, by_table: bool) -> String {
         let Some((outline, blocks)) = self.queries() else { return self.sql.to_owned() };
         let Range { start, end } = outline.cursor().bytes();

@@ -13,7 +13,8 @@ use atone_sql::mysql::{
     sql::{SqlMode, is_unconditional},
 };
 
-/// What a statement means for the binding. A multi-statement has the greatest of its parts.
+/// What a statement means for the binding. The order of the variants matters, because the role of a multi-statement follows from
+/// the greatest among its parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     /// The statement touches no protected row.

@@ -12,7 +12,8 @@ use atone_proxy_branch::ClientError;
 use atone_proxy_isolation::missed_rows::MissCheck;
 use std::time::Duration;
 
-/// Waits for the branches that may have hidden rows from the statement, and fails if one is undone.
+/// Waits for the branches that may have hidden rows from the statement, and fails if one is undone. `check` has the conditions by
+/// which the statement has chosen its rows.
 pub(crate) async fn check(
     link: &mut Link,
     txn: &mut Transaction,
@@ -20,6 +21,8 @@ pub(crate) async fn check(
     check: &MissCheck,
 ) -> Result<(), Stop> {
     let resource = link.resource.clone();
+
+    // For SQL's `EXECUTE`, the check needs the prepared statement that it has run, with the arguments as its parameters.
     let executed = link.executed_by(&execution.statement);
     let execution = executed.as_ref().unwrap_or(execution);
     let finding = check.find(&resource.undecided, execution).await;
