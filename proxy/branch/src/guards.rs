@@ -30,8 +30,9 @@ pub const CHILD_ROW: &str = "a row that references the row to lock";
 
 /// One of PostgreSQL's advisory locks that a session holds.
 ///
-/// A branch registers it in shared mode whatever its own mode is, so Register never waits for it. That is safe because the database's
-/// own lock lets only one session at a time look for the holders, and lasts until that session has registered.
+/// A branch registers it as a shared global lock, even if it is exclusive, so the registration never waits for it. The real mode
+/// is part of the lock key, and the next session waits for the holders of `conflicting_keys` instead. That is safe because the
+/// database's own lock lets only one session at a time look for the holders, and lasts until that session has registered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdvisoryLock {
     /// The lock's key as the application gives it: one number, or two with a comma.
@@ -98,6 +99,8 @@ pub async fn await_holders(
     limit: Duration,
 ) -> Result<Option<ClientError>, CheckError> {
     let begun = Instant::now();
+
+    // `before` tells the leader that a read follows the wait, and whether the session holds row locks meanwhile.
     let before = locks.next_step();
     let decisions = check.await_decisions(Vec::from_iter(holders), before, begun, limit).await?;
     // The leader ends a wait early only in a cycle.

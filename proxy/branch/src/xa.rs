@@ -25,7 +25,8 @@ use std::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl CommitError {
-    /// Whether the writes cannot be captured, although the local transaction is still usable.
+    /// Whether the writes cannot be captured, although the local transaction is still usable. An XA branch needs no images, so it
+    /// can go on after such an error.
     pub(crate) fn is_uncapturable(&self) -> bool {
         matches!(
             self,
@@ -48,8 +49,8 @@ impl<L: Local> PhaseOne<'_, L> {
     ) -> Result<CommitOutcome, CommitError> {
         let xid = self.xid;
         let id = branch.id;
-        // Its rows are checked as exclusive ones, even if they got only counter updates. Its row locks last until the decision,
-        // and would hold up the undo of the others that add to the same counters.
+        // Transactions that only add to a counter can usually share its row. An XA branch cannot, because its row locks last
+        // until the decision and would hold up the others' undo. So all its rows are checked as exclusive ones.
         branch.counter_rows.clear();
         if let Err(failure) = self.register_xa(&mut branch, by_key).await {
             return Err(self.roll_back(id, failure).await);
@@ -112,6 +113,7 @@ impl<L: Local> PhaseOne<'_, L> {
         branch: &mut Branch<L::Specific>,
         by_key: bool,
     ) -> Result<LockRequest, CommitError> {
+        // `branch.xa` has the tables that the uncaptured writes may have changed. The captured rows are added to that.
         let mut wanted = branch.xa.take().unwrap_or_default();
         if by_key && self.local.keys_are_known(branch) {
             return Ok(LockRequest { locks: locks_of(branch, None), ..wanted });
@@ -147,12 +149,15 @@ impl PreparedWait {
         backend.mode().may_prepare().then(|| Arc::new(Self { gate: gate.clone(), error: OnceLock::new() }))
     }
 
-    /// The client's error for a statement that was interrupted, here or else as the victim of this cycle.
+    /// The client's error for an interrupted statement. It is the error of `wait` if that has interrupted the statement.
+    /// Otherwise the statement was the victim of the deadlock `cycle`.
     pub fn error(wait: Option<&Arc<Self>>, cycle: &[String]) -> ClientError {
         wait.and_then(|wait| wait.error.get().cloned()).unwrap_or_else(|| ClientError::deadlock(cycle))
     }
 
-    /// Watches the statement of `connection`, forever. The caller must close the gate before it drops this.
+    /// Watches the statement that runs on the database's `connection`. It never returns, so the caller runs it beside the
+    /// statement. `limit` is the longest wait for another transaction's prepared branch. Without `wait`, it does nothing. The
+    /// caller must close the gate before it drops this.
     pub async fn watch<T>(
         wait: Option<Arc<Self>>,
         backend: &Backend,
@@ -210,6 +215,9 @@ impl PreparedWait {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         };
+
+        // The empty list says that there is no deadlock cycle. The closure stores the error, and runs only if the gate is still
+        // open.
         let outcome =
             self.gate.interrupt_if_waiting(Vec::new(), async || self.error.set(error).is_ok()).await;
         tracing::debug!(%xid, connection, ?outcome, "a statement waited for a prepared branch");

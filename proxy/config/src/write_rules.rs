@@ -37,7 +37,8 @@ pub struct WriteRules {
     pub isolation: super::Isolation,
     /// `read_wait_ms`: how long after its first branch an undecided transaction delays reads, before they use its before images.
     pub read_wait: std::time::Duration,
-    /// `strict`: whether a global transaction that has not chosen for itself is strict.
+    /// `strict`: whether a global transaction that has not chosen for itself is strict. A strict one cannot commit after a write
+    /// has failed because of Atone, unless that write is repeated.
     pub is_strict_by_default: bool,
     pub counters: Vec<Counter>,
     pub version_columns: Vec<super::VersionColumn>,
@@ -77,6 +78,7 @@ impl Required {
 }
 
 impl WriteRules {
+    /// Validates the rules. The error is a message for the operator.
     pub(crate) fn check(&self) -> Result<(), String> {
         counter::check(&self.counters)?;
         super::version_column::check(&self.version_columns, &self.counters)?;

@@ -29,6 +29,7 @@ const IDLE: Duration = Duration::from_secs(10);
 /// The longest wait for statements on newly enlisted tables before the lease is renewed anyway.
 const DRAIN_WAIT: Duration = Duration::from_millis(300);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The most entries in each of the caches `requested` and `followed`.
 const CAPACITY: usize = 10_000;
 
 /// The enlisted tables of one database, as this proxy knows them.
@@ -96,7 +97,8 @@ impl Enlistment {
         state.is_leased() && !state.tables.contains(&enlisted_name(table))
     }
 
-    /// Whether a table is enlisted, by its [`enlisted_name`]. `None`: this proxy has neither enlisted it nor a lease.
+    /// Whether a table is enlisted, by its [`enlisted_name`]. `None` if that is unknown: the proxy has no record of the table,
+    /// and no lease that would prove its list complete.
     pub fn has(&self, name: &str) -> Option<bool> {
         if self.requested.peek(name).is_some_and(|at| at.elapsed() < RETIRE_AFTER) {
             return Some(true);
@@ -137,7 +139,8 @@ impl Enlistment {
         }
     }
 
-    /// Enlists the tables that triggers and routines may write for a statement with these `names`.
+    /// Enlists the tables that triggers and routines may write for a statement with these `names`. `reach` finds those tables. It
+    /// runs only if the same names have not been followed lately.
     pub async fn enlist_reach(
         &self,
         coordinator: &Client,

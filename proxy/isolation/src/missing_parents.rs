@@ -5,7 +5,8 @@
 //!
 //! The *view* is the proxy's copy of the global locks, and a *mark* is a time on its clock. A branch that inserts or deletes a
 //! referenced value holds an *existence lock* on it. The server's error gives no lock key, so the words of its message are
-//! compared with the text of each such lock.
+//! compared with the text of each such lock. For example, `Key (id)=(7) is not present` may concern a lock that shows `7`, but
+//! not one that shows `8`.
 
 use crate::restricted::NoConstants;
 use crate::{
@@ -44,6 +45,9 @@ impl<'a> MissingParent<'a> {
         let parts = Vec::from_iter(
             parents.map(|table| Part { keys: PartKeys::Matching(self), ..Part::whole(table) }),
         );
+
+        // Only branches that have deleted or overwritten a row matter (`Hiding`). They are judged by their lock keys, without
+        // reading images (`Keys`).
         let question = Question {
             xid,
             window: Window::since(since),

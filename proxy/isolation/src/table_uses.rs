@@ -152,8 +152,8 @@ impl TableUses {
         Self { unresolved, ..Self::default() }
     }
 
-    /// For a statement that writes or locks rows of the tables `locked`. `is_use_of` tells which of them a name means. Without
-    /// `conditions`, any of their rows may match.
+    /// Describes a statement that writes or locks rows of the tables `locked`. `is_use_of` tells whether a name in the statement,
+    /// given as its dotted parts, means one of those tables. Without `conditions`, any of their rows may match.
     pub fn locked<'e>(
         conditions: Option<&Conditions>,
         locked: impl Iterator<Item = &'e Arc<Entry>>,
@@ -186,8 +186,9 @@ impl TableUses {
         self.tables.push(UsedTable::new(role, rows, columns));
     }
 
-    /// The changes that may affect the statement's choice of rows. In a locked table, only a change that hides a row escapes it.
-    /// In a consulted table, a row that matches only after its change counts too.
+    /// The changes that may affect the statement's choice of rows. In a locked table, only a change that hides a row matters
+    /// (`Hiding`), because the statement locks the rows that match. In a consulted table, a row that matches only after its
+    /// change counts too (`Storable`).
     pub(crate) fn searched_changes(&self) -> Changes {
         let consults = self.with_role(Role::Consulted).next().is_some()
             || self.namesakes.iter().any(|all| all.row_use == RowUse::Consulted);

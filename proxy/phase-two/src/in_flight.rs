@@ -18,6 +18,7 @@ const MAX_QUEUED: usize = 100;
 pub(crate) struct InFlight {
     tasks: Arc<DashMap<Work, TaskId>>,
     limit: Arc<Semaphore>,
+    /// The most tasks that run at once, and so the number of permits in `limit`. Further ones in `tasks` wait.
     at_once: usize,
 }
 
@@ -40,8 +41,8 @@ impl InFlight {
         self.tasks.len() > self.at_once
     }
 
-    /// Queues `perform`, unless it is already in flight. `report` gets the latest task id. False if the queue
-    /// is full.
+    /// Spawns `perform` into `running`, where it waits for a permit. If the same `work` is in flight already, only its task id is
+    /// replaced. `report` gets the latest task id with the outcome. False if the queue is full.
     pub(crate) fn begin<T: Send + 'static>(
         &self,
         running: &mut JoinSet<()>,

@@ -19,6 +19,7 @@ pub struct StoredBranch<'a> {
     pub backend: &'a Backend,
     pub xid: Xid,
     pub id: BranchId,
+    /// It is a prepared XA branch. Otherwise it has committed locally with an undo record.
     pub is_prepared: bool,
 }
 
@@ -46,6 +47,7 @@ impl<'a> StoredBranch<'a> {
         Signer { xid: self.xid, branch: self.id, resource: self.backend.name(), key: SigningKey::Lost }
     }
 
+    /// Compares the branch's rows with their images, and lists up to `rows` of them, dirty or not.
     #[dyn_future]
     pub async fn inspect(&self, rows: u32) -> Result<Inspection, BackendError> {
         Ok(inspect(self.backend, self.signer(), Selection { max_rows: rows as usize, has_clean_rows: true })
@@ -59,6 +61,7 @@ impl<'a> StoredBranch<'a> {
         let (backend, order) =
             (self.backend, Order::from(if overwrite { Remedy::Restore } else { Remedy::Undo }));
         if self.is_prepared {
+            // `false` rolls the prepared transaction back.
             backend.finish_prepared(self.xid, self.id, false).await?;
         } else {
             match restore(backend, self.signer(), &order, &mut Turn::default()).await?.0 {
@@ -80,9 +83,12 @@ impl<'a> StoredBranch<'a> {
         if self.is_prepared {
             xa::commit(self.backend, self.xid, self.id).await?;
         }
+
+        // With `Unknown`, the deletion on MySQL first checks that the server accepts writes.
         self.backend.delete_records(&[(self.xid, self.id)], Writability::Unknown).await.map(drop)
     }
 
+    /// Delivers or discards the transaction's messages, if the database has an outbox.
     async fn settle_messages(&self, settlement: Settlement) -> Result<(), BackendError> {
         if !self.backend.messaging().outbox {
             return Ok(());

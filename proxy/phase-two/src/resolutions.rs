@@ -34,6 +34,8 @@ pub(crate) async fn answer(
         Request::Apply(steps, operator) => apply(backend, xid, steps, operator).await,
         Request::List(xid, limit) => {
             let (mut records, primary) = backend.resolutions(*xid, *limit).await?;
+
+            // Each record gets an equal share of the reply's size, and loses the rows beyond that.
             let share = MAX_BYTES / records.len().max(1);
             records.iter_mut().flat_map(|record| &mut record.rows).for_each(|rows| inspect::cut(rows, share));
             Ok((Reply::List(records), primary))
@@ -73,7 +75,8 @@ async fn preview(
     Ok((Reply::Preview(previews), primary))
 }
 
-/// Previews the first of the `remedies` that has no obstacle, or else the last.
+/// Previews the first of the `remedies` that has no obstacle, or else the last. `left` has the rows that the newer branches would
+/// leave, and gets those of this one.
 async fn preview_branch(
     backend: &Backend,
     tx: &mut Tx,
@@ -83,6 +86,9 @@ async fn preview_branch(
 ) -> Result<Previewed, BackendError> {
     let last = remedies.last().copied().unwrap_or(Remedy::Undo);
     let mut step = Step { branch: signer.branch, remedy: last, digest: String::new() };
+
+    // Read the undo record and the present state of its rows. `dropped` says how the remedy treats columns that were dropped
+    // since.
     let mut found = match Found::read(tx, signer, remedy::dropped(last)).await? {
         Ok(found) => found,
         // The branch has been undone already, or its record cannot be read.
@@ -106,6 +112,8 @@ async fn preview_branch(
         }
     }
     step.digest = found.digest(backend);
+
+    // What other transactions have added to the same counters is no dirty write, so it is put into the images.
     found.rebase(backend);
 
     // Try the remedies, and remember the rows that this branch leaves for the older ones.

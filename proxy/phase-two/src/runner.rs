@@ -2,7 +2,8 @@
 //! `maintenance`.
 //!
 //! A task tells the proxy to do one thing for one branch, such as to undo it, to commit it with XA, or to show its rows. Each
-//! report names the primary on which the task has run, so that the leader can ignore work on a wrong server.
+//! report names the primary on which the task has run, so that the leader can ignore work on a wrong server. A report that only
+//! asks for a retry may name none (`""`).
 
 use super::{
     RollbackSignals, forget,
@@ -36,6 +37,7 @@ pub type Backends = BTreeMap<String, Arc<Backend>>;
 pub struct Runner {
     coordinator: Client,
     backends: watch::Receiver<Backends>,
+    /// Tells this proxy's sessions that their global transaction rolls back.
     rollback_signals: Arc<RollbackSignals>,
 }
 
@@ -126,6 +128,8 @@ impl Runner {
 
             // Queue the task. It is abandoned if the primary changes.
             let (id, kind, begun) = (task.id, task.kind, Instant::now());
+
+            // `named` has the operation, by which the queue recognizes a task that was sent again, and the id to report.
             let named = ((task.xid, task.branch, kind), id);
             let coordinator = self.coordinator.clone();
             let report = move |id: TaskId, (outcome, primary): (TaskOutcome, Arc<str>)| {
@@ -171,7 +175,8 @@ fn contained(
     }
 }
 
-/// Runs a task, and returns its outcome and the primary's identity. An undo is in `postponed` from its postponement until its end.
+/// Runs a task, and returns its outcome and the primary's identity. `turn` has the queue in which a slow undo must give way, if
+/// any, and collects the connections that the undo has waited for. An undo is in `postponed` from its postponement until its end.
 async fn perform(
     backend: &Backend,
     task: &Task,
@@ -201,6 +206,9 @@ async fn perform(
         };
         Ok((outcome, primary))
     };
+
+    // `Guarded` says that a guard row keeps the branch from ever committing. A branch that has been undone is reported in the
+    // same way.
     let resolved = |(probe, primary)| match probe {
         Probe::Committed => (TaskOutcome::Committed, primary),
         Probe::Guarded | Probe::Undone => (TaskOutcome::Guarded, primary),

@@ -1,11 +1,13 @@
 //! What an undo does about the triggers of a MySQL table, which it cannot switch off.
 //!
-//! The write was checked against the triggers of its time, perhaps by an older release. So the undo relies on none of that. It fires
-//! every trigger whose changes it can see, corrects them by an UPDATE, and is blocked if a row then differs from its before image.
+//! The proxy has checked the triggers when the write ran. The undo does not rely on that check, because the triggers may have
+//! changed since, or an older release may have made it. The undo lets every trigger fire whose changes it can see, and corrects
+//! those changes by an UPDATE. It is blocked if a row then differs from its before image.
 //!
 //! A *step* of the undo goes `from` a row as it is `to` its before image. Without the first it is an INSERT, and without the
-//! second a DELETE. A trigger *advances* a column if it sets it to the current time or increases it by a constant. Such a column
-//! cannot be restored, so it is not compared.
+//! second a DELETE. Its `rows` are indexes into the record's rows: one, or two if the row's key has changed. A trigger *advances*
+//! a column if it sets it to the current time or increases it by a constant. Such a column cannot be restored, so it is not
+//! compared.
 //!
 //! An `Entry` is a table's definition in the catalog. `entries` has one for each table of the undo record, in the record's order.
 

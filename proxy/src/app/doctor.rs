@@ -159,6 +159,9 @@ async fn coordinators(config: &Config) -> Vec<Finding> {
         let mut found =
             vec![Finding::Pass("the coordinator is embedded, because coordinators is not set".into())];
         found.extend(examined.into_iter().map(|one| one.map_or_else(Finding::Fail, Finding::Pass)));
+
+        // Nacos is a registry in which Seata's clients find the coordinator. The targets are the services and brokers that the
+        // coordinator calls. An unreachable target is only a note.
         let nacos = embedded::probe_nacos(config).await;
         found.extend(nacos.into_iter().map(|one| one.map_or_else(Finding::Fail, Finding::Pass)));
         let probed = embedded::probe_targets(config).await;

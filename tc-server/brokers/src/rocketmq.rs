@@ -19,7 +19,7 @@ use route::{Route, RouteData};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The request codes of the remoting protocol.
+/// The request codes of *remoting*, which is RocketMQ's wire protocol.
 const SEND_MESSAGE: i32 = 10;
 const GET_ROUTE: i32 = 105;
 /// Its response codes.
@@ -122,8 +122,8 @@ impl RocketMq {
     }
 }
 
-/// The message's properties as one string. The bytes 1 and 2 end a name and a value. Of two properties with one name, the last
-/// counts.
+/// The message's properties as one string. The byte 0x01 ends a name, and 0x02 ends a value. Of two properties with one name, the
+/// last counts.
 fn properties(call: &Call) -> String {
     let key = call.key.replace(['\u{1}', '\u{2}'], "\u{fffd}");
     let own = [("KEYS", key.as_str()), ("UNIQ_KEY", &call.token), ("WAIT", "true")];
@@ -144,6 +144,7 @@ impl Transport for RocketMq {
         Box::pin(async { self.send(call).await.inspect_err(|_| self.route().loaded = None) })
     }
 
+    // A broker cannot run a TCC branch or a saga step, which are addressed by paths.
     fn has_paths(&self) -> bool {
         false
     }

@@ -1,4 +1,7 @@
 //! `atone seata`: the connected Seata clients.
+//!
+//! Seata is another system for distributed transactions. Applications that use its client library can connect to Atone's
+//! coordinator.
 
 use super::Shown;
 use super::http::{CallError, Server};
@@ -20,6 +23,7 @@ impl Seata {
 }
 
 fn list(answer: &api::SeataClients) -> String {
+    // `missing` has the reasons why the clients of some nodes could not be listed.
     let missing: String = answer.missing.iter().map(|why| format!("incomplete: {}\n", cell(why))).collect();
     table(
         &answer.clients,

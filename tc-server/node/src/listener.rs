@@ -53,6 +53,7 @@ pub struct Acceptor {
     listener: TcpListener,
     audience: Audience,
     tls: Option<Arc<Tls>>,
+    /// Which users of the operating system may connect.
     users: Users,
     handshakes: FuturesUnordered<BoxFuture<'static, Handshake>>,
     /// The last error logged for each host, and when.
@@ -134,6 +135,7 @@ impl Acceptor {
         .boxed()
     }
 
+    /// Gives an HTTP connection its idle timeout. A gRPC connection gets none.
     fn configure(&self, connection: Connection) -> Connection {
         if self.audience == Audience::Operators { connection.with_idle_timeout() } else { connection }
     }

@@ -94,6 +94,8 @@ pub(super) async fn saga(
         backward: compensate,
         payload: payload(value).into(),
     });
+
+    // With `None`, the xid chooses no value for `strict`, so each proxy applies its own default.
     let (new, name) = (
         Xid::new(leader.now(), rand::random()).with_strict_option(None),
         name.or_else(|| id.clone()).unwrap_or_default(),
@@ -116,6 +118,9 @@ pub(super) async fn saga(
             xid.ok_or_else(|| ApiError::new(StatusCode::CONFLICT, "a saga with this id has other steps"))?;
         Ok(xid)
     };
+
+    // The request is recorded in the log of applications' requests, and not in the operators' audit log. It has no `by` and no
+    // `reason`, so both are empty.
     let event = event("saga", new.to_string(), ("", ""), &principal)?;
     let xid = audited(&admin.requests, event, begin, |xid| format!("running as {xid}")).await?;
     if wait {
@@ -169,6 +174,8 @@ pub(super) async fn retry(
     }
     let what = format!("retry messages {:.64}", if id.is_empty() { &target } else { &id });
     let event = event(&what, String::new(), (&by, &reason), &principal)?;
+
+    // `message` is the message's id. The request's own `id` is filled in by the leader.
     let act = async {
         let page =
             outbox(&leader, OutboxRequest { id: 0, target, message: id, retry: true }, usize::MAX).await;

@@ -1,6 +1,8 @@
 //! The coverage report: the writes of all proxies by table, with and without an xid.
 //!
-//! It shows an operator which writes bypass global transactions. A *tagged* write had an xid, and an *untagged* one had none.
+//! It shows an operator which writes bypass global transactions. A *tagged* write had an xid, and an *untagged* one had none. A
+//! *refused* one got an error from the proxy. Each proxy counts since its start, and `idle_ms` is the time since the last such
+//! write.
 //!
 //! The *gateway* is a proxy's HTTP listener. Its entries have a `request` in place of a statement, and count the *unrouted*
 //! requests, whose method and path matched none of its routes. Their `resource` is the gateway's address.
@@ -70,7 +72,8 @@ fn by_request<'a>(entries: impl Iterator<Item = &'a CoverageEntry>) -> Vec<api::
     requests
 }
 
-/// Adds up the entries of all proxies. What is not protected comes first.
+/// Adds up the entries of all proxies. The tables with the most untagged writes come first, and so do the statements within each
+/// table.
 fn by_table(entries: Vec<CoverageEntry>) -> Vec<api::TableCoverage> {
     let mut tables: BTreeMap<_, (api::WriteCounts, BTreeMap<_, api::StatementCoverage>)> = BTreeMap::new();
     for entry in entries {

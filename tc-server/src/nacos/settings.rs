@@ -1,4 +1,6 @@
 //! Checks `[seata.nacos]`, and derives the address that this node registers. No error shows a password.
+//!
+//! Nacos is a service registry. Applications that use Seata's client library look their coordinator up in it.
 
 use super::api::{Address, Service, Version};
 use atone_tc_server_management::config::{Config, NacosConfig};
@@ -27,6 +29,7 @@ pub(crate) struct Settings {
     pub(super) address: Address,
     pub(super) login: Option<Login>,
     pub(super) tls: ClientConfig,
+    /// The pause between two heartbeats.
     pub(super) interval: Duration,
 }
 

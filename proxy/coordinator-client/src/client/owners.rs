@@ -12,7 +12,8 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The most ends that wait for a stream. The transactions of further owners are left to their timeout.
+/// The most reports of ended owners that are kept while the leader cannot be told. The transactions of further owners are left to
+/// their timeout.
 const MAX_UNREPORTED: usize = 100_000;
 /// Outlasts most elections, and leaves an owner time to try another proxy within its [grace](atone_protocol::owners::GRACE).
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,7 +48,8 @@ impl Owners {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells a new stream of all owners, and then of each change, until the future is dropped with that stream.
+    /// Tells a new stream of all owners, and then of each change, until the future is dropped with that stream. A *stream* is one
+    /// connection to the leader. `client` gives the client without keeping its connection open.
     pub(super) async fn report(&self, client: impl Fn() -> Option<Client>) {
         {
             let State { sessions, unreported } = &mut *self.state();
@@ -94,7 +96,8 @@ impl Client {
         tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await.unwrap_or_else(timed_out)
     }
 
-    /// A session that has announced this owner has ended. `then` is reported if it was the last one.
+    /// A session that has announced this owner has ended. If it was the last one, `then` is reported: `ClientEnded` if the client
+    /// has ended it, and `Unknown` if the proxy or the database has, so that the owner may still be alive.
     pub fn withdraw_owner(&self, id: String, then: Presence) {
         let owners = &self.shared.owners;
         let mut state = owners.state();

@@ -100,8 +100,9 @@ impl DeclaredCounters {
     ) -> bool {
         let (Some(columns), Ok(table)) = (self.of(entry), &entry.table) else { return false };
 
-        // `direction` is set for `c = c ± value`. An ignored column that is added to may be a version, and an optimistic lock
-        // would not notice an undo that leaves it alone. So it counts as ignored only if it is known as a version.
+        // `direction` is set for `c = c ± value`. Such a column may be the application's version column, as in `v = v + 1`. If
+        // the undo left it alone, an optimistic lock would not notice that undo. So an addition to an ignored column is accepted
+        // only for one of the `versions`, which the undo advances.
         let is_ignored = |one: &Assignment| {
             let allowed = if one.direction.is_some() { &columns.versions } else { &columns.ignored };
             spelled(table, &one.column).is_ok_and(|name| allowed.contains(&name))
@@ -155,7 +156,8 @@ impl CounterColumns {
         if let Some(name) = [&name].into_iter().chain(&ignored).find(is_key) {
             return Err(format!("{name} is part of a primary, unique or foreign key"));
         }
-        // An undo moves the counter alone, whatever has happened to the other column since.
+        // An undo changes only the counter, whatever has happened to other columns since. So it could violate a CHECK that
+        // relates the counter to one of them.
         if entry.related_by_check.contains(&name) {
             return Err(format!("a CHECK constraint relates {name} to another column"));
         }

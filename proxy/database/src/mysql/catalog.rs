@@ -116,6 +116,7 @@ impl Catalog {
         Ok(now == *table && derived::has_links(table, &keys) && cascades(&keys) == entry.cascades)
     }
 
+    /// The cached entry, if it was read or renewed within the last second.
     pub(super) fn recent(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
         self.tables.recent(&NameRef(schema, table))
     }
@@ -127,6 +128,8 @@ impl Catalog {
         known.is_some_and(|(entry, _)| entry.protectable().is_ok())
     }
 
+    /// Keeps the cached entry for another second and returns it, if it was confirmed at this schema `version`. `asked` is when
+    /// the query for that version began.
     pub(super) fn renew(
         &self,
         (schema, table): (&str, &str),
@@ -275,6 +278,8 @@ pub(super) async fn read(
         )
     };
     let limits: BTreeMap<String, ColumnLimits> = columns.iter().map(limits).collect();
+
+    // `locked_as` gives a parent table's name as lock keys have it.
     let parents = keys_across.parents.iter().map(locked_as).collect();
     // An undo can check only those foreign keys itself whose columns are in its images.
     let checkable =
@@ -319,7 +324,7 @@ fn link(table: &mut Table, keys: &ForeignKeys) {
     let place = |own: &String| table.columns.iter().position(|c| c.name.to_lowercase() == own.to_lowercase());
 
     // Builds a key from pairs of a referenced column's name and the column of this table that holds its value. Both ends name the
-    // key by the referenced columns, so that they take the same lock.
+    // key by the referenced columns, so that they take the same lock. `true` makes the case of those names irrelevant.
     let key = |pairs: &mut dyn Iterator<Item = (&String, &String)>| {
         let columns = pairs.map(|(referenced, own)| Some((referenced.clone(), place(own)?)));
         Some(referenced_key(columns.collect::<Option<_>>()?, true))

@@ -103,6 +103,9 @@ impl Footprint {
         own: OwnSearches,
     ) -> Searches {
         let Some(reached) = self.bodies_reached(names, schema) else { return Searches::Everywhere };
+
+        // The closure says which definitions the statement can reach at all. `None` stands for PostgreSQL's search path, which
+        // MySQL lacks.
         self.stored_code.reach(
             statement,
             own,
@@ -290,6 +293,7 @@ pub(super) async fn read(
     Ok(all)
 }
 
+/// The words and user variables of a body. `None` if it cannot be lexed.
 fn names_of(text: &str, mode: SqlMode) -> Option<Names> {
     let mut names = names_in(text.as_bytes(), mode)?;
     names.all.extend(variables_in(text.as_bytes(), mode));

@@ -11,8 +11,8 @@ use atone_sql::table::Datum;
 use mysql_async::Value;
 use mysql_async::prelude::Queryable;
 
-/// How many seconds a read waits for a metadata lock. An ALTER TABLE that waits for the client's session also blocks these reads,
-/// for which that session waits. The server cannot see that cycle.
+/// How many seconds a read waits for a metadata lock. The limit breaks a cycle that the server cannot see: an ALTER TABLE waits
+/// for the client's session, this read queues behind the ALTER TABLE, and the session waits for this read.
 const METADATA_LOCK_WAIT: u8 = 3;
 
 /// Which version of each row a read returns.
@@ -38,8 +38,8 @@ impl MySql {
     /// `time_zone` if that is given, once for each visibility, in one round trip. Each run returns up to `max_rows` rows, and
     /// stops after a second. The result has the rows of all runs together.
     ///
-    /// The query runs with the service account's rights. So a client's SQL in it must have been written anew by `atone_undo_log`,
-    /// and the client must be allowed to run it.
+    /// The query runs with the service account's rights. So it must not contain a client's own text, only SQL that
+    /// `atone_undo_log` has generated from that text. The client must also be allowed to run it.
     #[dyn_future]
     pub async fn read_expected(
         &self,
@@ -131,6 +131,7 @@ impl MySql {
     }
 }
 
+/// A value of a result in the text protocol. `None` stands for NULL.
 pub(super) fn bytes(value: Value) -> Option<Datum> {
     match value {
         Value::Bytes(bytes) => Some(bytes.into()),

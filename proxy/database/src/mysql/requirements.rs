@@ -4,7 +4,7 @@ use crate::{BackendError, Finding};
 use mysql_async::{Conn, prelude::Queryable};
 use std::collections::BTreeMap;
 
-/// Reads the variables of interest. Each release lacks some of them, so they cannot be selected by name.
+/// Reads the variables of interest. Each release lacks some of them, so a `SELECT @@name` would fail.
 const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('version', 'log_bin', 'binlog_format', \
     'transaction_read_only', 'tx_read_only', 'performance_schema', 'innodb_flush_log_at_trx_commit', 'have_ssl')";
 

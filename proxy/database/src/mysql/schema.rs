@@ -34,7 +34,8 @@ const LINEAGE: &str = "CREATE TABLE IF NOT EXISTS atone.lineage (
         lineage CHAR(16) CHARACTER SET ascii COLLATE ascii_bin NOT NULL
     ) ENGINE = InnoDB COMMENT 'By which proxies tell this server, and all that is made from it, from others of its name.'";
 
-/// Older installations lack this table too.
+/// Ties the server to one cluster of coordinators and its log position (`service::coordinators`). Older installations lack this
+/// table too.
 const COORDINATORS: &str = "CREATE TABLE IF NOT EXISTS atone.coordinators (
         one TINYINT NOT NULL PRIMARY KEY,
         cluster VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
@@ -47,7 +48,8 @@ const COORDINATORS: &str = "CREATE TABLE IF NOT EXISTS atone.coordinators (
 const EXPECTED: &str = "xid char(26), branch_id bigint unsigned, part smallint unsigned, parts smallint unsigned, \
     status enum('NORMAL','GUARD','UNDONE'), record longblob, created_at timestamp(6)";
 
-/// Creates or verifies the schema, records the resource's name, and returns the lineage.
+/// Creates or verifies the schema, records the resource's name, and returns the lineage. The proxy calls it when it opens a
+/// writable server.
 pub(super) async fn prepare(conn: &mut Conn, name: &str) -> Result<Lineage, BackendError> {
     let database = |source| BackendError::database(name, source);
     if !has(conn, "resource").await.map_err(database)? {
@@ -76,7 +78,7 @@ pub(super) async fn prepare(conn: &mut Conn, name: &str) -> Result<Lineage, Back
     lineage::read(name, read_lineage.as_deref())
 }
 
-/// Verifies the schema if it exists. Creates nothing.
+/// Verifies the schema if it exists, for `--check`. Creates nothing.
 pub(super) async fn verify(conn: &mut Conn, name: &str) -> Result<(), BackendError> {
     match has(conn, "resource").await.map_err(|source| BackendError::database(name, source))? {
         true => check(conn, name).await,
@@ -84,7 +86,8 @@ pub(super) async fn verify(conn: &mut Conn, name: &str) -> Result<(), BackendErr
     }
 }
 
-/// Verifies a complete schema and returns its lineage, or None if there is none. Creates nothing.
+/// Like `prepare`, for a server that refuses writes. Verifies a complete schema and returns its lineage, or None if there is
+/// none. Creates nothing.
 pub(super) async fn existing(conn: &mut Conn, name: &str) -> Result<Option<Lineage>, BackendError> {
     let stored = read_lineage(conn).await.map_err(|source| BackendError::database(name, source))?;
     let Some(stored) = stored else { return Ok(None) };

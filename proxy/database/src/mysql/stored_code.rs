@@ -127,6 +127,7 @@ pub(super) fn view(query: &str) -> Definition {
     Definition::View(view.unwrap_or_else(|_| View::using(&[], &[])))
 }
 
+/// Analyses a body. `&|_| None` says that the text of dynamic SQL is never read, so such SQL may do anything.
 fn code_of(body: &str, mode: SqlMode, parameters: &[Parameter]) -> Code {
     match token_list(body, mode) {
         Ok(list) if !body.is_empty() => {

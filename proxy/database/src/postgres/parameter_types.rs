@@ -1,5 +1,6 @@
-//! Finds a type in which a value can be sent to an owner's function. The server checks a parameter's domain before the function
-//! begins, so that check would run the domain's code as the service account.
+//! Finds a type in which a value can be sent to an owner's function. The value's own type may be unsafe for that. The server
+//! checks a domain's constraints on a parameter before the function begins. Any user's code in them would thus run as the service
+//! account, and not as the owner.
 //!
 //! For example, a value of a domain over `text` whose CHECK calls a user's function is sent as `text`, and is cast to the domain
 //! inside the function. An *owner's function* is the one through which statements run as a table's owner
@@ -17,9 +18,10 @@ use tokio_postgres::{Error, Row, types::Type};
 /// Built-in types have smaller OIDs.
 pub(super) const FIRST_USER_OID: u32 = 16_384;
 
-/// The types `$1` and their parts. Each row has the name, the base type of a domain, the element type of an array, the array
-/// type, whether the type can have code of its own, and its parts. Any domain of an unprivileged role counts as having code,
-/// because no lock keeps that role from adding a constraint.
+/// Describes the types `$1` and their *parts*, which are the types that they are made of or that their constraints use. Each row
+/// has the name, the base type of a domain, the element type of an array, the array type, whether the type can have code of its
+/// own, and its parts. Any domain of an unprivileged role counts as having code, because no lock keeps that role from adding a
+/// constraint.
 const TYPES: &str = concat!(
     "WITH RECURSIVE types(oid) AS (SELECT unnest($1) UNION SELECT unnest(ARRAY( \
         SELECT part.oid FROM pg_type y CROSS JOIN LATERAL (",

@@ -43,7 +43,8 @@ const LINEAGE: &str = "CREATE TABLE IF NOT EXISTS atone.lineage ( \
         'By which proxies tell this database, and all that is made from it, from others of its name.'; \
     REVOKE ALL ON atone.lineage FROM PUBLIC;";
 
-/// Older installations lack this table too.
+/// Ties the database to one cluster of coordinators and its log position (`service::coordinators`). Older installations lack this
+/// table too.
 const COORDINATORS: &str = "CREATE TABLE IF NOT EXISTS atone.coordinators ( \
         one int PRIMARY KEY CHECK (one = 1), \
         cluster text COLLATE \"C\" NOT NULL, \
@@ -168,6 +169,7 @@ async fn read_lineage(client: &Client) -> Result<Option<String>, Error> {
     row.map(|row| row.try_get(0)).transpose()
 }
 
+/// Creates the schema, unless another proxy has done so while this one waited for the lock.
 async fn create(client: &Client) -> Result<(), Error> {
     client.batch_execute(CREATE_LOCK).await?;
     if !exists(client).await? {

@@ -10,6 +10,9 @@
 //! * `Code::firing` may fire the triggers of a table.
 //! * `Code::compiled` is a function in C. It uses no table, but as a trigger it may change its row.
 //! * `Code::unreadable` may do anything.
+//!
+//! In the queries, an OID of 16384 or more means that an object is not built in. `ev_type = '1'` marks the rule that defines a
+//! view. `outline(…, true)` parses a text with `standard_conforming_strings` on.
 
 use super::{owner_function::others_functions, pool::Session};
 use crate::BackendError;
@@ -97,7 +100,9 @@ const TRIGGERS: &str = "SELECT (SELECT nspname::text FROM pg_namespace WHERE oid
         WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum) AS types \
     FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid WHERE NOT tgisinternal AND tgparentid = 0";
 
-/// What else a write to a table may run: the triggers of a child, a partition or a root, and the functions in its defaults.
+/// What else a write to the table `name` may run. The column `kind` says what `target` is. For `cascade` it is a table that a
+/// foreign key cascades to, for `child` a partition or inheriting table, and for `root` the parent of a partition. The triggers
+/// of those may fire. For `default` it is a function in a column's default.
 const LINKS: &str = "SELECT DISTINCT a.relname::text AS name, b.relname::text AS target, kind, \
     (SELECT nspname::text FROM pg_namespace WHERE oid = a.relnamespace) AS schema, \
     (SELECT nspname::text FROM pg_namespace WHERE oid = b.relnamespace) AS target_schema FROM ( \

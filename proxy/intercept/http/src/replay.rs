@@ -1,4 +1,5 @@
-//! Keeps a request, so that it can be sent again.
+//! Keeps an HTTP request, so that the gateway can send it to the application again when it retries the request's global
+//! transaction.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -46,7 +47,8 @@ impl Replay {
     }
 
     /// Lets a streamed body through, except for its last frame, which waits for `gate`. An application that reads its request
-    /// before it works thus starts only after the gate.
+    /// before it works thus starts only after the gate. The gateway's gate is the request's turn under `max_concurrency`. A body
+    /// that is kept whole is not affected.
     pub(crate) fn hold_back_end(&mut self, gate: impl Future<Output = ()> + Send + 'static) {
         let Kept::Once(slot) = &mut self.body else { return };
         let frames = Box::pin(BodyStream::new(slot.take().unwrap_or_default()).peekable());
@@ -61,7 +63,7 @@ impl Replay {
         *slot = Some(Body::new(StreamBody::new(gated)));
     }
 
-    /// The request for the next attempt.
+    /// The request for the next attempt. A streamed body is empty from the second call on, so check `is_repeatable` first.
     pub(crate) fn request(&mut self) -> Request<Body> {
         let body = match &mut self.body {
             Kept::Whole(bytes) => bytes.clone().into(),

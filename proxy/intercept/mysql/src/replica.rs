@@ -11,7 +11,8 @@ use crate::{
 };
 use atone_sql::mysql::analyze::RoutineEffects;
 
-/// Whether the database is a replica, and the statement is one read or CALL that writes and locks no protected row.
+/// Whether the database is a replica, and the statement is one read or CALL that locks no row, and writes no table outside
+/// `exclude_tables`.
 ///
 /// It is false if that cannot be found out. The statement then counts as a write, which the replica refuses.
 pub(crate) async fn only_reads_on_replica(link: &mut Link, statement: &Statement) -> Result<bool, End> {

@@ -72,7 +72,9 @@ pub fn describe(error: &Error) -> String {
     format!("TLS: {error}{fix}")
 }
 
-/// The `tls-server-end-point` channel binding of a certificate (RFC 5929). None if its signature has no plain hash.
+/// The `tls-server-end-point` channel binding of a certificate (RFC 5929). That is a hash of the certificate, by which a SCRAM
+/// login is tied to the TLS connection. The signature's algorithm decides the hash function. None for an algorithm that is not
+/// listed here.
 pub fn end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     let signature = parse(certificate).ok()?.signature_algorithm.algorithm;
     let hashes = [

@@ -1,4 +1,4 @@
-//! The connections to one broker, and its quota.
+//! The connections to one Kafka broker, and the pause that follows an exceeded quota.
 //!
 //! A broker stores a record that exceeds a quota, and answers with a throttle time. It does not read that connection until the
 //! time has passed. A record that is sent meanwhile could time out and still be stored, so none is sent.
@@ -22,6 +22,7 @@ const MAX_AGE: Duration = Duration::from_secs(300);
 
 pub(crate) struct Broker {
     address: String,
+    /// One permit for each request that may run at once, and so for each connection.
     slots: Semaphore,
     /// Each with the time at which it was opened.
     idle: Mutex<Vec<(Connection, Instant)>>,
@@ -43,8 +44,9 @@ impl Broker {
 
     /// Sends a Produce request once. During a pause it sends nothing, and fails with [`FailureKind::Busy`].
     ///
-    /// `attempt` lends the producer id. `request` builds the request from the record's `Stamp`, which is its producer id, epoch
-    /// and sequence number, or `None` if the broker gives no producer id.
+    /// A *producer id* lets the broker recognize a repeated or late copy of a record. `attempt` supplies an existing one if it
+    /// can. Otherwise the broker is asked for a new one. `request` builds the request from the record's `Stamp`, which is its
+    /// producer id, epoch and sequence number, or `None` if the broker gives no producer id.
     pub(crate) async fn produce(
         &self,
         connector: &Connector,
@@ -77,6 +79,7 @@ impl Broker {
         Ok(produced)
     }
 
+    /// Closes the idle connections. Those in use stay open.
     pub(crate) fn disconnect(&self) {
         lock(&self.idle).clear();
     }

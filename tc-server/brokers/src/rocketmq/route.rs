@@ -1,4 +1,7 @@
 //! A topic's brokers and queues, and the choice of a queue for a message.
+//!
+//! RocketMQ's *name servers* tell which brokers have the topic. A broker's name stands for one *master* and its replicas, and
+//! only the master takes messages.
 
 use crate::destination::partition_of;
 use atone_tc_server_targets::Call;
@@ -24,6 +27,7 @@ pub(crate) struct Route {
 
 #[derive(Default)]
 struct Broker {
+    /// The master's address.
     master: String,
     writable_queues: u16,
     /// Whether the last answer of a name server has named this broker's master.
@@ -80,6 +84,7 @@ fn quote_numeric_keys(mut rest: &[u8]) -> Vec<u8> {
 }
 
 impl Route {
+    /// Applies a name server's answer. A broker that it no longer lists keeps its queues, and is only marked.
     pub(crate) fn update(&mut self, data: RouteData) {
         self.brokers.values_mut().for_each(|broker| broker.is_listed = false);
         for queues in data.queue_datas {

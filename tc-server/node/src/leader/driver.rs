@@ -62,6 +62,8 @@ impl Leader {
                     {
                         tracing::info!(%xid, %branch, proxy = proxy.name, "a task has no report yet; assigning it again");
                     }
+
+                    // The task no longer counts among the proxy's outstanding ones.
                     memory.release(session, task);
                 }
                 memory.can_assign()
@@ -161,6 +163,8 @@ impl Leader {
             memory.announce_ddl();
             memory.disconnect(id)
         });
+
+        // `left` is the number of the proxy's unfinished tasks, which are queued again.
         self.node.metrics.count_retries(RetryReason::ProxyGone, left);
         self.inbox.wake.notify_one();
     }
@@ -363,6 +367,8 @@ fn gather(entries: Vec<Entry>) -> Vec<Entry> {
 fn absorb(state: &State, memory: &mut Memory, effects: Effects) {
     let no_waiters = memory.waiters.len() + memory.checks.len() == 0;
     for xid in &effects.decided {
+        // Update what the leader knows of the transaction's branches: their local commits, their changed columns, and the rows
+        // that XA branches have written.
         memory.proxies.drop_branch_reports(*xid);
         memory.changes.decide(*xid, state.transaction(*xid));
         memory.xa_writes.decide(*xid);

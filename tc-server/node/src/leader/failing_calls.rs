@@ -19,7 +19,7 @@ struct FailingCall {
     since: Instant,
 }
 
-/// The failing calls, for the health pages. This mutex is locked after the state.
+/// The failing calls, for the health pages. Code that needs both this mutex and the replicated state locks the state first.
 #[derive(Default)]
 pub(super) struct FailingCalls(Mutex<BTreeMap<(Xid, Step), FailingCall>>);
 
@@ -39,7 +39,8 @@ impl FailingCalls {
     pub(crate) fn by_target(&self, state: &State) -> Vec<DeliveryProblem> {
         let mut targets = BTreeMap::new();
         for ((xid, step), FailingCall { target, error, since }) in self.lock().iter() {
-            // A call that was resolved during its pause is still tracked.
+            // A call stays in the list during the pause between its attempts, even if it was resolved meanwhile. So only a call
+            // that its transaction still needs counts.
             if state.transaction(*xid).is_some_and(|tx| tx.steps().contains(step)) {
                 let first = || DeliveryProblem {
                     kind: "failing_calls".to_owned(),

@@ -98,7 +98,8 @@ pub(super) struct Served {
     verdict: Option<Verdict>,
     /// What the proxy was last told about who does the database's background work.
     maintainer: Maintainer,
-    /// When the proxy last measured the outbox, and what it found.
+    /// When the proxy last measured the database's table of undelivered messages, and what it found. This is unrelated to
+    /// `Session::outbox`.
     pub outbox: Option<(Instant, Vec<Backlog>)>,
 }
 
@@ -251,12 +252,15 @@ impl Proxies {
         ))
     }
 
-    /// Sends each proxy the verdicts that it lacks. Returns whether any has changed.
+    /// Sends each proxy the verdicts that it lacks. Returns whether any has changed. `has_lost_commits` tells, by resource name,
+    /// whether a database has lost commits that no operator has acknowledged.
     pub(crate) fn send_verdicts(&mut self, has_lost_commits: impl Fn(&str) -> bool) -> bool {
         let mut changed = false;
         for (id, session) in &mut self.sessions {
             for (name, served) in &mut session.resources {
                 let Some(database) = self.databases.get(name) else { continue };
+
+                // The *view* is what this proxy has reported about the server that its address leads to.
                 let Some(view) = database.views.get(id) else { continue };
                 let verdict = Verdict {
                     resource: name.clone(),
@@ -268,7 +272,8 @@ impl Proxies {
                 if served.verdict.as_ref() != Some(&verdict)
                     && session.outbox.try_send(ToProxy::Verdict(verdict.clone())).is_ok()
                 {
-                    // No request waits for a change of the progress alone.
+                    // `progress` is the newest time that the database is known to have in `atone.progress`. No request waits for
+                    // a change of that alone, so it does not count as a change.
                     let previous =
                         served.verdict.take().map(|old| Verdict { progress: verdict.progress, ..old });
                     changed |= previous.as_ref() != Some(&verdict);
@@ -323,6 +328,7 @@ impl Proxies {
         self.in_phase_one.keys().copied()
     }
 
+    /// The proxy has reported the local commit of this branch.
     pub(crate) fn end_phase_one(&mut self, branch: (Xid, BranchId)) {
         self.in_phase_one.remove(&branch);
     }

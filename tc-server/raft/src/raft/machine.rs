@@ -25,6 +25,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 pub(super) struct ChangedTransactions(Arc<std::sync::Mutex<Vec<Xid>>>);
 
 impl ChangedTransactions {
+    /// Notes the transactions that these entries have decided, and those in which a branch has failed or changed (`moved`).
     fn add(&self, Applied(entries): &Applied) {
         let changed = entries.iter().flat_map(|(_, effects)| effects.decided.iter().chain(&effects.moved));
         self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(changed);

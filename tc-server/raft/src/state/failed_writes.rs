@@ -28,6 +28,7 @@ impl State {
 
     /// Whether the transaction is wholly undone, and a new attempt may get further. That is so if it has failed through another
     /// transaction: by a lock conflict, or by reading a change that was undone. A refused statement would only be refused again.
+    /// After a rollback, `dependencies` has only the undone writers whose changes the transaction has read.
     pub fn is_retryable(&self, xid: Xid) -> bool {
         let mut causes = self.failed_writes(xid).map(|write| write.cause);
         self.transaction(xid).is_some_and(|tx| tx.status() == TxStatus::RolledBack)

@@ -1,4 +1,7 @@
 //! Analysis of the SQL command PREPARE.
+//!
+//! A client can create a prepared statement with SQL, as in `PREPARE q AS SELECT …`, and not only with a Parse message. The proxy
+//! must then learn which names the server may have prepared, and whether running them can write.
 
 use super::{
     analyze::{Class, classify},

@@ -5,7 +5,7 @@ use crate::token::{Dialect, Token, TokenList};
 use crate::unsupported::Unsupported;
 use std::ops::Range;
 
-/// The statements of a query.
+/// The byte range of each statement of a query. `standard` is `standard_conforming_strings`.
 pub fn split(sql: &[u8], standard: bool) -> Result<Vec<Range<usize>>, Unsupported> {
     let mut splitter = Splitter::new(sql);
     for token in stream(sql, standard) {

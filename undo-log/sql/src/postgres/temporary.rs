@@ -62,7 +62,7 @@ fn object_of(tokens: Cursor<'_>) -> Option<SessionObject> {
     (names_tables && !tokens.has("CONCURRENTLY")).then_some(SessionObject::NamedTables)
 }
 
-/// Whether the tokens are a plain read.
+/// Whether the tokens are a plain read. `true` is the value of `standard_conforming_strings`.
 fn only_reads(query: Cursor<'_>) -> bool {
     Class::of(&Outline::new(query.to_list()), true) == Class::Read
 }

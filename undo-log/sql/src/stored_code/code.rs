@@ -119,7 +119,8 @@ impl Code {
         Self { reaches_all: true, ..Self::compiled() }
     }
 
-    /// A function of an extension in C. Like a built-in one it uses no table, but as a trigger it may change its row.
+    /// A function of an extension in C. Like a built-in one it uses no table, but as a trigger it may change its row. So the
+    /// variable `new` counts as assigned.
     pub fn compiled() -> Self {
         Self { assigned: ["new".to_owned()].into(), ..Self::default() }
     }
@@ -337,6 +338,8 @@ impl Code {
                     continue;
                 };
                 search.restriction = SourceUse { scope, block, source }.restriction_of_read();
+
+                // `claimed_columns` are those that the condition equates with the result of a claim.
                 search.claimed_columns = claims.columns(outline, block, &search.name);
                 search.variables = shadowed_variables(scope, &search);
                 self.reads.push(search);

@@ -27,7 +27,8 @@ pub struct Columns {
 pub const STAMP: &str = "pg_catalog.encode(pg_catalog.timestamptz_send(nullif('now'::pg_catalog.timestamptz, pg_catalog.now())), 'hex')";
 
 impl Columns {
-    /// The first extra column, for the table with this name.
+    /// The first extra column: the OID of the table that this name means in the session. `$atone$` is a dollar quote around the
+    /// name.
     fn named_table(self, name: &str) -> String {
         let oid = format!("$atone$ {name} $atone$::pg_catalog.regclass::pg_catalog.oid");
         if !self.stamp {
@@ -42,7 +43,8 @@ impl Columns {
 /// Gives a write four extra columns: the table that it names, the row's own table or partition, the row, and the old row. The old
 /// row is NULL for an inserted row, and empty if it is not available. `keys` limits each row to its key parts.
 ///
-/// A client's RETURNING stays in place, and the columns are appended to it, because error positions count from the start.
+/// A client's RETURNING stays in place, and the columns are appended to it, so that the positions in the server's errors still
+/// fit the client's text.
 pub fn rewrite_write(write: &Write, sql: &str, columns: Columns, keys: Option<&KeyParts<'_>>) -> Rewrite {
     let table = columns.named_table(&sql[write.table.clone()]);
     let row = &sql[write.reference.clone()];
@@ -58,8 +60,8 @@ pub fn rewrite_write(write: &Write, sql: &str, columns: Columns, keys: Option<&K
     Rewrite { edits: vec![(write.end..write.end, added)], ends_with_edit: true }
 }
 
-/// Gives the statement four extra columns per table: the named table, the row's table or partition, the
-/// row, and an empty one. `keys` limits a table's rows to their key parts.
+/// Gives the statement four extra columns per table: the named table, the row's table or partition, the row, and an empty one.
+/// The last stands in place of a write's old row. `keys` limits a table's rows to their key parts.
 pub fn rewrite_locking_read(
     read: &Locking,
     sql: &str,

@@ -33,7 +33,7 @@ struct IndexExpression {
     name: String,
     /// An expression over the table's columns.
     sql: String,
-    /// Any role can evaluate it, under any session settings. Only then may it be added to a client's statement.
+    /// It is *common* if any role can evaluate it, under any session settings. Only then may it be added to a client's statement.
     common: bool,
     /// It names only built-in objects.
     built_in: bool,
@@ -145,7 +145,8 @@ impl IndexValues {
         self.inputs.iter().find(|input| input.name == column)?.collation.as_deref()
     }
 
-    /// Keeps the expressions out of writes, because they might fail for rows that the index has never seen.
+    /// Keeps the expressions out of clients' writes, so that the service account computes them separately. It is for expressions
+    /// that might fail for rows which the index has never seen, and would then fail the client's write.
     pub fn apart_from_writes(mut self) -> Self {
         self.expressions.iter_mut().for_each(|expression| expression.common = false);
         self

@@ -3,9 +3,10 @@
 //! Where it can, the proxy matches them *by spelling*: it compares the literals with the row's image. That decides for integers. Equal
 //! strings may be spelled differently, so the remaining values go into a *probe*, a query in which the server compares them.
 //!
-//! The `Spelling` of a value says what a match by spelling proves. It either `Decides`, as for an integer, or `Suffices`, as for
-//! a string where `'a'` may also equal `'A'`, or `SaysNothing`. `GivenValues` is the plan that lists the table's unique `keys`. A
-//! key is *computed* if it is on generated columns or expressions.
+//! The `Spelling` of a value says what a match by spelling proves. With `Decides`, as for an integer, a row has the value exactly
+//! if it is spelled alike. With `Suffices`, as for a string, the same spelling proves a match, but `'a'` may also equal `'A'`.
+//! With `SaysNothing`, only the server can compare. `GivenValues` is the plan that lists the table's unique `keys`. A key is
+//! *computed* if it is on generated columns or expressions.
 
 use super::write_error::{WriteError, altered, rows_of};
 use crate::{

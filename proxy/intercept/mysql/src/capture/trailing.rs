@@ -1,7 +1,7 @@
 //! Queries pipelined after a local write: its diagnostics, and the keys that it gave to rows.
 //!
-//! New unique and foreign-key values are read by key. Reading them by the original condition could deadlock at
-//! SERIALIZABLE.
+//! The write's new unique and foreign-key values are read from its rows, which are found by their keys. Reading them by the
+//! original condition could deadlock at SERIALIZABLE.
 //!
 //! A *local write* is one outside any global transaction. Its keys are checked against the global locks. Its *diagnostics* are
 //! its warnings and counts, which the key queries would clear.
@@ -46,7 +46,8 @@ pub(crate) fn keys_after(link: &Link, job: Job<'_>) -> Option<Vec<String>> {
     // Only an autocommit write gets these queries. A client with `session_track_transaction_info` would see them.
     let table = plan.table().filter(|_| job.autocommit && !link.state.is_tracked())?;
     let keys = match (plan.write.verb, &plan.named) {
-        // An INSERT whose keys are all given or all generated. The query itself computes the generated ones.
+        // An INSERT whose keys are all given or all generated. The query itself computes the generated ones. No key is an
+        // expression, so `resolved_keys` needs no query results.
         (Verb::Insert, _) if plan.key_expressions.is_empty() => {
             let keys =
                 resolved_keys(plan, table, Vec::new()).ok().filter(|keys| !auto_increment::mixes(keys))?;
@@ -68,8 +69,8 @@ pub(crate) fn keys_after(link: &Link, job: Job<'_>) -> Option<Vec<String>> {
     Some(queries.into_iter().map(|query| query.trim_end_matches(" FOR UPDATE").to_owned()).collect())
 }
 
-/// Whether the lock keys are known without a read, unless the server warns. That needs a numeric primary key, and no other unique
-/// or foreign key. `1` stands for any generated number.
+/// Whether the lock keys are known without a read. An integer column stores plain digits as they are written, unless the server
+/// warns. So the table needs a numeric primary key, and no other unique or foreign key. `1` stands for any generated number.
 fn keys_are_numeric(table: &Table, keys: &[auto_increment::Key]) -> bool {
     let digits = |key: &auto_increment::Key| -> Vec<String> {
         key.iter().map(|part| part.clone().unwrap_or_else(|| "1".to_owned())).collect()

@@ -39,7 +39,7 @@ pub(crate) struct Behavior {
     pub counts_changes: bool,
     /// The statement may skip a row whose unique value exists already.
     skips_duplicates: bool,
-    /// The statement's reply is an OK packet that has a warning for each such row.
+    /// The statement's reply is an OK packet that has a warning for each row that was skipped as a duplicate.
     pub counts_duplicates: bool,
     /// The statement may store a row, and so meet a duplicate or miss a parent.
     stores_rows: bool,
@@ -88,7 +88,8 @@ impl Behavior {
         let may_search = plan.says(b"UPDATE") || plan.says(b"DELETE") || plan.may_lock();
         let own = if may_search { own } else { OwnSearches::Awaited };
         if !inner.is_empty() || own == OwnSearches::Wanted {
-            // The routines that it calls may search by its values. Without those, any row of their tables may match.
+            // The routines that it calls may search by its values. Without those, any row of their tables may match. `0..0` says
+            // that no value is treated as the count of a LIMIT.
             let sql = link.frontend.plans.in_utf8(&sql, settings);
             behavior.literals = Values::of(&sql, params, 0..0, settings)
                 .map(|values| values.constants().clone())
@@ -178,8 +179,9 @@ impl Behavior {
     /// Tells `rerun` how the statement can be taken back for a second run, unless it has been told already. `has_written` says
     /// that the local transaction has written before.
     ///
-    /// Only a claim is worth the round trip that saves session state, and in a transaction only a claim is checked in time. So
-    /// any other statement can run again only if it autocommits and has no such state.
+    /// A claim (`is_claim`) gets a way back if there is one. Any other statement gets one only if it autocommits and changes no
+    /// session state, such as a user variable. Saving that state costs a round trip, which only a claim is worth. And within a
+    /// transaction, only a claim is checked early enough for a second run.
     pub(crate) async fn set_up(
         &self,
         rerun: &mut Rerun,
@@ -187,6 +189,7 @@ impl Behavior {
         command: &Command,
         has_written: bool,
     ) -> Result<(), End> {
+        // An earlier run of the statement has already called `tailor` below.
         if rerun.is_tailored() {
             return Ok(());
         }

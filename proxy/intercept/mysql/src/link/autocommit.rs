@@ -1,8 +1,9 @@
 //! Wraps an autocommit statement in a transaction, so that the proxy can check it before it commits. That costs no round trip,
 //! and the reply is edited to look as if the statement had autocommitted.
 //!
-//! The server runs a pipelined statement even if the BEGIN before it failed. On MariaDB a KILL QUERY can hit the BEGIN. A killed
-//! BEGIN does not end an earlier one's transaction, so it is sent several times and all would have to be hit.
+//! The server runs a pipelined statement even if the BEGIN before it failed. On MariaDB a KILL QUERY can hit the BEGIN. The
+//! statement would then commit unchecked. So the proxy sends BEGIN several times. One success is enough, because a killed BEGIN
+//! does not end the transaction that an earlier one has opened.
 
 use super::{
     command::{Command, End},
@@ -33,6 +34,7 @@ pub(crate) const COMMIT: &str = "COMMIT AND NO CHAIN NO RELEASE";
 
 /// The reply to an autocommit command that the proxy has wrapped in a transaction.
 pub(crate) struct RunInTransaction {
+    /// A summary of the reply.
     pub relayed: Relayed,
     /// The last packet, which the client has not got yet.
     pub end: Packet,
@@ -53,6 +55,7 @@ pub(crate) async fn run_in_transaction(
 
 /// Like [`run_in_transaction`], for a large command whose first frame has not been read yet. `first` is that frame's length.
 pub(crate) async fn run_large_in_transaction(link: &mut Link, first: usize) -> Result<RunInTransaction, End> {
+    // The command's text is unread, so `LARGE` stands in for it. That is a payload which looks like a multi-statement.
     link.server.restore_multi_statements(LARGE).await?;
     link.server.packets.write(&link.server.frames_of(&BEGINS)).await?;
     pass_frames(&mut link.client, &mut link.server, first).await?;
@@ -63,6 +66,8 @@ pub(crate) async fn run_large_in_transaction(link: &mut Link, first: usize) -> R
 /// Relays the command's reply except for the last packet. `begun` has the results of the BEGINs before it.
 async fn relay_in_transaction(link: &mut Link, begun: &[QueryResult]) -> Result<RunInTransaction, End> {
     let begun = begun.iter().any(|result| matches!(result, QueryResult::Ok(..)));
+
+    // `true` says that the proxy has begun the transaction, so the status flags that the client gets must not show it.
     let (relayed, end) = reply_but_end(&mut link.client, &mut link.server, Expect::Results, true).await?;
     // A killed BEGIN may still have opened a transaction.
     let last = end_packet(&end.payload, link.server.deprecates_eof());

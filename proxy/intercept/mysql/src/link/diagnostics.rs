@@ -25,7 +25,7 @@ pub(crate) const NO_ROWS: i64 = -1;
 const DIAGNOSTICS: [&str; 4] =
     ["SHOW WARNINGS", "SHOW ERRORS", "SHOW COUNT(*) WARNINGS", "SHOW COUNT(*) ERRORS"];
 
-/// Returns FOUND_ROWS() without resetting the warning counts. MariaDB keeps them if the SELECT reads one.
+/// Returns FOUND_ROWS() without resetting the warning counts. It selects `@@warning_count` only because MariaDB then keeps them.
 const COUNTED: &str = "SELECT FOUND_ROWS(), @@warning_count LIMIT 1";
 
 /// The saved diagnostics of one statement.
@@ -97,8 +97,8 @@ impl DiagnosticsArea {
         self.saved = self.on_refusal.take();
     }
 
-    /// The proxy's queries during a lock wait have overwritten these diagnostics of the client's statement. They are kept, unless
-    /// the statement's stage has saved its own, which a saved ROW_COUNT() shows.
+    /// The proxy's queries during a lock wait have overwritten these diagnostics of the client's statement. They are saved here,
+    /// unless the code that ran the statement has already saved its diagnostics. A saved ROW_COUNT() shows that it has.
     pub(super) fn overwritten_by_wait(&mut self, overwritten: Diagnostics) {
         if self.saved.as_ref().is_none_or(|saved| saved.rows.is_none()) {
             self.saved =
@@ -144,6 +144,7 @@ impl PendingDiagnostics {
         Self::Known(Diagnostics::default())
     }
 
+    /// The diagnostics, unless they must still be fetched.
     pub(crate) fn known(self) -> Option<Diagnostics> {
         match self {
             Self::Known(diagnostics) => Some(diagnostics),
@@ -219,6 +220,8 @@ impl Diagnostics {
             let listed = rows_in(&results[at], deprecate_eof);
             let count = count_in(&results[at + 2], deprecate_eof);
             let more = listed.filter(|listed| count.is_some_and(|count| count < *listed));
+
+            // Write the new count into column 0. `false` says that the row is in the text protocol.
             let reply = more.and_then(|n| with_values(&results[at + 2], &[(0, n)], false, deprecate_eof));
             if let Some(reply) = reply {
                 results[at + 2] = reply;

@@ -69,6 +69,7 @@ fn select_item(text: &[u8], item: &[Token]) -> Option<Item> {
 
 /// Whether a text selects nothing but diagnostic values.
 pub(super) fn asks_only_diagnostics(text: &[u8]) -> bool {
+    // The values are dummies. They only make `parse_query` accept ROW_COUNT() and FOUND_ROWS().
     let any = Diagnostics { rows: Some(0), found: Some(0), reply: None };
     any.parse_query(text, false).is_some()
 }

@@ -74,6 +74,7 @@ pub(crate) struct ServerConnection {
     pub tracked: StateTracker,
     /// Replaces the error of a statement that the proxy has interrupted as a deadlock victim.
     pub interrupts: Interrupts,
+    /// What the session's waits need to know, and the diagnostics that they have overwritten.
     pub(super) waits: Waits,
     /// The capabilities that client and server agreed on.
     capabilities: u32,
@@ -86,7 +87,8 @@ pub(crate) struct ServerConnection {
     row_limit: usize,
     /// The size of the results that the proxy has read for the client's running command.
     result_bytes: usize,
-    /// How many of the client's own COM_STMT_EXECUTE commands were sent.
+    /// How many of the client's own COM_STMT_EXECUTE commands were sent. Comparing it before and after a command shows whether
+    /// that execution has reached the server.
     executions: u64,
     /// The sequence id of the last packet read.
     sequence: u8,
@@ -118,7 +120,8 @@ impl ServerConnection {
         self.id
     }
 
-    /// The server's identity. It is queried together with the first settings.
+    /// The server's *identity*, a text that names this server and its current run, and so changes with a restart or failover. It
+    /// is queried together with the first settings.
     pub(crate) fn identity(&self) -> Option<&Arc<str>> {
         self.identity.as_ref()
     }
@@ -152,6 +155,7 @@ impl ServerConnection {
         self.multi_option = MultiOption::chosen(payload.starts_with(&ON));
     }
 
+    /// The server has reset the session, which ends any transaction.
     pub(super) fn session_reset(&mut self) {
         self.xa = None;
         self.multi_option.session_reset();
@@ -226,6 +230,8 @@ impl ServerConnection {
         behind: Option<&[u8]>,
     ) -> io::Result<Vec<QueryResult>> {
         let mut all: Vec<&str> = queries.iter().map(AsRef::as_ref).collect();
+
+        // A SELECT would overwrite FOUND_ROWS(), so a query that saves it may be inserted. `found` is that query's position.
         let found = self.found.add_query(&mut all);
         let mut results = Vec::new();
         if let Some(behind) = behind {
@@ -444,6 +450,8 @@ impl ServerConnection {
             Some(0x00) => {
                 let ok = OkPacket::read(&first).ok_or_else(|| malformed("a short OK packet"))?;
                 let more = ok.status & MORE_RESULTS != 0;
+
+                // `true` says that the packet answers one of the proxy's own queries.
                 self.tracked.observe_reply(&first, &ok, true);
                 Ok((QueryResult::Ok(ok, first), more))
             }

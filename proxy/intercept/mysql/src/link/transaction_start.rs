@@ -76,6 +76,8 @@ impl TransactionStart {
 
     /// Follows a command with this text. `in_one` says whether a transaction is open when it arrives.
     pub(super) fn command_received(&mut self, text: &[u8], in_one: bool) {
+        // `ended` says that a transaction was open at the previous command, and none is now. Its characteristics and savepoints
+        // are gone.
         let ended = std::mem::replace(&mut self.in_one, in_one) && !in_one;
         self.characterized &= !ended;
         self.saved &= !ended;

@@ -53,6 +53,9 @@ pub(crate) fn resolve(plan: &RunPlan, table: &Table, results: &[Option<Datum>]) 
     let rows: Result<Vec<Key>, String> =
         plan.inserted.iter().map(|row| row.iter().map(part).collect()).collect();
     let rows = rows?;
+
+    // With `VALUES (NULL), (50), (NULL)`, the generated numbers must be looked up after the INSERT. The proxy does that only for
+    // a key of one column.
     if mixes(&rows) && table.key.parts.len() > 1 {
         return Err("the INSERT mixes given and generated values of the auto-increment part of its key; give all or none"
             .into());
@@ -71,7 +74,7 @@ pub(crate) fn generated(rows: &[Key]) -> usize {
     rows.iter().filter(|r| r.iter().any(Option::is_none)).count()
 }
 
-/// Fills in the generated numbers, in the order in which the server assigns them.
+/// Fills in the generated numbers, in the order in which the server assigns them. `None` if there are too few `numbers`.
 pub(crate) fn numbered(
     rows: Vec<Key>,
     mut numbers: impl Iterator<Item = String>,

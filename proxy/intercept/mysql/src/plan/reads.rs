@@ -3,8 +3,10 @@
 //! InnoDB reads the subqueries, derived tables and joined tables of a write with shared locks, and so sees their current
 //! rows. Those of a SELECT see the snapshot unless each has a locking clause. No clause reaches into a view's own queries.
 //!
-//! The server's count of written rows proves that the write has found no other rows only where locks fix those rows. Otherwise
-//! each write that the server counts must show as a changed row, or an upsert's query must give the same keys again afterwards.
+//! After the write, the proxy must prove that it has found no other rows than the query. Where locks have fixed the query's
+//! result, the server's count of written rows proves that. Otherwise the proxy needs more: each write that the server counts must
+//! show as a changed row, or an upsert's query must give the same keys again afterwards.
+//!
 //! No locking clause reaches a view's subqueries, so a write that reads a view runs unchanged and is captured by comparison.
 //!
 //! The queries in a single-table UPDATE at READ COMMITTED need no locking clause: the write and the image query both

@@ -7,7 +7,8 @@
 //! finds are only a guess. The capture confirms them.
 //!
 //! Several methods below test the parameters of a *query*. That is one of the proxy's own queries, as `Fragments`: SQL with holes
-//! for some of the statement's values.
+//! for some of the statement's values. The `has_…` tests look for parameters that the server may treat differently from their
+//! literals.
 
 use super::method::PreparedQuery;
 use super::sql::Sql;
@@ -30,6 +31,7 @@ pub(crate) const NOT_UTF8: &str = "a statement with names that are not valid UTF
 pub(crate) struct Values {
     /// Each as SQL that the proxy's own queries can contain.
     literals: Literals,
+    /// Where each of the `literals` has come from.
     origins: Vec<Origin>,
 }
 
@@ -120,6 +122,8 @@ impl Values {
         Ok(values)
     }
 
+    /// The values as SQL, to fill the holes of a query. `constants` gives the same values to the checks of a statement's
+    /// conditions.
     pub(crate) fn literals(&self) -> &Arc<[Literal]> {
         &self.literals.0
     }

@@ -43,6 +43,8 @@ use std::sync::Arc;
 /// What lasts from one run of a read to the next.
 pub(crate) struct CheckedRead {
     reading: Reading,
+    /// Which snapshot the read sees: its own (`Autocommit`, `PerStatement`), that of its transaction (`Kept`), none because it
+    /// locks the latest rows (`Locking`), or any since its transaction's first read (`Unknown`).
     snapshot: Snapshot,
     /// Its transaction has row locks, which an undo may need.
     holds_rows: bool,
@@ -68,7 +70,7 @@ enum Views {
 struct Reply {
     /// The part that the client has not got.
     held: Result<Vec<u8>, Overflow>,
-    /// The start of the reply, if that was long.
+    /// The start of a long reply, as the streaming filter has copied it. It is empty for a short reply, whose start is in `held`.
     start: Vec<u8>,
     /// The client has got some of the rows already.
     has_begun: bool,
@@ -154,11 +156,13 @@ impl Session {
         let statement = expanded.as_deref().unwrap_or(statement);
         let reading = &read.reading;
 
-        // Some reads must wait for the writers before they run.
+        // A read that cannot be repeated, or would lock rows that an undo needs, also waits for the writers before it runs.
         if reading.waits_first {
             if let ReadVerdict::Failed(error) = Box::pin(self.await_sources(reading, sent)).await? {
                 return self.fail_checked(reading.failure(&error), autocommit).await;
             }
+
+            // `await_sources` has noted the rows for the later check of a write. This read is checked below instead.
             self.tx.sources = None;
             if std::mem::take(&mut read.is_first_statement) {
                 // Its snapshot comes after the wait.
@@ -197,7 +201,7 @@ impl Session {
             window = tx.snapshot.window();
         }
 
-        // An open filter has already checked the read.
+        // The filter is *open* if the read has passed its check while the reply streamed.
         if filter.is_open || reply.is_independent_error() {
             return self.pass(read, reply).await;
         }
@@ -321,7 +325,7 @@ impl Session {
         Ok(Attempt::Repeat)
     }
 
-    /// Prepares for another run, in a new snapshot. Returns false if there can be none.
+    /// Prepares for another run, in a new snapshot. Returns false if the read cannot get one, or if `rerun` has no run left.
     async fn take_back(&mut self, read: &CheckedRead, rerun: &mut Rerun) -> Result<bool, End> {
         let Self { link, tx, .. } = self;
         let restart = read.restart.as_ref().filter(|_| link.server.xa().is_none());
@@ -350,7 +354,7 @@ impl Session {
         let Reading { xid, rows, .. } = &read.reading;
         let held = match reply.held {
             Ok(held) => held,
-            // A part of a packet may have left.
+            // The buffer has overflowed, and the client may have got a part of a packet. So the session cannot go on.
             Err(_) => return Err(End::Done),
         };
 

@@ -55,10 +55,13 @@ pub struct Session {
     tx: Transaction,
     /// The open local transaction has run a statement that may have written, so it cannot join any more.
     may_have_written: bool,
+    /// What the running command carries, such as its xid.
     tags: Tags,
     /// The session's state for `read_committed`.
     reads: Reads,
+    /// The replies to control statements such as `SELECT atone_create()`, kept for reuse.
     control_results: ControlResults,
+    /// What COM_CHANGE_USER needs from the handshake.
     authenticated: Authenticated,
 }
 
@@ -73,7 +76,7 @@ impl Session {
         let Connected { client, database, answer, attributes, method, status, number } = connected;
         let tx = Transaction::new(&frontend.resource, number);
         let reads = Reads::new(frontend.resource.rules.isolation);
-        // The user name follows the character set.
+        // `answer.account` is a part of the client's handshake. Its first byte is the character set, and the user name follows.
         tx.binding.activity().set_account(answer.account.get(1..).unwrap_or_default());
         let server = ServerConnection::new(database, answer.capabilities, number, &frontend.resource);
         Self {
@@ -119,6 +122,8 @@ impl Session {
             End::Done => {}
             End::Broken(error) => {
                 tracing::debug!(resource = self.link.resource.backend.name(), %error, "session ended with an I/O error");
+
+                // A broken connection may mean a failover, so the server is probed.
                 self.link.resource.backend.request_probe();
             }
         }
@@ -194,7 +199,8 @@ impl Session {
             blank_attributes(&mut self.link.client, &self.tags);
         }
         if is_statement && !matches!(large, Large::Held) {
-            // The statement may take the snapshot, or end its transaction.
+            // The statement may take the snapshot, or end its transaction. The checks of later reads need a moment that precedes
+            // that snapshot, which `note_mark` records.
             self.reads.note_mark(&self.link, &mut self.tx.snapshot_mark).await;
             self.tx.snapshot.may_begin(&self.link.resource.undecided);
             self.tx.snapshot.may_have_ended();

@@ -15,7 +15,7 @@ use atone_proxy_io::wire::mysql::{
 };
 
 impl Session {
-    /// Runs each statement separately, and sends their replies as one.
+    /// Runs each statement separately, and sends their replies as one. `parts` has the statements' byte ranges.
     pub(super) async fn run_multi_statement(
         &mut self,
         statement: &Statement,
@@ -79,7 +79,8 @@ async fn send_part(
     let outcome =
         edit_statuses(&mut reply, link.server.capabilities(), |status| status | flag).ok_or(End::Done)?;
     if outcome.error == Some(SYNTAX) {
-        // The server's message quotes the text after the error, up to the end of the query.
+        // The server's message quotes the text after the error, up to the end of the query. It has seen only this statement, so
+        // `syntax_error` gets the right message by preparing all of `rest` without running it.
         reply = syntax_error(&mut link.server, rest).await?.unwrap_or(reply);
     }
 

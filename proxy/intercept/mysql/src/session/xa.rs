@@ -1,4 +1,5 @@
-//! Begins and ends the proxy's XA transaction around the client's statements, where the database's mode may have to prepare it.
+//! Begins and ends the proxy's XA transaction around the client's statements. That is needed where the database's `mode` allows
+//! XA branches, because the server can prepare only a transaction that began with XA START.
 //!
 //! It begins before the transaction's first read or write with an xid. It ends before any statement that commits or rolls back,
 //! because the server would refuse that.
@@ -90,7 +91,8 @@ async fn start_or_end_xa(
         Class::Read | Class::Set => (plan.may_read_table(), false),
         // A call that carries data, such as `atone_publish`, writes to one of the proxy's tables in this transaction.
         Class::Control(control) => (control.function.carries_data(), false),
-        // The session has left its global transaction, so DDL is not refused.
+        // The session has left its global transaction, so DDL is not refused. DDL, LOCK TABLES and other statements that commit
+        // implicitly must then end the XA transaction first.
         Class::Unsupported(_) if link.server.xa().is_some() && !tx.binding.is_bound() => {
             let ends = matches!(kind, Kind::Commits(Commits::Perhaps | Commits::AndLock) | Kind::Ddl(_));
             (false, ends && plan.may_commit())

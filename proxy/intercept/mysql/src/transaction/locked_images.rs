@@ -15,10 +15,12 @@ const MAX_KEPT: usize = 64;
 pub(crate) fn keep_image(branch: &mut Branch, table: usize, row: Captured) {
     let images = &mut branch.specific.locked_images;
     images.truncate(MAX_KEPT - 1);
+
+    // The middle value is the number of the branch's changes so far. `take_image` examines only the later ones.
     images.push_front((table, branch.changes.len(), row));
 }
 
-/// Takes the image of the row with these key literals, unless the transaction may have changed it since.
+/// Takes the image of the row with these key literals, unless the transaction may have changed it since. An XA branch gets none.
 pub(crate) fn take_image(branch: &mut Branch, table: usize, key: &[String]) -> Option<Captured> {
     let description = branch.description(table).filter(|_| branch.xa.is_none())?;
     let is_wanted =

@@ -25,7 +25,7 @@ use std::sync::Arc;
 /// What the relay does with a message.
 pub(crate) enum Relaying {
     Intercept,
-    /// The message is relayed. Its transaction has this tag from now on.
+    /// The message is relayed. With `Some`, its transaction has this tag from now on. With `None`, nothing changes.
     Pass(Option<Tag>),
 }
 
@@ -37,7 +37,8 @@ pub(crate) fn relaying(
     about: &Subject,
     body: &[u8],
 ) -> Relaying {
-    // Find the message's tag. Whatever addresses the proxy itself is intercepted.
+    // Find the message's tag. Whatever addresses the proxy itself is intercepted. That includes any assignment to `atone.xid`, so
+    // `tag::read` gets an empty list of assigned values.
     let xid = match about.carried() {
         // The message has its own text.
         Some(carried) => {
@@ -71,7 +72,8 @@ pub(crate) fn relaying(
     };
     let (Ok(xid), joined) = (xid, txn.binding.joined()) else { return Relaying::Intercept };
 
-    // Outside a global transaction, only a write that may have lost its tag is intercepted.
+    // Outside a global transaction, only a write that may have lost its tag is intercepted. That is a write without an xid whose
+    // trace a gateway has started for a global transaction.
     if xid.is_none() && joined.is_none() {
         let may_have_lost_tag = trace_of_untagged_write(link, about).is_some();
         return if may_have_lost_tag { Relaying::Intercept } else { Relaying::Pass(None) };

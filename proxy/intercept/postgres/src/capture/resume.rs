@@ -1,5 +1,8 @@
-//! Further Executes of a captured portal. A write has run completely at its first Execute, and its rows are handed out as requested.
-//! A locking read goes on in the proxy's portal, so that it locks only the rows that it returns.
+//! Further Executes of a *captured* portal, whose statement was rewritten to return its rows' images. A client sends them if its
+//! first Execute had a row limit.
+//!
+//! A write has run completely at its first Execute, and its rows are handed out as requested. A locking read goes on in the
+//! portal that the proxy has bound for the rewritten statement, so that it locks only the rows that it returns.
 
 use crate::{
     link::{Link, OwnPortal, ReplyAction, Stop},
@@ -31,6 +34,9 @@ pub(crate) async fn resume(
             reads: execution.statement.tables().len(),
         };
         link.pipeline.execute(&name, limit, capture);
+
+        // `running` has the queued statements whose rows are still to be captured. An `Err` in `rerun` says that this fetch
+        // cannot run again if it meets a global lock.
         txn.writes.running.push(Running {
             execution: execution.clone(),
             entries,

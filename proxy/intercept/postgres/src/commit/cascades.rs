@@ -53,6 +53,9 @@ impl Child {
             if branch.tables.iter().any(|other| other.name == entry.name && other.table != entry.table) {
                 return None;
             }
+
+            // `existence` has the key of each row that the branch has written in this table. A row without an after image was
+            // deleted.
             let state = |key: &[u8]| (key.into(), after.get(&(at, key.into())).cloned());
             own = branch.existence(&entry.name).into_keys().map(state).collect();
         }
@@ -186,6 +189,8 @@ pub(crate) async fn follow_cascades(
     if branch.bytes > BRANCH_BYTES {
         return Err(CommitError::TooLarge);
     }
+
+    // `add` has counted the new rows and bytes already. This charges them to the memory budget.
     branch.make_room(0, 0).map(|()| true).map_err(|_| CommitError::OutOfMemory)
 }
 
@@ -257,8 +262,9 @@ async fn current(
     Ok(found.into_iter().map(|row| (row.key.bytes.clone(), row)).collect())
 }
 
-/// Adds the changed children to the branch, before its other changes. The undo runs backwards, and so restores the parents first.
-/// A child that a statement of the branch has already changed goes to the end instead, since the cascade must follow that change.
+/// Adds the changed children at the start of the branch's changes, the deepest first. The undo runs backwards, and so restores
+/// each parent before its children. A child that a statement of the branch has already changed goes to the end instead, since the
+/// cascade must follow that change.
 fn add(branch: &mut Branch, after: &mut AfterImages, children: impl Iterator<Item = Child>) {
     let mut first = Vec::new();
     for Child { entry, own, changed, .. } in children {

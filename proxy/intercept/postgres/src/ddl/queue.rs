@@ -3,8 +3,8 @@
 //!
 //! The text cannot show all tables, so those that the transaction has locked are checked again at its commit.
 //!
-//! DDL in a function is predicted from its body. Running the function again after a conflict could repeat effects that a rollback
-//! leaves.
+//! DDL in a function is predicted from the function's body, so that the wait comes before the call. The proxy cannot simply run
+//! the function again after a conflict, because that could repeat effects which a rollback does not take back.
 //!
 //! A table's *neighbours* are the tables that foreign keys connect it with. DDL is *additive* if undo records from before it
 //! still apply after it, as after adding a nullable column.
@@ -99,7 +99,8 @@ pub(crate) async fn queue_ddl(
         return Ok(());
     }
 
-    // Resolve the names in the client's session.
+    // Resolve the names in the client's session. `place` is the server's transaction state, which decides how the proxy's own
+    // queries may run.
     let found = Found::within(link, statements).await;
     let mut oids = Vec::new();
     let place = Place::before_message(link);
@@ -110,7 +111,7 @@ pub(crate) async fn queue_ddl(
         return Ok(());
     }
     let wait = timeouts(link, txn, place).await.map(|(lock, statement)| lock.min(statement))?;
-    // After a failure here or below, the check at commit decides.
+    // The *family* is the tables with their neighbours. After a failure here or below, the check at commit decides.
     let family = backend_of(&resource).family_of(&oids).await.unwrap_or_default();
     let is_alone = statements.len() == 1 && !link.block.is_explicit();
     let wanted = Wanted {

@@ -1,8 +1,8 @@
 //! Claims: statements that take jobs from a queue with SKIP LOCKED, in their own text or in a routine.
 //!
-//! In one database a job of an open transaction is invisible or locked, so a claim passes it over. Here the job's branch has
-//! committed locally, although it may still be undone. The service account therefore locks the queue's undecided rows while the
-//! claim runs, and the database skips them itself. Those locks of the service account are a *hold*.
+//! Without Atone, a job that an open transaction has written is invisible or locked, so a claim skips it. An undecided branch has
+//! committed locally, so its job looks free, although it may still be undone. The service account therefore locks the queue's
+//! undecided rows while the claim runs, and the database skips them itself. Those locks of the service account are a *hold*.
 //!
 //! A branch may commit in between, so the rows that the claim has written are checked before the client gets its reply. If one is
 //! undecided, the claim is rolled back, which frees its row locks, and runs again.
@@ -48,7 +48,7 @@ pub(crate) struct Claim {
     /// The tables that it reads with SKIP LOCKED.
     tables: Vec<Arc<Entry>>,
     /// How a run is taken back: by a savepoint, or by rolling back its implicit transaction. `None`: it runs once. A plain
-    /// locking read repeats itself.
+    /// locking read has `None`, because the check of its locked rows repeats it.
     rewind: Option<Rewind>,
     /// The undecided rows that the service account has locked for the current run.
     pub hold: Option<Hold>,
@@ -115,7 +115,7 @@ impl Claim {
     /// Locks the undecided rows of its tables.
     async fn hold_undecided(&self, resource: &Resource, xid: Option<Xid>) -> Option<Hold> {
         let scope = || Scope::Tables(self.tables.iter().map(|entry| entry.name.clone()).collect());
-        // The hold is advice. Without it, the check after the run finds the undecided rows.
+        // The hold is only an optimization. Without it, the check after the run finds the undecided rows.
         let mut branches = resource.undecided.list_to_skip(xid, scope(), MAX_HELD_ROWS as u32).await.ok()?;
 
         // Wait briefly for the branches that are being undone.
@@ -150,6 +150,9 @@ impl Claim {
                     // Without a hold the claim skips nothing, and its lock check finds the undecided rows.
                     hold = Hold::begin(&resource.backend).await.ok();
                 }
+
+                // Shared locks let the holds of several workers have the same row. The result says whether all rows were locked,
+                // which does not matter here.
                 hold.as_mut()?.share(entry, &keys).await;
             }
         }
@@ -210,12 +213,15 @@ impl Claim {
             branch.truncate(changes);
             branch
         });
+
+        // The row counters' baseline within this transaction is dropped with the run.
         txn.writes.counters.forget_within();
         txn.take_back(link, rewind).await?;
         rewind.release(&mut link.pipeline);
         send(link, txn).await?;
         link.proceed()?;
 
+        // The portal has run, so it is bound again. `None` records that its run was taken back.
         if !execution.is_simple() {
             link.rebind(&execution.bind);
             link.portals.captured(&execution.bind.portal, None);

@@ -4,7 +4,8 @@
 
 use atone_proxy_io::wire::postgres::Pending;
 
-/// The progress of one direction.
+/// The progress of one direction. For example, if 30 bytes of a message of 100 have arrived, `advance` makes `free` 30 and
+/// `missing` 70.
 #[derive(Default)]
 pub(crate) struct Flow {
     /// Bytes of the current message that have not arrived yet.
@@ -26,6 +27,7 @@ impl Flow {
         self.missing == 0
     }
 
+    /// This many of the free bytes have been sent on.
     pub(crate) fn forwarded(&mut self, bytes: usize) {
         self.free -= bytes;
     }
@@ -35,7 +37,9 @@ impl Flow {
 pub(crate) struct Relay {
     /// Relayed messages that await a reply.
     pub pending: Pending,
+    /// The bytes from the client to the server.
     pub client: Flow,
+    /// The bytes from the server to the client.
     pub server: Flow,
     /// A simple Query that starts with BEGIN awaits its reply.
     opening: bool,
@@ -57,12 +61,13 @@ impl Relay {
         self.server.missing == 0 && self.server.free == 0
     }
 
-    /// Whether a block is being opened that the server has not reported yet.
+    /// Whether a transaction block is being opened that the server has not reported yet.
     pub(crate) fn is_opening_block(&self) -> bool {
         self.opening
     }
 
-    /// The client's next message is forwarded.
+    /// The client's next message is forwarded. `tag` is its type byte, and `length` includes its header. `opens_block` says that
+    /// it is a Query that starts with BEGIN.
     pub(crate) fn client_sent(&mut self, tag: u8, length: usize, opens_block: bool) {
         self.pending.sent(tag);
         self.opening |= opens_block;

@@ -28,6 +28,7 @@ pub(crate) async fn enlist_targets(resource: &Resource, targets: &Targets, state
     let names = match statement.class() {
         _ if statement.calls() => statement.plan.words().to_owned(),
         Class::Write(write) => {
+            // `targets` has the session's resolved names. Its guess is the table that the name probably means.
             let oid = targets.guess(&statement.tables()[0]).flatten();
             // If the catalog fails, the branch's registration enlists the remaining tables.
             let entry = entry_of(resource, oid).await.ok().flatten();
@@ -40,6 +41,9 @@ pub(crate) async fn enlist_targets(resource: &Resource, targets: &Targets, state
         }
         _ => return,
     };
+
+    // `reach` finds the tables that those names may write. `None` stands for an unknown search path, so every schema counts. The
+    // future runs only if these names have not been followed lately.
     let reach = backend.reach(&names, None, Follow::Writes);
     Box::pin(resource.enlistment.enlist_reach(&resource.coordinator, resource.backend.name(), &names, reach))
         .await;

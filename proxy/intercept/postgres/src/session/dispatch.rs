@@ -5,6 +5,9 @@
 //!
 //! A statement that runs *unchanged* gets no extra columns, and `Unchanged` says how its writes are found and its reply is
 //! checked. A *captured* one is rewritten to return its rows. `Reserved` is what the wait for its rows has learned.
+//!
+//! The stages usually only queue the statement. They return a `Check`, which tells the caller what must be verified before the
+//! client gets the result: nothing, the global locks of the rows that a read has locked, or the buffered reply.
 
 use super::{Session, driver::Check};
 use crate::{
@@ -47,9 +50,14 @@ impl Session {
     /// Routes the statement, and hands it to one stage or sequence of stages. Returns the check that its result needs.
     pub(super) async fn dispatch<'a>(&mut self, execution: &'a Execution) -> Result<Check<'a>, Stop> {
         let statement = &execution.statement;
+
+        // `resumed` says that an earlier Execute has already run this portal with capture, so this one only asks for further
+        // rows.
         let resumed = self.link.portals.unfetched(&execution.bind.portal).is_some();
         let route = route(statement, Situation { resumed, ..self.situation(statement) });
         let Self { link, txn, reads, .. } = self;
+
+        // Note whether the statement could be sent again after a lock conflict.
         link.replay.statement_received(statement, &link.resource);
 
         // Wait for its rows, and for the transactions that it must follow.
@@ -61,6 +69,9 @@ impl Session {
             }
             Route::Control(_) | Route::Resume | Route::Command(_) | Route::Refuse(_) => Reserved::default(),
         };
+
+        // Fail a write that may overwrite a commit which one of the session's reads has not seen. Then let a read with FOR UPDATE
+        // wait for the undecided transactions that have added or removed children of its rows.
         refuse_stale_save(link, txn, execution).await?;
         await_children(link, txn, execution, reads.may_have_set()).await?;
         match route {
@@ -102,6 +113,7 @@ impl Session {
         let Self { link, txn, .. } = self;
 
         // An XA branch needs no images. It needs no row counters either, if the text shows all that the write can change.
+        // `BY_TEXT` then runs it without either.
         if link.resource.backend.mode() == Mode::Xa
             && let Some(tables) = Box::pin(note_self_contained_statement(link, txn, execution)).await?
         {
@@ -155,7 +167,11 @@ impl Session {
         reserved: Reserved,
     ) -> Result<Check<'a>, Stop> {
         let Self { link, txn, reads, .. } = self;
+
+        // Stop if an earlier message of the batch has failed.
         link.proceed()?;
+
+        // The planner may run functions that write, so the row counters must be read before the statement is planned.
         if execution.is_simple() {
             count_planning(link, txn, &execution.statement);
         }
@@ -172,6 +188,8 @@ impl Session {
         let stand_in = if reserved.has_checks() { None } else { StandIn::open(link, txn, execution) };
         link.open(execution);
         run_watched(link, txn, how.watch, execution).await?;
+
+        // Schedule the check for rows that undecided changes have hidden from the statement.
         missed_rows::note(link, txn, execution, reserved.selected.clone(), reserved.into_checks()).await;
         if let Some(stand_in) = stand_in {
             Box::pin(stand_in.run(link, txn, execution)).await?;
@@ -184,6 +202,8 @@ impl Session {
     async fn execute_unknown_portal(&mut self, message: &Message) -> Result<(), Stop> {
         let Self { link, txn, reads, .. } = self;
         link.block.statement_received(BlockRole::Other);
+
+        // `true` says that the Execute reaches the server, unlike that of a control statement.
         link.execute_received(true);
 
         // `is_incomplete`: the server may have statements that the proxy does not know, so the portal could do anything. A
@@ -191,6 +211,7 @@ impl Session {
         if txn.binding.is_bound() && link.statements.is_incomplete() {
             return Err(error::unprotected("a portal whose statement the proxy has not seen").into());
         } else if txn.captures(link) {
+            // `false` says that this is no `CALL` or `DO`, which could commit.
             rely_on_counts(link, txn, false);
         }
 

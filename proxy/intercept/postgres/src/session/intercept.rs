@@ -53,6 +53,7 @@ const QUEUE_LIMIT: usize = 4 << 20;
 impl Session {
     /// Intercepts messages until the session is outside a global transaction and nothing needs the proxy.
     pub(super) async fn intercept(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        // The relay may have forwarded earlier messages of this batch, so the batch cannot be sent again.
         self.link.replay.forbid();
         loop {
             let message = match self.link.replay.next_message() {
@@ -140,7 +141,8 @@ impl Session {
         let tag = message.tag;
         let body = message.body();
 
-        // A new batch starts with a new retry state, unless it is the repetition of a failed one.
+        // A new batch starts with a new retry state, unless it is the repetition of a failed one. `true` says that it starts out
+        // as repeatable.
         if !self.link.batch.has_begun() && !self.link.replay.batch_begun(self.link.block.is_explicit()) {
             self.txn.binding.retry = Retry::new(true);
         }
@@ -154,6 +156,8 @@ impl Session {
         let Self { link, txn, relay, .. } = self;
         // A Query is read again if the queue before it turns out to change the settings.
         let syntax = if tag == b'Q' { link.settings.reported_syntax() } else { link.syntax() };
+
+        // If the relay has stopped at this message, it has already lexed the text.
         let known = link.left_by_relay.take();
         let about = &link.subject_of(tag, body, syntax, known);
 
@@ -162,12 +166,15 @@ impl Session {
         if !link.skips() && !link.recovery.has_deferred() {
             joined = join_by_tag(link, txn, message, about).await;
 
-            // A transaction with a write that is not captured can no longer join a global one.
+            // A transaction with a write that is not captured can no longer join a global one. `None` says that the write was not
+            // admitted under a lease, and 0 that no earlier ReadyForQuery is outstanding.
             if joined.is_ok() && writes_unchecked(link, txn, relay, about) {
                 txn.unchecked.sent(None, 0);
             }
         }
         let ends = matches!(joined, Ok(true));
+
+        // The server must not see the secret part of a tag's xid, because it would show that in its logs.
         let masked = without_secrets(message, about);
         let message = masked.as_ref().unwrap_or(message);
         match (joined, txn.binding.xid()) {
@@ -257,6 +264,9 @@ impl Session {
             // A simple Query destroys the unnamed portal.
             link.portals.closed(b"");
         }
+
+        // Close the proxy's own portals that are no longer needed. A prepared statement that SQL's EXECUTE or DEALLOCATE names
+        // must then exist on the server under the client's name, which `unshare_named` ensures.
         link.portals.take_stale().iter().for_each(|portal| link.pipeline.close(b'P', portal));
         about.new_statements().iter().for_each(|statement| unshare_named(link, statement));
         match (tag, about) {
@@ -271,7 +281,8 @@ impl Session {
             (b'C', _) => on_close(link, message)?,
             (b'E', _) => self.on_execute(message).await?,
             (b'H', _) => {
-                // The client gets results before the Sync that commits them.
+                // The client gets results before the Sync that commits them. So a global commit must wait for this local
+                // transaction, if it has written. `false` says that no further write is about to run.
                 txn.announce_branch(&mut link.client, false);
                 send(link, txn).await?;
                 link.flush_reply().await?;
@@ -361,6 +372,8 @@ impl Session {
                 check_counters(link, txn).await?;
                 txn.writes.counters.forget_within();
             }
+
+            // Make a global commit wait for this local transaction. `true` says that it is about to write.
             txn.announce_branch(&mut link.client, true);
         }
         call.note_in(&mut txn.writes.large_objects);

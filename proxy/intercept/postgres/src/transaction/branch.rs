@@ -46,11 +46,13 @@ pub(crate) struct PostgresBranch {
     pub created_foreign_keys: bool,
     /// The schema versions that the session has read under its table locks, by OID.
     pub versions: BTreeMap<u32, Version>,
-    /// The OID that each name of a self-contained write has been confirmed to mean, under the same locks.
+    /// The OID that each written table name has been confirmed to mean, under the same locks. A later write with that name needs
+    /// no confirmation of its own (`results::prediction`).
     pub names: BTreeMap<String, u32>,
-    /// The values in the statements that may have changed rows without returning them.
+    /// The values in the statements that may have changed rows without returning them. The commit looks for those rows by these
+    /// values first.
     pub mentioned: atone_undo_log::images::postgres::likely_rows::MentionedValues,
-    /// The most row versions that the transaction has created and removed, by OID. The commit fills this in.
+    /// An upper bound for the row versions that the transaction has created and removed, by OID. The commit fills this in.
     pub row_versions: BTreeMap<u32, RowVersions>,
     /// What the transaction has done to large objects. The commit fills this in.
     pub large_object_writes: Option<Box<LargeObjectWrites>>,
@@ -62,6 +64,7 @@ pub(crate) struct PostgresBranch {
 
 impl DialectBranch for PostgresBranch {
     fn changes_dropped(&mut self) {
+        // A rollback to a savepoint may release the table locks under which these were read.
         self.versions.clear();
         self.names.clear();
     }
@@ -117,7 +120,7 @@ pub(crate) fn may_need_search(branch: &Branch) -> bool {
         || branch.tables.iter().any(|entry| entry.as_postgres().has_triggers)
 }
 
-/// Adds the rows that a write returned.
+/// Adds the rows that a write returned. `table` is their table's index in the branch.
 pub(crate) fn add_returned_rows(branch: &mut Branch, table: usize, rows: Vec<RowImages>, write: &Write) {
     let gone = write.verb == Verb::Delete;
     let new = write.verb == Verb::Insert;

@@ -1,6 +1,8 @@
 //! Types shared by all kinds of waiters: what is waited for, who waits, and how a waiter is woken or failed.
 //!
-//! A *resource* is one database. A *fence key* stands for a whole table or resource.
+//! A *waiter* is a request that the leader holds back, usually until a global lock is free. A *resource* is one database. A
+//! *fence key* is a lock key that stands for a whole table or resource. DDL, for example, takes one to keep global transactions
+//! out.
 
 use atone_protocol::{Refusal, TxStatus, Xid};
 use atone_tc_server_raft::state::Lock;
@@ -24,7 +26,8 @@ pub(in crate::leader) trait LockTable {
     /// Whether `xid` already holds the lock in either mode.
     fn holds(&self, lock: &Lock, xid: Xid) -> bool;
 
-    /// The holders of keys in the table or resource that this fence key stands for, each with its status and its first key.
+    /// The holders of keys in the table or resource that this fence key stands for, each with its status and one of its keys
+    /// there.
     fn holders_in(&self, fence: &Lock) -> Vec<(Xid, TxStatus, Lock)>;
 
     /// The transactions with an XA branch in this resource that is not finished. Its tables are not known.
@@ -145,8 +148,10 @@ pub struct Wait {
     pub kind: WaitKind,
     pub resource: String,
     pub waiter: Actor,
-    /// `None` for a row lock.
+    /// The global lock that is waited for. `None` for a row lock.
     pub lock: Option<Lock>,
+    /// How long it has waited so far.
     pub waited: Duration,
+    /// Those that it waits for.
     pub blockers: Vec<Actor>,
 }

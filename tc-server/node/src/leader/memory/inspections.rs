@@ -1,7 +1,8 @@
 //! The inspections of a branch's rows that wait for a proxy's reply.
 //!
-//! An *inspection* is a task that an operator has asked for: a proxy reads a branch's rows and compares them with its images.
-//! Unlike the tasks of phase two, it has no job, and is sent only once.
+//! An *inspection* is a task that an operator has asked for: a proxy reads a branch's rows and compares them with its images. It
+//! is sent only once. So it has no *job*, the record by which the leader sends a task of phase two again. An operator's
+//! resolution (`TaskOutcome::Operated`) waits here too.
 
 use crate::leader::proxies::SessionId;
 use atone_protocol::{TaskId, TaskOutcome};
@@ -37,8 +38,8 @@ impl Inspections {
         self.0.remove(&task);
     }
 
-    /// Delivers an outcome to the waiting caller, or returns it if it belongs to another kind of task. Rows
-    /// read from a former primary are discarded.
+    /// Delivers an outcome to the waiting caller, or returns it if it belongs to another kind of task. Rows read from a former
+    /// primary are discarded. `is_primary` tells, given the resource's name, whether the task has run on its current primary.
     pub(crate) fn answer(
         &mut self,
         task: TaskId,
@@ -57,7 +58,7 @@ impl Inspections {
         None
     }
 
-    /// Fails the inspections assigned to a disconnected proxy.
+    /// Fails the inspections assigned to a disconnected proxy. Dropping their `reply` channels tells the callers.
     pub(crate) fn disconnect(&mut self, session: SessionId) {
         self.0.retain(|_, inspection| inspection.session != session);
     }

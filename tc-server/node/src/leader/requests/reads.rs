@@ -85,7 +85,8 @@ fn has_invalidated(state: &State, xid: Xid, check: &CheckRead) -> bool {
 fn over(state: &State, check: &CheckRead) -> Option<Answer> {
     let own = state.transaction(check.xid?).filter(|own| own.decision.is_some())?;
     let status = own.status();
-    // Background work may still read with the trace of a request that has committed.
+    // A committed transaction is not refused. Background work may inherit the xid through a request's trace context, and may
+    // still read after that request has committed.
     if status == TxStatus::Committed {
         return None;
     }
@@ -143,6 +144,8 @@ impl Leader {
         };
         let connection = Connection::new(&*check.resource, check.session);
         let lock = standing.lock.clone();
+
+        // List the wait for operators while it lasts. `None` says that it has no place in a lock queue.
         let _shown = self.show_wait(
             WaitKind::Read,
             check.xid,
@@ -200,6 +203,8 @@ impl Leader {
             let who = check.xid.map(Party::Global).or_else(|| connection.map(Party::Local));
             if let Some(who) = &who {
                 let wakeup = Arc::clone(&wakeup);
+
+                // `locks: false` marks a plain read, which is the first choice as a deadlock victim.
                 let reading = WaitingRead { behind: behind.clone(), refusal, wakeup, locks: false };
                 memory.waiters.graph.reader_waits(who.clone(), id, reading);
                 memory.waiters.break_cycles_of(who, state);

@@ -53,13 +53,15 @@ impl Leader {
         }
     }
 
-    /// Whether an application's account may commit. A transaction with a creator admits only that account. One without admits
-    /// any, unless the request has `only_own`. Operators use the HTTP API, which does not come this way.
+    /// Whether an application's account may commit. A transaction's *creator* is the account that was recorded when it began. A
+    /// transaction with a creator admits only that account. One without admits any, unless the request has `only_own`. Operators
+    /// use the HTTP API, which does not come this way.
     fn may_commit(&self, xid: Xid, account: &str, only_own: bool) -> bool {
         let admits = |creator: &str| if creator.is_empty() { !only_own } else { creator == account };
         self.node.read(|state| match state.transaction(xid) {
             // The commit of a decided transaction only reports its outcome.
             Some(tx) => tx.decision.is_some() || admits(state.creator(xid).unwrap_or_default()),
+            // `accepted` has the begins that were answered, but are not in the replicated state yet.
             None => self.accepted.creator_of(xid).is_none_or(|creator| admits(&creator)),
         })
     }
@@ -98,8 +100,9 @@ impl Leader {
 
     /// For how long a transaction has done nothing, if that is long.
     ///
-    /// A pause that has just ended counts too. The first waiter that times out frees a connection, which lets the
-    /// holder go on, so the other waiters find it active again.
+    /// A pause that has just ended counts too. Waiters may hold all connections of the application's pool, so that the holder
+    /// gets none. The first waiter that times out frees one, which lets the holder go on. The other waiters then find it active
+    /// again, and would not learn the cause.
     fn idle_time(&self, xid: Xid) -> Option<Duration> {
         let (last, last_pause) = self.node.read(|state| {
             let timeline = &state.transaction(xid)?.timeline;

@@ -26,7 +26,8 @@ pub enum Taken {
 
 /// The objects that a statement invalidates. None if there are none, or if it is not recognized.
 ///
-/// A new foreign key counts for its parent, whose undecided rows have not locked the values that it references.
+/// A new foreign key also takes its parent table. The parent's undecided rows were written before the key existed, so their
+/// branches have no locks on the values that it references.
 pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
     let list = token_list(sql, mode).ok()?;
     let all = list.cursor();
@@ -56,6 +57,8 @@ pub fn widens_column(created: &str, new: &Redefinition) -> bool {
         |spelling: &String| created.lines().find_map(|line| line.strip_prefix(&format!("  `{spelling}` ")));
     let definitions: Option<Vec<&str>> = new.spellings.iter().map(old).collect();
     let Some(old) = definitions.and_then(|mut all| all.pop()).map(str::as_bytes) else { return false };
+
+    // `false` selects the rules of MySQL, and not those of PostgreSQL.
     tokens(old, SqlMode::default()).is_ok_and(|tokens| new.widens(old, &tokens, false))
 }
 

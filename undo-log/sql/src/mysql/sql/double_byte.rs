@@ -1,4 +1,7 @@
 //! Client character sets in which the second byte of a character may be a backslash or a back quote.
+//!
+//! The lexer must skip such a character as a whole. In gbk, for example, the bytes `0x95 0x5c` are one character. Read alone,
+//! `0x5c` is a backslash, and would escape the quote that ends the string.
 
 /// Such a character set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
