@@ -2,6 +2,10 @@
 //!
 //! This file has the routes, the error type and the parsing of parameters. The handlers are in the submodules. Most routes need
 //! the leader, and another node redirects them there. An error is marked *untried* if the request has certainly had no effect.
+//!
+//! A `Route` has a path, the name of its operation in the OpenAPI document, and a handler. `query`, `body` and `reply` describe
+//! it for that document, and `reply` lists the status codes that come with the reply's type. *Nacos* is the service registry in
+//! which Seata's clients look for a coordinator.
 
 mod access;
 mod activity;
@@ -131,6 +135,7 @@ impl ApiError {
         )
     }
 
+    /// The error while this node knows no leader.
     fn starting() -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "the cluster has no leader; try again")
     }

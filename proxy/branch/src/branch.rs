@@ -8,7 +8,8 @@
 //!
 //! A `Captured` is a row as it was read: its image, its canonical key, and its unique and foreign-key values. An `Entry` is the
 //! catalog's description of a table. A *counter update* only adds to a declared counter column: see `crate::counter_updates`. An
-//! *XA branch* has no undo record, because the database keeps it prepared until the decision.
+//! *XA branch* has no undo record, because the database keeps it prepared until the decision. An *unlisted* write has changed
+//! rows that are not among the branch's changes.
 
 use atone_protocol::{BranchId, LockKey};
 use atone_proxy_database::Entry;
@@ -82,9 +83,11 @@ pub struct Branch<D> {
     pub bytes: usize,
     /// Foreign-key or referenced columns may have been updated. Only the images show whether they changed.
     pub may_change_references: bool,
-    /// Rows that referenced a missing parent before the branch, or were that parent, by table index and canonical key.
+    /// The rows of foreign keys that were broken before the branch: those that referenced a missing parent, or were that parent.
+    /// They are listed by table index and canonical key.
     pub orphans: BTreeSet<(usize, Datum)>,
-    /// Set once it has writes that are not captured, and so must be prepared: the tables that those may have changed.
+    /// Set once the branch has writes that are not captured. It cannot be undone then, and must be prepared as an XA branch. The
+    /// value has the tables that those writes may have changed.
     pub xa: Option<LockRequest>,
     /// What an XA branch has written without capture.
     pub written_rows: crate::WrittenRows,
@@ -123,9 +126,9 @@ pub enum Change {
     Deleted(usize, Captured),
     /// A row whose key changed, with its images under the old and the new key.
     Moved(usize, Captured, Captured),
-    /// Inserted rows that have not been read yet, as key literals.
+    /// Inserted rows that have not been read yet. Each is given by the SQL literals of its key.
     Inserted(usize, Vec<Vec<String>>),
-    /// Inserted rows that have been read.
+    /// Inserted rows that have been read. `Branch::resolve` turns an `Inserted` change into this.
     Resolved(usize, Vec<Captured>),
     /// A row locked by a locking read.
     Locked {
@@ -308,7 +311,8 @@ impl<D: DialectBranch> Branch<D> {
         self.tables.get(table)?.table.as_ref().ok()
     }
 
-    /// Drops the changes to some tables, so that they are neither locked nor undone. Savepoints become invalid.
+    /// Drops the changes to some tables, so that they are neither locked nor undone. The indexes of the other changes shift, so
+    /// savepoints become invalid, and `find_counter_rows` must have run already.
     pub fn exclude(&mut self, excluded: impl Fn(&str) -> bool) {
         let stays = |change: &Change| !excluded(&self.tables[change.table()].name);
         let dropped = Vec::from_iter((0..self.changes.len()).filter(|at| !stays(&self.changes[*at])));

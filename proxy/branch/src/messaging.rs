@@ -5,6 +5,10 @@
 //!   `atone.barrier`, in the local transaction that does the work.
 //! * `atone_publish` inserts a message into the table `atone.outbox`. A message of a global transaction is delivered only after
 //!   its commit.
+//!
+//! A *target* is the HTTP service or broker that receives the calls or messages. A *token* names one call of a handler, such as
+//! the try of one branch. `session.insert` runs an INSERT in the session's local transaction, and returns whether it has added a
+//! row.
 
 use crate::{
     ClientError, ErrorKind,
@@ -147,10 +151,13 @@ pub(crate) async fn publish<S: ControlSession>(
     let xid = crate::tag::unless_late(session.binding()).await;
     if let Some(xid) = xid {
         if session.in_local_transaction() {
-            // Like any write, it makes the local transaction an open branch.
+            // Like any write, it makes the local transaction an open branch. `None` says that the call brings no tag of its own,
+            // and `false` that no `require_xid` rule applies.
             crate::tag::follow(session, None, crate::tag::Access::Enters, false).await?;
         }
-        // The branch keeps the outcome at the coordinator until the outbox has learned it.
+
+        // Register a branch for the messages. It makes the coordinator keep the transaction's outcome until the outbox has
+        // learned it.
         let branch = TargetRequest::Messages {
             xid,
             resource: backend.name().to_owned(),
@@ -175,7 +182,7 @@ pub(crate) async fn publish<S: ControlSession>(
     session.insert("atone.outbox", &backend.outbox_insert(&message, awaited, delay)).await?;
 
     // A message of a global transaction counts as a write of its branch. Any other can be delivered after the local commit, so
-    // unless it is delayed, the outbox task is woken then.
+    // unless it is delayed, the outbox task is woken then. A `Lane` is the messages of a target that must be delivered in order.
     if xid.is_some() {
         session.binding().open_branch.has_published = session.in_local_transaction();
         session.binding().write_log.published();

@@ -75,10 +75,11 @@ impl Constant {
     }
 }
 
-/// Gives the value of a marker or literal in a statement.
+/// Gives the value of a literal in a statement, or of the marker that stands for a value in its template.
 pub(crate) type Constants<'a> = &'a dyn Fn(&str) -> Constant;
 
-/// Some rows of a table: those that have one of the listed values in each of these columns.
+/// Some rows of a table: those that have one of the listed values in each of these columns. `WHERE id IN (7, 8)` gives `[("id",
+/// [7, 8])]`.
 type RowSet = Vec<(String, Vec<Constant>)>;
 
 fn row_set(columns: Vec<ColumnValues<'_>>, constants: Constants<'_>) -> RowSet {

@@ -1,4 +1,7 @@
 //! The key `also_serve`, with which one section serves further databases of its PostgreSQL server.
+//!
+//! Its value is a pattern such as `shop_*`. Each database that matches gets a copy of the `[[database]]` section, under a
+//! resource name of its own.
 
 use super::Database;
 use sha2::{Digest, Sha256};
@@ -14,8 +17,8 @@ impl Database {
         self.also_serve.as_deref().is_some_and(|pattern| matches(pattern, database))
     }
 
-    /// A section for each of the server's databases, by `names`, that `also_serve` matches. One that is among the `known` sections
-    /// already is left out.
+    /// A section for each database that `also_serve` matches. `names` lists the server's databases. One that is among the `known`
+    /// sections already is left out.
     pub fn matched_sections(&self, names: &[String], known: &[Self]) -> Result<Vec<Self>, String> {
         let own = self.account()?;
         let mut taken = Vec::new();

@@ -55,14 +55,12 @@ pub enum BackendError {
     /// A new connection reached a different server than expected.
     #[error("database '{0}': the address now leads to a different server")]
     ServerChanged(String),
-    /// The service account cannot compute the unique index values of some rows, so it could not restore them
-    /// either.
+    /// The service account cannot compute the unique index values of some rows, so it could not restore them either. Holds the
+    /// table and the reason.
     #[error(
         "a write to table {0}, whose unique indexes the service account cannot compute ({1}; it \
              needs EXECUTE on their functions, and those need their own search_path),"
     )]
-    /// The service account cannot compute the unique index values of some rows, so it could not restore them either. Holds the
-    /// table and the reason.
     Uncomputed(String, String),
     /// PostgreSQL: the code of a table's owner cannot be run safely, or has misbehaved. Holds the table and the reason.
     #[error("the proxy cannot access the table {0}: {1}")]
@@ -89,7 +87,8 @@ pub enum Cause {
 }
 
 impl BackendError {
-    /// Fails if one server is wanted, and a connection has reached another.
+    /// Fails if a connection has `reached` another server than the `wanted` one. Both are server identities, and `None` accepts
+    /// any.
     pub(crate) fn require_server(name: &str, wanted: Option<&str>, reached: &str) -> Result<(), Self> {
         match wanted {
             Some(wanted) if wanted != reached => Err(Self::ServerChanged(name.to_owned())),
@@ -236,6 +235,7 @@ impl BackendError {
         }
     }
 
+    /// The error for a database whose checks have panicked.
     pub fn panicked(name: &str) -> Self {
         Self::misconfigured(
             name,

@@ -25,7 +25,7 @@ pub struct Hold {
     until: Instant,
     /// The server, if it is MySQL or MariaDB. `until_wanted` polls it.
     mysql: Option<Arc<MySql>>,
-    /// MySQL: the queries that have taken shared locks, each with the number of its rows.
+    /// MySQL: the queries that have taken shared locks, each with the number of its rows. `until_wanted` repeats them.
     shared: Vec<(String, usize)>,
 }
 
@@ -40,7 +40,8 @@ impl Hold {
     }
 
     /// Adds rows by key, skipping those that are already locked. `table` must describe at least their keys. `weak` means that the
-    /// read is FOR KEY SHARE, or on MySQL FOR SHARE, and must conflict with the hold too.
+    /// client's read takes the weakest row lock: FOR KEY SHARE, or on MySQL FOR SHARE. The hold then takes a stronger lock,
+    /// because that read would otherwise not conflict with it.
     ///
     /// Returns false if the hold has ended or its time limit passes. That releases all rows, and so does an error.
     #[dyn_future]

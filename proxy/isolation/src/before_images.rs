@@ -91,6 +91,7 @@ pub struct CommittedRead<'a> {
     pub uses: &'a TableUses,
     /// The values of this run, for those conditions.
     pub constants: &'a dyn Constants,
+    /// The session's connection, and its global transaction if it has one.
     pub reader: Reader,
     /// The moment at which the read arrived.
     pub arrived: Moment,
@@ -198,7 +199,8 @@ impl CommittedRead<'_> {
         Ok(branches)
     }
 
-    /// The branches whose undo records the session should look for in its snapshot, after [`NoImages::UNSURE`].
+    /// After [`NoImages::UNSURE`]: the branches for which the view cannot tell whether the snapshot has their changes. The
+    /// session looks for their undo records in that snapshot, because a branch commits its record together with its changes.
     pub async fn unsure_branches(&self, snapshot: &KeptSnapshot) -> Result<Vec<BranchId>, NoImages> {
         let branches = self.branches_in(snapshot.window()).await?;
         let unsure = branches.iter().filter(|seen| snapshot.is_unsure_of(seen)).map(|seen| seen.branch.id);
@@ -320,6 +322,8 @@ impl CommittedRead<'_> {
                 };
             };
             for (part, condition) in parts.iter().zip(&conditions) {
+                // `are_its_own` says which of the record's tables this part reads. `has_met` is true for a change that has no
+                // proof.
                 let are_its_own = Vec::from_iter(record.tables.iter().map(|shape| part.is(shape)));
                 for effect in record.effects().filter(|effect| are_its_own[effect.row.table as usize]) {
                     if part.has_met(

@@ -78,7 +78,7 @@ struct State {
     bound: BTreeMap<u64, BoundSession>,
     /// The transactions whose prepared branches were last reported as blockers, by the number that stands for them.
     prepared: BTreeMap<u64, Xid>,
-    /// The sessions that have long been waiting for a reservation.
+    /// The number of sessions that have long been waiting for a reservation.
     queued: usize,
     /// When the coordinator last asked for all waits, on behalf of one of those sessions.
     asked_for_all: Option<Instant>,
@@ -168,8 +168,8 @@ impl DeadlockMonitor {
         self.retract_waits_for(&mut self.state(), connection);
     }
 
-    /// A pooled connection passes to another transaction, so the known waits for it are stale. They would show a cycle that
-    /// does not exist. The next query finds those that still hold.
+    /// Takes back the reported waits for a connection whose transaction has changed, as when a pool passes it on. Those waits are
+    /// stale, and would show a cycle that does not exist. The next query finds the ones that still hold.
     fn retract_waits_for(&self, state: &mut State, connection: u64) {
         if let Some(reused) = &mut state.reused {
             reused.insert(connection);
@@ -234,6 +234,8 @@ impl DeadlockMonitor {
     pub async fn watch(self: Arc<Self>, backend: Arc<Backend>) {
         // `before` has the connections with long statements at the previous query.
         let mut before = BTreeSet::new();
+
+        // `pause` is the wait between two queries beyond `WAIT_THRESHOLD`.
         let mut pause = Duration::ZERO;
         loop {
             if self.state().is_idle() {

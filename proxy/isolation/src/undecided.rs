@@ -168,7 +168,8 @@ impl UndecidedRows {
                 && self.view.peek(|view| view.is_quiet(since, xid, names)) == Some(true)
     }
 
-    /// Whether rows may have been undone after a mark in a table with this name, of any schema.
+    /// Whether rows may have been undone after the mark `since` in a table with this name, of any schema. The changes of all
+    /// transactions count, except counter updates, which `Changes::Storable` leaves out.
     pub async fn may_have_undone_table(&self, name: &str, since: Moment) -> bool {
         self.catch_up().await;
         let window = Window::since(since);
@@ -259,7 +260,7 @@ impl UndecidedRows {
 
     /// Looks at the view once it is current: at once with a lease, and otherwise after a question to the leader. Without a leader
     /// this waits for one, and then fails. `Ok(None)`: the `tables` have no global locks, because they are not enlisted or the
-    /// database is a replica.
+    /// database is a replica. If `tables` returns `None`, all tables are meant.
     pub async fn look<T>(
         &self,
         tables: impl FnOnce() -> Option<Vec<String>>,
@@ -291,6 +292,8 @@ impl UndecidedRows {
     /// Whether the undecided branches are known to have only inserted rows into these tables. False if that cannot be checked.
     pub async fn are_all_inserts(&self, tables: &std::collections::BTreeSet<String>) -> bool {
         let scope = Scope::Tables(tables.iter().cloned().collect());
+
+        // `None` lists the branches of all transactions. One key each is enough, because the undo records have the rows.
         let Ok(listed) = self.list(None, scope, 1).await else { return false };
         self.images(&listed).await.iter().all(|images| {
             let Images::Known(record) = images else { return false };
@@ -302,8 +305,9 @@ impl UndecidedRows {
         })
     }
 
-    /// Like [`Self::list`], for SKIP LOCKED. It must not skip a row whose commit its client has seen, so the leader confirms any
-    /// branch that is listed.
+    /// Like [`Self::list`], for the rows that SKIP LOCKED must skip. A lease does not show that a listed branch is still
+    /// undecided, and a read must not skip a row whose commit its client has seen. So the leader confirms any list that is not
+    /// empty.
     pub async fn list_to_skip(
         &self,
         xid: Option<Xid>,

@@ -1,11 +1,11 @@
 //! The guard row, which determines whether a branch committed locally.
 //!
-//! Inserting it waits for the outcome of any uncommitted undo record of the branch. Once the guard is
-//! committed, the branch can never commit. There is no SELECT … FOR UPDATE first: on MySQL, two of those on a
-//! missing row deadlock when both insert.
-//!
 //! A guard is a row in the undo table with the same primary key as the branch's undo record. The branch inserts that record in
 //! its own local transaction, so only one of the two can exist.
+//!
+//! Inserting the guard waits for the outcome of any uncommitted undo record of the branch. Once the guard is committed, the
+//! branch can never commit. There is no SELECT … FOR UPDATE first: on MySQL, two of those on a missing row deadlock when both
+//! insert.
 
 use atone_protocol::{BranchId, Xid, dyn_future};
 use atone_proxy_database::{Backend, BackendError, Tx};
@@ -25,7 +25,8 @@ pub enum Probe {
 /// A guard insert that waits this long is assumed to be blocked by a dead client's transaction.
 const ZOMBIE_AFTER: Duration = Duration::from_secs(2);
 
-/// Resolves a branch with an unknown outcome. The result holds only for the returned primary.
+/// Finds out whether a branch has committed locally, and keeps it from doing so later. Also returns the identity of the server
+/// that was asked, because the result holds only there.
 #[dyn_future]
 pub async fn resolve(
     backend: &Backend,
@@ -73,7 +74,8 @@ async fn insert(
     }
 }
 
-/// Terminates the session whose uncommitted undo row blocks the guard insert.
+/// Terminates the session whose uncommitted undo row blocks the guard insert. `waiter` is the id of the connection that runs that
+/// insert, and `primary` is the identity of its server.
 async fn end_zombie(backend: &Backend, waiter: u64, primary: &str, xid: Xid) {
     let resource = backend.name();
     match backend.end_blockers(waiter, primary).await {

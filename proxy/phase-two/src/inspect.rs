@@ -3,6 +3,9 @@
 //!
 //! A row is *dirty* if another session has changed it outside the global transaction, so that it blocks the undo. A *resolution* is an
 //! operator's way to finish such a branch.
+//!
+//! A row's state is `as_left` by the branch, `as_before` the branch, or `unknown` if it cannot be compared. A dirty row is
+//! `changed`, `deleted` or `inserted`. A `Signer` names the branch, and checks the signature of its undo record.
 
 use super::{
     remedy,
@@ -50,7 +53,7 @@ pub(crate) struct Found {
     pub trouble: String,
 }
 
-/// Inspects the branch, and returns the primary's identity.
+/// Inspects the branch. Also returns the identity of the server that was read.
 pub(crate) async fn inspect(
     backend: &Backend,
     signer: Signer<'_>,
@@ -107,7 +110,8 @@ impl Found {
         remedy::digest(backend, &self.record, &self.entries, &self.current)
     }
 
-    /// Rewrites the images to include what other transactions have added to the same counters, which is no dirty write.
+    /// Rewrites the images to include what other transactions have added to the same counters, which is no dirty write. If the
+    /// branch took a counter from 50 to 49 and it is 45 now, the images become 46 and 45.
     pub(crate) fn rebase(&mut self, backend: &Backend) {
         let declared = |at: usize| self.entries[at].as_ref().map(|entry| backend.counters().for_undo(entry));
         if let Err(why) = self.record.rebase(&self.current, |at| declared(at).unwrap_or_default()) {

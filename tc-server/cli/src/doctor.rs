@@ -32,7 +32,7 @@ pub enum DoctorError {
     ChecksFailed(PathBuf),
 }
 
-/// Runs the check. The program prints its results directly.
+/// Runs `atone doctor`. The program prints its results directly, so the returned text is empty.
 pub(super) fn run(file: &Path) -> Result<String, DoctorError> {
     let failed = |why: String| DoctorError::File { file: file.to_owned(), why };
     let text = std::fs::read_to_string(file).map_err(|error| failed(error.to_string()))?;
@@ -69,12 +69,14 @@ pub(super) fn check_tables(
     run_program("atone-proxy", &flags, file)
 }
 
-/// Replaces this process with the proxy's program, which runs the same command line.
+/// Replaces this process with the proxy's program, which runs the same command line. This serves the recovery commands. It
+/// returns only if that program cannot be run.
 pub(super) fn hand_over() -> DoctorError {
     become_proxy(["--for-cli".into()].into_iter().chain(std::env::args_os()))
 }
 
-/// Replaces this process with the proxy's program, which writes the file.
+/// Runs `atone init`: replaces this process with the proxy's program, which writes the configuration file. It returns only if
+/// that program cannot be run.
 pub(super) fn init(databases: &[String], schemas: &[String], file: &Path) -> DoctorError {
     let databases = databases.iter().map(|database| format!("--database={database}").into());
     let schemas = schemas.iter().map(|schema| format!("--schema={schema}").into());

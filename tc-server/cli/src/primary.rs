@@ -1,4 +1,8 @@
-//! `atone primary` and `atone retire`: which server acts for a database, if any.
+//! `atone primary` and `atone retire`, with which an operator says which server is a database's primary, or that the database is
+//! gone.
+//!
+//! A *refused* server is one that a proxy has found at the database's address, and that the leader does not accept as the
+//! primary. `atone retire` makes the coordinator stop expecting a database that has been dropped, or removed from all proxies.
 
 use super::http::{CallError, Server, segment};
 use super::table::cell;

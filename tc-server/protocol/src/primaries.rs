@@ -1,9 +1,9 @@
 //! What proxies and the leader exchange to tell a database's primary from its replicas and copies.
 //!
 //! Phase two on a replica or an old copy would undo or commit the wrong data. So each proxy regularly *probes* the server at a
-//! database's address, and reports that server's *identity*. The leader answers with a *verdict*, which says whether the server
-//! counts as the primary. A server's *contents* are the branches that it has kept, from which the leader learns what a failover
-//! has lost.
+//! database's address, and reports that server's *identity*, a text that changes with a restart or a failover. The leader answers
+//! with a *verdict*, which says whether the server counts as the primary. A server's *contents* are the branches that it has
+//! kept, from which the leader learns what a failover has lost.
 //!
 //! When the primary is in question, the leader starts a numbered *round*, and the proxies probe again. Their reports repeat the
 //! round's number, which tells them from old reports.
@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 /// What a proxy knows about the server at its address, besides the identity.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Evidence {
-    /// The servers found at the address so far, oldest first. Sent only in a hello.
+    /// The identities of the servers found at the address so far, oldest first. Sent only in the hello with which a proxy opens
+    /// its stream.
     pub history: Vec<String>,
     /// The last server in that history is read-only, or fails the proxy's checks.
     pub unusable: bool,
@@ -25,7 +26,7 @@ pub struct Evidence {
     pub round: u64,
 }
 
-/// What a server has kept, before any task has run on it.
+/// What a server has kept, read before any phase-two task has run on it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contents {
     /// The resource name.

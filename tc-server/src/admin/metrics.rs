@@ -20,8 +20,8 @@ pub(super) async fn render(
     Extension(tls): Extension<Option<Arc<Tls>>>,
 ) -> Response {
     if let Some(leader) = admin.cluster.leader() {
-        // Wait until the accepted begins are logged and so counted, but only briefly. A leader that is cut off must still be
-        // scraped.
+        // The leader accepts a begin before it is logged. Wait until those begins are logged and so counted, but only briefly. A
+        // leader that is cut off must still be scraped.
         let _ = tokio::time::timeout(std::time::Duration::from_millis(500), leader.flush_begins()).await;
     }
     let mut scrape = Scrape::default();

@@ -29,6 +29,7 @@ use sha2::{Digest, Sha256};
 
 /// The most blocked branches in one request. The next request takes the next ones.
 const MAX_BLOCKED: usize = 200;
+/// The most recorded resolutions in one list.
 const MAX_RECORDS: usize = 200;
 /// The hexadecimal digits of a preview's code.
 const CODE_LENGTH: usize = 16;
@@ -129,6 +130,8 @@ pub(super) async fn resolve(
         event.branch =
             planned.previews.first().map(|first| first.step.branch.to_string()).unwrap_or_default();
         let act = async { Ok(apply(&leader, planned, operator.clone()).await) };
+
+        // `audited` runs `act` once the event is on disk, and then logs the first obstacle, or `done`, as its result.
         audited(&admin.audit, event, act, |obstacle| obstacle.clone().unwrap_or_else(|| "done".to_owned()))
             .await?;
     }

@@ -53,7 +53,7 @@ pub struct Table {
     pub auto_increment: Option<usize>,
     /// The visible columns' names, generated ones too, in the order of INSERT without a column list.
     pub insert_order: Vec<String>,
-    /// Each column's default, if it has one. May be empty.
+    /// Each column's default, if it has one. The list may be empty.
     pub defaults: Vec<Option<ColumnDefault>>,
     /// Each column's storage conversion. Empty means none.
     pub storage: Vec<Storage>,
@@ -313,12 +313,12 @@ impl Table {
         ours == theirs
     }
 
-    /// Whether it has no other unique key and no foreign key.
+    /// Whether the row key is its only unique key, and it is on neither side of a foreign key.
     pub fn has_only_its_key(&self) -> bool {
         self.has_no_other_unique() && !self.refers_or_is_referred_to()
     }
 
-    /// Whether it has no other unique key.
+    /// Whether it has neither a unique key besides the row key nor a `derived` key.
     pub fn has_no_other_unique(&self) -> bool {
         self.uniques.is_empty() && self.derived.is_empty()
     }

@@ -1,4 +1,6 @@
 //! Reverse statements for MySQL and MariaDB. Values are literals that every `sql_mode` reads exactly.
+//!
+//! `is_row` gives the condition that a row has exactly one image. Its second argument qualifies the columns, and is empty here.
 
 use crate::images::mysql::MySqlColumn;
 use crate::images::mysql::{Scope, is_row, rows_condition, where_key};
@@ -55,6 +57,8 @@ pub(crate) fn statement(
 
 /// The UPDATE that sets these `columns` to their values in `row`. It matches nothing if the stored row already equals `row`.
 /// `None` if a value does not match its column's type.
+///
+/// The undo uses it to correct a restored row in which a trigger may have set other values.
 pub(crate) fn rewrite(
     table: &Table,
     row_entry: &RowEntry,
@@ -146,7 +150,7 @@ fn delete_copies(table: &Table, target: &str, rows: &[&Row]) -> Option<String> {
     }
 
     // The scope is a coarse condition that lists the values which these rows have in some columns. It lets the server use an
-    // index, and rejects most other rows cheaply.
+    // index, and rejects most other rows cheaply. `|_| false` says that no column must be left out of it.
     let scope = Scope::around(table, rows.iter().copied(), |_| false)?.condition(table);
     Some(format!(
         "SET {}; DELETE FROM {target} WHERE {scope} AND CASE {} ELSE -1 END >= 0 LIMIT {}",

@@ -7,6 +7,9 @@
 //!
 //! There is still a stream, in the sense that it starts with a hello and that reservations end with it. When it is replaced, each
 //! caller repeats its own request.
+//!
+//! A *report* is a message that has no answer. An *open branch* is a local transaction that writes under an xid and has not
+//! committed yet. The *hello* is the message with which a proxy introduces itself.
 
 use super::Client;
 use super::outgoing::Outgoing;

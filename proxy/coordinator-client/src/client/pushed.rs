@@ -1,4 +1,7 @@
 //! Handles the messages that the coordinator initiates.
+//!
+//! Phase-two tasks and deadlock requests go to queues. The other messages update the state in `Shared`, or call a handler that
+//! the proxy has stored there.
 
 use super::Shared;
 use atone_protocol::coverage::CoverageList;
@@ -29,27 +32,33 @@ impl Queues {
                 let _ = self.deadlock_requests.try_send(request);
                 None
             }
+            // An operator asks for the client sessions, or wants to end one.
             ToProxy::Sessions(request) => {
                 let sessions = shared.sessions.get().map(|handler| handler(&request)).unwrap_or_default();
                 Some(FromProxy::Sessions(request.id, sessions))
             }
+            // `atone coverage` asks which writes have run with an xid, and which without.
             ToProxy::Coverage(request) => {
                 let entries = shared.coverage.get().map(|handler| handler()).unwrap_or_default();
                 Some(FromProxy::Coverage(CoverageList { request, entries }))
             }
+            // The leader judges the proxy's health by the reply.
             ToProxy::Ping(number) => {
                 Some(FromProxy::Pong(Pong { number, unreached: shared.primaries.unreached() }))
             }
+            // An operator asks about undelivered messages.
             ToProxy::Outbox(request) => {
                 if let Some(handler) = shared.outbox.get() {
                     handler(request);
                 }
                 None
             }
+            // These are all tables that DDL has closed, so that a global transaction must wait before it starts to use one.
             ToProxy::DdlNotice(resource, tables) => {
                 shared.closed_tables.of(&resource).set(tables);
                 None
             }
+            // The leader names the proxy that does a database's background work.
             ToProxy::Maintainer(resource, maintainer) => {
                 shared.primaries.set_maintainer(&resource, maintainer);
                 None

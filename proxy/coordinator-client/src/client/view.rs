@@ -72,7 +72,7 @@ pub enum ReadEnd {
 }
 
 impl ReadEnd {
-    /// The moment. While the leader has not answered, any branch may precede it.
+    /// The moment. Until the leader has answered, it is `Moment::FUTURE`, so that every branch counts as possibly earlier.
     pub fn moment(&self) -> Moment {
         match self {
             Self::At(moment) => *moment,
@@ -92,6 +92,8 @@ pub struct AfterRead {
 #[derive(Default)]
 struct State {
     view: View,
+    /// Decides whether a lease is worth its cost. It saves a question for each check, but delays each registration of another
+    /// proxy.
     policy: LeasePolicy,
     /// The newest event that the leader wants acknowledged.
     ack: Option<Position>,
@@ -155,6 +157,7 @@ impl SharedView {
         };
         let mut state = self.state();
         if matches!(event.kind, EventKind::Changed(_, Change::Registered(_))) && state.view.has_peers() {
+            // With peers, a new branch may need this proxy's acknowledgement, which counts against a lease.
             state.policy.count_branch();
         }
         let reaction = state.view.apply(event);
@@ -415,8 +418,8 @@ impl DatabaseView {
         self.reserve_despite(request, UnseenRivals::Unlikely)
     }
 
-    /// Like [`Self::reserve`], for the first rows of a queue. All workers choose those at the same moment, before a hold of
-    /// one could reach the other proxies. So they count as contended if there are other proxies.
+    /// Like [`Self::reserve`], for the first rows of a table that serves as a job queue. All workers choose those at the same
+    /// moment, before a hold of one could reach the other proxies. So they count as contended if there are other proxies.
     pub fn reserve_first_rows(&self, request: Reserve) -> Reserving {
         self.reserve_despite(request, UnseenRivals::OtherWorkers)
     }

@@ -18,14 +18,15 @@ pub(super) struct Branch {
     pub(super) shared: Vec<LockKey>,
     /// The columns that it has overwritten. `None` until it has reported them.
     pub(super) changes: Option<Vec<TableColumns>>,
-    /// The connection that has written it, or 0.
+    /// The database's id of the connection that has written it, or 0 if that is not known.
     pub(super) session: u64,
+    /// When the view learned of its registration.
     pub(super) registered_at: Moment,
     /// A moment after its local commit. [`Moment::FUTURE`] until it has reported its changes, which it does only then.
     pub(super) reported_at: Moment,
     /// When this proxy first heard of it.
     pub(super) known_since: Instant,
-    /// [`Moment::FUTURE`] while it is undecided.
+    /// When it released its locks. [`Moment::FUTURE`] while it is undecided.
     pub ended_at: Moment,
 }
 

@@ -14,7 +14,8 @@ const MAX_KEYS: usize = 200_000;
 /// The most tables whose last forgotten branch is remembered.
 const MAX_TABLES: usize = 10_000;
 
-/// The latest branches with one outcome.
+/// The latest branches that have ended in the same way. A database has one history for undone branches, and one for the committed
+/// branches of transactions that had several there.
 #[derive(Default)]
 pub(super) struct History {
     oldest_first: VecDeque<Branch>,
@@ -24,7 +25,7 @@ pub(super) struct History {
     transactions: BTreeMap<Xid, usize>,
     /// For each table, the end of the last branch that wrote it and was then forgotten.
     forgotten: BTreeMap<String, Moment>,
-    /// A branch that ended then or earlier may be missing from `forgotten` too.
+    /// When `forgotten` was last cleared for lack of room. It may lack a branch that ended then or earlier.
     floor: Moment,
     /// The end of the last branch that was forgotten.
     last_forgotten: Moment,

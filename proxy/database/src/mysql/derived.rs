@@ -65,16 +65,19 @@ type End<'k> = (String, Locked, Vec<&'k String>);
 
 /// This table's ends of the foreign keys that have a generated column here. It may be their parent or their child.
 fn ends<'k>(table: &Table, keys: &'k ForeignKeys) -> impl Iterator<Item = End<'k>> {
+    // `here` has the keys by which children reference this table, and `own` has those by which it references its parents.
     let here = keys.children.iter().map(|key| (Locked::WhenChanged, &key.columns));
     let own = keys.parents.iter().map(|key| (Locked::InParent(locked_as(key).into()), &key.columns));
     here.chain(own).filter_map(|(locked, pairs)| {
         // Each pair is a referencing and a referenced column. Both ends must name and order the key alike, so it is built from
-        // the referenced columns. Each part holds the index of its pair.
+        // the referenced columns. Each part holds the index of its pair. `true` puts the names in lower case.
         let key = referenced_key(pairs.iter().map(|pair| pair.1.clone()).zip(0..).collect(), true);
 
         // This table has the referenced column if it is the parent, and otherwise the referencing one.
         let own = |at: usize| if locked == Locked::WhenChanged { &pairs[at].1 } else { &pairs[at].0 };
         let columns: Vec<_> = key.parts.iter().map(|part| own(part.column)).collect();
+
+        // `table` has only the stored columns, so one that it lacks is generated.
         columns.iter().any(|name| table.column(name).is_none()).then_some((key.name, locked, columns))
     })
 }
@@ -111,6 +114,8 @@ fn of_parts(name: String, locked: Locked, parts: Vec<DerivedPart>, rows: &[Colum
         }
     }
     let from = seen.iter().map(|row| row.0.to_lowercase()).collect();
+
+    // The key is `timed` if the server updates one of its inputs by itself, with `ON UPDATE CURRENT_TIMESTAMP`.
     let timed = seen.iter().any(|row| row.3.to_lowercase().contains("on update"));
     Derived { name, locked, parts, condition: None, from, timed }
 }

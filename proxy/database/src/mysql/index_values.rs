@@ -26,7 +26,8 @@ pub fn index_value_queries(entry: &Entry, rows: &[&Row]) -> Option<Vec<String>> 
     let table = entry.table.as_ref().ok()?;
     let mysql = entry.as_mysql();
 
-    // Only the `zoned` expressions may depend on the session. `(NULL)` stands for one that no query can evaluate.
+    // `zoned` lists the table's expressions whose results may depend on the session, such as on its time zone. Only those in an
+    // index are compared. `(NULL)` stands for one that no query can evaluate.
     let indexed =
         Vec::from_iter(mysql.zoned.iter().filter(|one| one.role == Role::Indexed && one.sql != "(NULL)"));
     if indexed.is_empty() {

@@ -1,4 +1,7 @@
 //! Prepared XA transactions on MySQL and MariaDB.
+//!
+//! `check` and `diagnose_xa` take the database's name in the configuration. A server's *identity* is a text that changes with
+//! each restart or failover. It tells the caller on which server a result holds.
 
 use super::{BackendError, MySql, ServerSettings, requirements::is_on};
 use crate::Finding;
@@ -10,7 +13,8 @@ const UNKNOWN: u16 = 1397;
 /// XA_RBROLLBACK: MariaDB's answer for a prepared transaction that has changed nothing, or that was rolled back.
 const ROLLED_BACK: u16 = 1402;
 
-/// Fails if a prepared transaction would keep its session, or the service account could not find it.
+/// Checks that the server can serve XA branches. It fails on Galera, if a prepared transaction would stay attached to its
+/// session, or if the service account cannot list prepared transactions.
 pub(super) async fn check(conn: &mut Conn, name: &str, mariadb: bool) -> Result<(), BackendError> {
     let wrap = |source| BackendError::database(name, source);
     let galera: Option<(String, String)> =

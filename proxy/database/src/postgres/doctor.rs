@@ -48,6 +48,8 @@ impl Postgres {
         let (mut session, mut entries) = (pools.queries.get().await?, Vec::new());
         for table in session.query(TABLES, &[]).await? {
             if let Some(mut entry) = session.describe(table.try_get(0).map_err(database)?).await? {
+                // Each of these three may mark the table as one that cannot be captured: for its schema, for code that may not
+                // run in its undo, or because the server cannot plan a query of it.
                 entry.limit_to(&account.schemas);
                 session.check_owner(&mut entry, &account.trusted_owners).await?;
                 session.check_code(&mut entry, &account.trusted_owners).await?;
@@ -59,6 +61,7 @@ impl Postgres {
         Ok(entries)
     }
 
+    /// The names of the server's databases that clients can use.
     pub async fn all_databases(name: &str, account: &Account) -> Result<Vec<String>, BackendError> {
         let database = |error| BackendError::database(name, error);
         let client = Connector::new(name, account).connect().await?;
@@ -99,6 +102,9 @@ impl Postgres {
         let (flushed, tls): (bool, bool) =
             (row.try_get(1).map_err(database)?, row.try_get(2).map_err(database)?);
         let is = format!("connected as '{}', version {version}", account.user);
+
+        // `Finding::of` reports a required check, with the text for its success. `Finding::unless` reports a recommended setting,
+        // with one text for when it holds and one for when it does not.
         let mut found = vec![
             Finding::of(name, Ok(()), &is),
             Finding::of(

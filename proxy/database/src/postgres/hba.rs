@@ -143,6 +143,8 @@ impl Postgres {
         }
         // The pools may lead to a former primary, and are closed to a standby. Clients can still log in.
         let connector = self.connector.get();
+
+        // Only one login at a time may open a connection outside the pools.
         let _turn = connector.unpooled_lookups.acquire().await;
         read(&self.connector.get().connect().await?, user)
             .await

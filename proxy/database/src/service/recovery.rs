@@ -2,6 +2,8 @@
 //!
 //! An *orphan* is a branch in the database that the coordinator does not know. The *lineage* is a database's random identity. To
 //! *adopt* a restored copy is to give it a name and a lineage of its own, so that it no longer counts as the original database.
+//!
+//! The *messages* are the rows of `atone.outbox`, which applications have published and which a proxy delivers.
 
 use super::Backend;
 use crate::{
@@ -13,12 +15,14 @@ use std::time::Duration;
 
 /// The most undo records that are listed at once.
 const MAX_LISTED: usize = 100_000;
-/// Proxies update `atone.coordinators` more often than this.
+/// How long `other_cluster` watches the row in `atone.coordinators`. A running proxy updates it more often than this.
 const WATCH_FOR: Duration = Duration::from_secs(4);
 
 impl Backend {
     /// The branches that have an undo record, newest first.
     pub async fn recorded_branches(&self) -> Result<Vec<(Xid, BranchId)>, BackendError> {
+        // A large record has several rows, of which `part` 0 is the first. The status `NORMAL` excludes guard rows and undone
+        // records.
         let query = format!(
             "SELECT xid, branch_id FROM {UNDO_LOG} WHERE part = 0 AND status = 'NORMAL' ORDER BY created_at DESC LIMIT {MAX_LISTED}"
         );
@@ -38,7 +42,8 @@ impl Backend {
         Ok(self.select("SELECT name FROM atone.resource").await?.0.pop().map(|[name]| name))
     }
 
-    /// The cluster with which a running proxy serves the database, unless that is `ours`.
+    /// The coordinator cluster through which a running proxy serves the database. `None` if no proxy runs, or if its cluster is
+    /// `ours`.
     #[dyn_future]
     pub async fn other_cluster(&self, ours: &str) -> Result<Option<String>, BackendError> {
         let query = format!(

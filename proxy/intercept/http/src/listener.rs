@@ -1,4 +1,6 @@
 //! Accepts the gateway's connections, in HTTP/1.1 or in HTTP/2 with prior knowledge.
+//!
+//! The *gateway* is the proxy's HTTP listener, which runs requests in global transactions.
 
 use super::Gateway;
 use atone_protocol::dyn_future;

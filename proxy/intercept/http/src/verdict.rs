@@ -2,6 +2,9 @@
 //!
 //! The first of these that reports a failure decides: the HTTP status, the gRPC status, the header `Atone-Decision`, and the
 //! body. The body is judged by the `[[gateway.success]]` rules, or without rules by the conventions of GraphQL and JSON-RPC.
+//!
+//! The *upstream* is the application behind the gateway. A `Complete` is its response, read to the end. The `body` of that is
+//! `None` if the response has trailers.
 
 use super::{rpc_error, success_rule, upstream::Complete};
 use atone_proxy_config::Success;

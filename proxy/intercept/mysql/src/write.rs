@@ -47,10 +47,13 @@ pub(crate) async fn run_write(
         if !may_read_undecided && let Some(_running) = admit_unchecked(link, statement).await {
             return link.relay(&statement.command).await.map(|_| Attempt::Answered);
         }
+
+        // Count it as a write without an xid, for `atone coverage`.
         tx.binding.write_log.note_write(false);
     }
+
     // A client that tracks its transaction's state would see any query of the proxy in it. So its write is not captured, and is
-    // checked by table instead.
+    // checked by table instead. `false` keeps the proxy from rewriting its text.
     if scope == Scope::Local && link.state.is_tracked() && !link.state.autocommits() {
         return Box::pin(run_unparsed(link, tx, statement, false, rerun)).await;
     }
@@ -70,13 +73,15 @@ pub(crate) async fn run_write(
     // Wait for its rows.
     let mut reserved = reserve(link, tx, &input).await?;
     if is_first_run && reserved == Reserved::AtOnce && has_overtaken_ddl(link, tx, statement.plan()) {
-        // The write has no row lock yet, so it gives up its reservations, waits for the DDL, and reserves again.
+        // The write has no row lock yet, so it gives up its reservations by keeping none of them. It waits for the DDL as a
+        // writer (`true`), and reserves again.
         tx.reservations.keep(None, Locks::default());
         Box::pin(await_ddl(link, tx, statement.plan(), true)).await?;
         reserved = boxed(|| reserve(link, tx, &input)).await?;
     }
 
-    // The write must not overwrite a commit that one of the session's reads has not seen, which would be a *stale save*.
+    // After `Refused`, the client has its error. Otherwise the write must not overwrite a commit that one of the session's reads
+    // has not seen, which would be a *stale save*.
     if reserved == Reserved::Refused {
         return Ok(Attempt::Answered);
     } else if let Err(error) = refuse_stale_save(link, tx, statement).await {
@@ -94,7 +99,8 @@ pub(crate) async fn run_write(
         rerun.set_up(restart_for(link, tx, statement, reserved).await?);
     }
 
-    // Run it, and keep the reservations of the rows that it has changed.
+    // Run it, and keep the reservations of the rows that it has changed. `write_mark` is the moment before the write, which the
+    // check of a duplicate-key error needs.
     let recorded_before = tx.recorded();
     tx.write_mark = link.resource.undecided.mark();
     let attempt = match scope {
@@ -117,6 +123,7 @@ async fn reserve(link: &mut Link, tx: &mut Transaction, input: &WriteInput) -> R
 }
 
 /// Whether DDL has queued on the write's tables while it reserved its rows. That DDL may have seen no reservation, and started.
+/// The write must then wait for it.
 fn has_overtaken_ddl(link: &Link, tx: &Transaction, plan: &Plan) -> bool {
     tx.scope() == Scope::Global && link.resource.ddl.is_unawaited(plan.text(), &tx.reservations)
 }

@@ -54,7 +54,7 @@ fn with_severity(error: &ClientError, severity: &str) -> Vec<u8> {
     out
 }
 
-/// A statement's snapshot has a change that was undone while it waited.
+/// The error for a statement whose snapshot has a change that was undone while the statement waited.
 pub(crate) fn undone_after_snapshot() -> ClientError {
     let message = "could not serialize access: a global transaction that had changed matching rows was rolled back; retry the transaction";
     ClientError::new(ErrorKind::Retry, message)

@@ -11,6 +11,9 @@
 //! lease needs neither acknowledgements nor a log entry.
 //!
 //! A *Register* is the request with which a branch takes its global locks. A `SessionId` names a proxy's stream.
+//!
+//! The signal `acknowledged` wakes the Registers that wait for leases, so that they look again. `view_leased` wakes
+//! `end_view_leases`.
 
 use super::memory::feed::{Delivery, Sources};
 use super::{Leader, SessionId, SharedSink};
@@ -37,7 +40,7 @@ impl Leader {
         sink: SharedSink,
         delivery: Delivery,
     ) {
-        // The id differs for each stream of each leader.
+        // `run` is a random number of this leader, so the feed's id differs for each stream of each leader.
         let feed = self.run.wrapping_add(stream.0);
         self.with(|state, memory| {
             let sources = Sources {
@@ -101,6 +104,7 @@ impl Leader {
         }
     }
 
+    /// Answers a proxy's question, or its request to take, renew or return a lease.
     pub(super) async fn answer_feed(&self, stream: SessionId, request: FeedRequest) -> Answer {
         match request {
             FeedRequest::Position(resource) => self.confirm_position(stream, &resource).await,
@@ -119,7 +123,8 @@ impl Leader {
 
     /// Answers a question by a linearizable read. A deposed leader would not know of its successor's Registers.
     async fn confirm_position(&self, stream: SessionId, resource: &str) -> Answer {
-        // After a database has lost commits, some undos are repeated there. Their keys are not known, so no view can show them.
+        // After a database has lost commits, some undos are repeated there, which is its *repair*. Their keys are not known, so
+        // no view can show them.
         if let Err(refusal) = self.await_repairs(resource).await {
             return refusal;
         }

@@ -1,4 +1,6 @@
 //! What the leader records for operators: current waits, hot rows and recent rates. No decision depends on it.
+//!
+//! A *wait* is a request that waits for a global lock. A row is *hot* if its key has had many or long waits lately.
 
 use super::{
     locks::{
@@ -28,9 +30,12 @@ pub struct Contention {
 #[derive(Debug, Clone, Copy)]
 pub struct Sample {
     pub at: Millis,
+    /// The counters since the cluster began, such as of commits and rollbacks.
     pub totals: Totals,
+    /// The undecided global transactions.
     pub active: usize,
     pub locks: usize,
+    /// The requests that wait for a global lock.
     pub waiters: usize,
     /// The lock waits that have ended under this leader.
     pub waits: u64,
@@ -48,13 +53,14 @@ pub(super) struct CurrentWait {
     pub waiter: Actor,
     /// The first key that was in its way.
     pub want: LockRequest,
-    /// The wait's position in a queue, which has all its keys.
+    /// Where the request is queued. All its keys can be looked up there.
     pub position: Option<Place>,
     pub since: Millis,
 }
 
 #[derive(Default)]
 pub(super) struct Observations {
+    /// What operators see of recent transactions, including their past waits.
     pub origins: Origins,
     /// The id of the last wait.
     next: u64,

@@ -31,7 +31,7 @@ impl EventBody {
 }
 
 impl SharedEvent {
-    /// Gives a sink its own copy of each event.
+    /// Adapts a sink for plain events, so that it gets its own copy of each shared one.
     pub fn copy_to(mut sink: Sink) -> SharedSink {
         Box::new(move |event| sink(event.into()))
     }

@@ -3,6 +3,10 @@
 //!
 //! A frame's head has 16 bytes: the magic number with the version (3), the frame's length (4), the head's length (2), the kind of
 //! frame, the codec and the compressor (1 each), and the id (4). The body begins with the type of its message.
+//!
+//! Seata is another system for global transactions, whose clients can use this coordinator. A client acts as a *transaction
+//! manager* (TM), which begins and decides transactions, or as a *resource manager* (RM), which registers and finishes branches.
+//! The coordinator sends it a `Command`. A *merged* request packs several requests into one frame.
 
 /// The length of a frame's fixed head.
 const HEAD: usize = 16;
@@ -81,7 +85,7 @@ pub(crate) struct Hello {
     pub version: String,
     pub application: String,
     pub group: String,
-    /// Separated by commas.
+    /// The resource ids of an RM, separated by commas.
     pub resources: String,
 }
 
@@ -103,9 +107,12 @@ pub(crate) enum Request {
 #[derive(Debug, PartialEq)]
 pub(crate) struct Branch {
     pub xid: String,
+    /// Seata's code for the branch's mode: 0 for AT, 1 for TCC and 3 for XA.
     pub mode: u8,
     pub resource: String,
+    /// The rows to lock, such as `stock:1,2`. See `names::lock_keys`.
     pub keys: String,
+    /// The client's own data, which it gets back in phase two.
     pub data: String,
 }
 
@@ -141,7 +148,7 @@ pub(crate) enum Command {
 
 type Decoded<T> = Result<T, DecodeError>;
 
-/// Reads the first frame. `None` if it is incomplete.
+/// Reads the first frame, which may have `limit` bytes. `None` if it is incomplete.
 pub(crate) fn decode(bytes: &[u8], limit: usize) -> Decoded<Option<Frame>> {
     if bytes.iter().zip(MAGIC).any(|(byte, magic)| *byte != magic) {
         return Err(DecodeError::Protocol);
@@ -294,7 +301,7 @@ impl Writer {
         self.u16(length as u16).put(&text.as_bytes()[..length])
     }
 
-    /// Writes the length of `content` plus `more`, and then the content.
+    /// Writes a length in four bytes, and then the content. The length is that of the content plus `more`.
     fn sized(&mut self, more: usize, content: impl FnOnce(&mut Self) -> &mut Self) -> &mut Self {
         let start = self.put(&[0; 4]).0.len();
         let length = content(self).0.len() - start + more;

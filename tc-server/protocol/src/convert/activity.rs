@@ -1,4 +1,7 @@
-//! Conversion of session and branch details. Their texts are bounded here, whatever a proxy sends.
+//! Converts the details of sessions and branches, which operators see, to and from their protobuf (`wire`) types. Their texts are
+//! bounded here, whatever a proxy sends.
+//!
+//! The domain types are documented in `crate::activity`.
 
 use super::{WireError, ms, shown, some_xid, xid};
 use crate::activity::{Details, MAX_SESSIONS, MAX_STATEMENTS, Origin, SessionInfo, SessionRequest, truncate};

@@ -1,4 +1,7 @@
 //! One version of the TLS files, and the rustls configurations built from it.
+//!
+//! There are three files: the program's certificate, its private key, and the certificates of the authority (CA). The `key` of a
+//! `TlsError::File` is the configuration key that names the file.
 
 use super::errors::day;
 use super::peer::Holder;
@@ -16,7 +19,8 @@ use tokio_rustls::rustls::{self, ClientConfig, RootCertStore, ServerConfig};
 /// Warn when a certificate expires within this many seconds.
 const SOON: i64 = 30 * 24 * 3600;
 
-/// Change time, inode and size of each file. The change time also covers owner and permissions.
+/// The change time, inode and size of each file, which show whether it must be read again. The change time also covers owner and
+/// permissions.
 #[derive(PartialEq, Eq)]
 pub(super) struct Stamp([Option<[i64; 4]>; 3]);
 
@@ -34,7 +38,7 @@ impl Stamp {
 pub(super) struct Loaded {
     /// The role and expiry that the program's own certificate states.
     pub(super) holder: Holder,
-    /// The earlier expiry of the certificate and the CA certificate.
+    /// The earlier expiry of the certificate and the CA certificate, as Unix time in seconds.
     pub(super) expires: i64,
     /// The server configuration for the gRPC port.
     pub(super) peers: Arc<ServerConfig>,

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 /// Approximate maximum bytes sent to a follower at once.
 const MESSAGE: usize = 1 << 20;
 
-/// Most encoded entries fit into this many bytes.
+/// The initial size of the buffer for appended entries. Most encoded entries fit into it.
 const USUAL_RECORD: usize = 2 << 10;
 /// An entry of this many bytes is slow to decode, and far quicker to clone.
 const LARGE_RECORD: usize = 256 << 10;
@@ -31,7 +31,7 @@ struct Memory {
     purged: Option<LogId>,
     /// The entries by log index.
     entries: BTreeMap<u64, StoredEntry>,
-    /// The entry that was appended last, as it came. Its first reader takes it, and need not decode it.
+    /// The entry that was appended last, in decoded form, unless it is large. Its first reader takes it, and need not decode it.
     newest: Option<LogEntry>,
     /// The large entry that was appended or read last. openraft reads an entry again for each attempt to reach a
     /// follower, and decoding it each time would take all of the leader's CPU.

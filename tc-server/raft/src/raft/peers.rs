@@ -19,7 +19,9 @@ use tonic::transport::{Channel, Endpoint};
 /// The maximum size of a peer message: a snapshot chunk, or entries of a few MB each.
 pub const MAX_PEER_MESSAGE: usize = 64 << 20;
 pub(super) const TIMED_OUT: &str = "request timed out";
+/// The timeout for opening a connection.
 const CONNECT: Duration = Duration::from_secs(1);
+/// The interval of HTTP/2 pings, and the timeout for their replies.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 /// Why a request to a node failed.

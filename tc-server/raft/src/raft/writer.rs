@@ -2,6 +2,9 @@
 //!
 //! Votes, entries, truncations and purges share one queue, so they become durable in order. After an error
 //! nothing more is written, every job fails, and the node stops.
+//!
+//! A *frame* is one checksummed write, and a *segment* is one file of the log. The *purge point* is the last entry that may be
+//! dropped because a snapshot covers it.
 
 use super::frame;
 use super::segments::Segments;
@@ -51,7 +54,7 @@ pub(super) enum Done {
 pub(super) struct Job {
     /// The encoded records.
     pub records: Vec<u8>,
-    /// The largest index among them, 0 for none.
+    /// The largest log index of an entry among the records, or 0 if they have no entry.
     pub max_index: u64,
     /// The vote among the records, which each new segment repeats.
     pub vote: Option<Vote>,

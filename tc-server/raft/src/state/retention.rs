@@ -21,7 +21,7 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 const RECENT: usize = 5_000;
 /// A tick is due only once this many more have finished, so that one log write archives many.
 const ARCHIVE_BATCH: usize = 500;
-/// The most lock keys that are kept of a committed branch.
+/// The most lock keys that are kept of a committed branch. They stand for its *rows*.
 const MAX_ROWS: usize = 16;
 
 /// What is retained of finished transactions beyond [`State::transaction`].
@@ -30,7 +30,7 @@ pub(crate) struct Retention {
     /// The most memory for the archive. `None` means the default.
     pub(super) budget_mib: Option<u32>,
     pub(super) archive: Archive,
-    /// The rows of the committed transactions that are not archived yet.
+    /// The first lock keys of the committed transactions that are not archived yet. See `keep_rows`.
     pub(super) rows: BTreeMap<Xid, CommittedRows>,
 }
 

@@ -1,9 +1,11 @@
 //! The columns into which a write may *save* a value that its client has read earlier.
 //!
-//! In `UPDATE account SET balance = 70`, the client may have computed the 70 from a balance that has changed since. `SET balance
-//! = balance - 30` saves nothing, because it does not depend on an earlier read.
+//! In `UPDATE account SET balance = 70`, the client may have computed the 70 from a balance that has changed since. The write
+//! would then overwrite that change. `SET balance = balance - 30` saves nothing, because it does not depend on an earlier read.
 //!
 //! A *stored* column is one that is not generated. A list of words, as in `is(at, "A B")`, means any one of them.
+//!
+//! A `TableUse` is one place where the statement names a table. The *target* is the table that it writes.
 
 use super::{CLOCKS, TableUse};
 use super::{InsertedValues, Predicate};

@@ -19,7 +19,8 @@ use std::collections::BTreeSet;
 pub enum RowUse {
     /// It locks each row that it finds, and so notices a change that has made a row match. Only a hidden row escapes it.
     Locked,
-    /// It may choose other rows by these, as by a subquery. So a row that matches only after its change counts too.
+    /// The statement may choose other rows by this table's rows, as with a subquery. So a row that matches only after an
+    /// undecided change counts too, and not only a hidden one.
     Consulted,
 }
 
@@ -51,10 +52,10 @@ pub struct Search {
     pub(super) restriction: Restriction,
     /// Set for an INSERT that skips or updates duplicates, if it lists its rows. It then takes the place of `restriction`.
     pub(super) conflict: Option<Conflict>,
-    /// It matters only on a table with more than one unique key. MySQL's upsert locks the row that it meets, and can miss only
-    /// one that conflicted by another key.
+    /// The search can miss a row only if the table has more than one unique key. MySQL's upsert locks the row that it meets, and
+    /// can miss only one that conflicted by another key.
     pub(super) needs_several_keys: bool,
-    /// The columns that it equates with the result of a read with SKIP LOCKED.
+    /// The columns that the condition equates with the result of a claim, as `id` in `id = (SELECT … SKIP LOCKED)`.
     pub(super) claimed_columns: Vec<String>,
     /// PostgreSQL: the names in the condition that were taken for variables. If the table has a column of such a name, the column
     /// wins.
@@ -97,7 +98,7 @@ impl Search {
         }
     }
 
-    /// The search with these values for its variables.
+    /// The search with the values that `value_of` gives for the variables in its condition and its inserted rows.
     pub(super) fn given(&self, value_of: impl Fn(&Operand) -> Option<Operand>) -> Self {
         let mut search = self.clone();
         search.restriction.predicate = self.restriction.predicate.given(&value_of);

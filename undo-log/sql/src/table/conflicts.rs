@@ -6,7 +6,8 @@
 use super::{ANY_VALUE, Derived, Key, KeyPart, Locked, Table};
 
 impl Table {
-    /// Why the rows that REPLACE or ON DUPLICATE KEY UPDATE conflict with cannot be found, if they cannot.
+    /// The reason why the proxy cannot find the rows that a REPLACE or an ON DUPLICATE KEY UPDATE would conflict with. `None` if
+    /// it can find them.
     pub fn conflicts_unknown(&self) -> Option<String> {
         // The values of such an index cannot be compared (`ANY_VALUE`), or depend on a column that the server updates by itself
         // (`timed`).

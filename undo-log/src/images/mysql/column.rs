@@ -29,7 +29,8 @@ pub trait MySqlColumn: Sized {
     /// Appends [`Self::expression_of`] to `sql`.
     fn push_expression(&self, sql: &mut String, column: &str);
 
-    /// The value without the spaces that PAD_CHAR_TO_FULL_LENGTH adds, which NO PAD collations would compare.
+    /// Wraps the SQL for a CHAR value so that it loses the spaces that PAD_CHAR_TO_FULL_LENGTH adds. NO PAD collations would
+    /// compare those. The SQL for any other kind stays as it is.
     fn unpadded(&self, value: String) -> String;
 
     /// SQL that evaluates `expression` and gives the image that the column would have after storing it. `None` for a kind whose

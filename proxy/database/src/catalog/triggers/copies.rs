@@ -40,7 +40,8 @@ use atone_sql::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The obstacle, with its way out, if a rollback would not leave a copy of this trigger as it was.
+/// The obstacle, if this trigger maintains a copy that a rollback would not leave as it was. The text also says what the operator
+/// can do about it.
 pub(super) fn unrestored_copy(fired: &Fired<'_>) -> Option<String> {
     let Fired { trigger, entry, table, firing, .. } = fired;
     other_tables::maintained_copies(entry, table, trigger).find_map(|name| {
@@ -75,7 +76,7 @@ pub(super) fn unrestored_copy(fired: &Fired<'_>) -> Option<String> {
 }
 
 /// Whether a BEFORE trigger may see a row that is then skipped, or stored with other values. A row that is about to be deleted is
-/// final, unless the write has IGNORE. For a DELETE, `relies_on_unique_values` means that it has.
+/// final, unless the DELETE has IGNORE. `relies_on_unique_values` is set for such a DELETE.
 pub(super) fn fires_too_early(trigger: &Trigger, firing: &Firing) -> bool {
     let may_skip_delete = firing.relies_on_unique_values && firing.by_write == [Verb::Delete];
     trigger.source.as_ref().is_some_and(|source| source.fires_before())
@@ -172,7 +173,8 @@ impl KeptTable<'_> {
         all.filter(|change| other_tables::target(self.table, &change.table) == self.name).collect()
     }
 
-    /// The columns that a write of this kind must not change for its undo to restore the table, or why no undo would.
+    /// Checks that the undo of a write of this kind would restore the copy. Returns the columns that the write must not change
+    /// for that, or the reason why the undo would not restore it.
     fn fixed_columns(&self, event: Verb) -> Result<BTreeSet<String>, String> {
         let done = self.changes(event);
         let undone = self.changes(match event {

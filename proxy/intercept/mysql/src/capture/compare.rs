@@ -9,6 +9,8 @@
 //! A row without a key cannot be read again by key. There the service account reads a *scope*, which is a part of the table that
 //! holds the watched rows, before and after the statement. It reads with `Visibility::Latest`, which includes uncommitted
 //! changes, while `Visibility::Committed` gives the last committed version of each row.
+//!
+//! `altered` is the error for an image that does not fit the table's description.
 
 use super::{
     images,
@@ -82,6 +84,8 @@ pub(crate) async fn read_after(link: &mut Link, watch: &mut Watch) -> Result<(),
             watched.after = read_as_service(link, table, Visibility::Latest, query).await?;
             continue;
         }
+
+        // `gone` gives the watched rows that have no after image so far.
         let queries = mysql_images::image_of_rows(table, &mysql_images::keys_of(table, watched.gone()));
         let rows = images::read_own(&mut link.server, table, &queries.ok_or_else(altered)?).await?;
         watched.after.extend(rows);
@@ -145,6 +149,9 @@ pub(crate) async fn add_late_rows(
             entry.name
         )));
     }
+
+    // Add the before images. The empty effect adds nothing to what may happen to the rows, and the last argument then does not
+    // matter.
     watched.add(&[own, committed].concat(), &RowEffect::default(), false);
     watched.after.extend(rows);
     Ok(())
@@ -158,6 +165,7 @@ pub(crate) fn record_differences(
     differences: Vec<Difference>,
     relied_on: bool,
 ) -> Result<(), WriteError> {
+    // The limits are checked for the number of new rows. The 0 adds no bytes.
     refuse_too_large(resource, branch, differences.iter().map(Difference::len).sum(), 0)?;
     for (at, difference) in differences.into_iter().enumerate().rev() {
         difference.add_to(branch, relied_on && at == 0);

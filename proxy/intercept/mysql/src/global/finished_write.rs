@@ -1,4 +1,7 @@
 //! Ends a captured write in a global transaction: keeps its branch for the next statement or commits it, and replies.
+//!
+//! A `Ran` is the server's reply to the write. The *diagnostics* are its warnings and counts, which the client may still ask for.
+//! The proxy runs an autocommit write in a transaction of its own, which this file commits or rolls back.
 
 use super::{
     commit::{check_empty, commit_branch},
@@ -99,7 +102,8 @@ async fn commit_autocommit_write(
         return link.fail(&failure).await.map(|()| Attempt::Answered);
     }
 
-    // A write that has changed no row needs no branch.
+    // A write that has changed no row needs no branch. `check_empty` fails if it may have written rows after all, because its
+    // plan had an outdated table definition.
     if branch.changes.is_empty() {
         let checked = check_empty(link, tx, branch).await;
         tx.roll_back(link).await?;
@@ -126,5 +130,7 @@ async fn commit_autocommit_write(
             link.fail(failure).await?;
         }
     }
+
+    // If the connection was lost at the commit, the session ends. The client has its reply by then.
     committed.check_connection().map(|()| Attempt::Answered)
 }

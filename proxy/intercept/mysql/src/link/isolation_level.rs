@@ -37,14 +37,18 @@ pub(crate) struct LevelTracker {
     is_serializable: bool,
     /// The transaction's own level, if a single SET TRANSACTION before it has spelled that out.
     given: Option<NamedLevel>,
-    /// A statement has followed that SET, and may have used the level up.
+    /// A statement has followed that SET. It may have been the one transaction to which `given` applies.
     is_given_level_used: bool,
     /// The transaction with the other level was seen open, so its end restores the default.
     begun: bool,
 }
 
 impl LevelTracker {
-    /// Records a statement that is about to run.
+    /// Records a statement that is about to run. `sql` is empty for one that cannot change the session's state, such as a single
+    /// query or write.
+    ///
+    /// For example, `SET TRANSACTION ISOLATION LEVEL READ COMMITTED` sets `overridden`, `lowered` and `given`. The BEGIN after it
+    /// keeps them. The first statement in the transaction sets `begun`, and the first one after its end clears all four.
     pub(crate) fn note(&mut self, sql: &[u8], in_transaction: bool) {
         // A transaction's own level ends with that transaction.
         self.overridden &= in_transaction || !self.begun;

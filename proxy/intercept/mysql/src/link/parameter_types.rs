@@ -1,7 +1,8 @@
-//! Keeps the parameter types of one handle from showing in the executions of another (`super::handles`).
+//! Keeps the parameter types of one handle from affecting the executions of another (`super::handles`).
 //!
-//! A handle is an id of the proxy for a prepared statement that several of the client's texts share. MySQL converts a parameter
-//! to the type that it had in an earlier execution, so the statement is prepared again when another handle brings other types.
+//! Prepared statements that differ only in their tags share one statement on the server. The client gets a *handle* for each,
+//! which is a statement id of the proxy. MySQL converts a parameter to the type that it had in an earlier execution. So the
+//! shared statement is prepared again when another handle brings other types.
 
 use super::{
     command::{Command, End},
@@ -13,7 +14,8 @@ use atone_proxy_io::wire::mysql::{command, packet::HEADER};
 /// The types of 65,535 parameters end within this many bytes of an execution.
 const MAX_HEAD: usize = 256 << 10;
 
-/// Prepares a shared statement again if the arriving command, of this `length`, needs that. Returns false if that has failed.
+/// Prepares a shared statement again if the arriving command, of this `length`, needs that. Returns false if that has failed. The
+/// caller then leaves the handle in the command, and the server rejects it as an unknown id.
 pub(super) async fn separate_types(link: &mut Link, length: usize) -> Result<bool, End> {
     let code = link.client.arrived()[HEADER];
     // MariaDB takes the types of each execution as they come.
@@ -22,6 +24,9 @@ pub(super) async fn separate_types(link: &mut Link, length: usize) -> Result<boo
     }
     let head = HEADER..HEADER + length.min(MAX_HEAD);
     link.client.fill_to(head.end).await?;
+
+    // With query attributes, an execution has another layout. `outdated_by` gives the server's id of the shared statement if
+    // other handles have run it with other types.
     let attributes = link.server.has_attributes();
     if let Some(id) = link.statements.outdated_by(&link.client.arrived()[head.clone()], attributes)
         && !Box::pin(prepare_again(link, id)).await?
@@ -52,6 +57,8 @@ async fn prepare_again(link: &mut Link, old: u32) -> Result<bool, End> {
         }
     }
     let (_, Some(new)) = prepare(&mut link.server, &text).await? else { return Ok(false) };
+
+    // Close the old statement, and its form with added columns if the proxy has prepared one. 0 is the sequence id of a command.
     link.close_extended(&close).await?;
     link.server.packets.send(&close.payload, 0).await?;
     link.statements.replace_shared(old, u32::from_le_bytes(new));

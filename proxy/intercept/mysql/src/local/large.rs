@@ -61,7 +61,7 @@ pub(crate) async fn classify_large(link: &mut Link, length: usize, checks_reads:
         {
             Large::Held
         }
-        // From here on, the command has several frames. A query is buffered, to learn its size.
+        // From here on, the command has several frames. A query is buffered, because only `await_whole` gives its size.
         command::QUERY if await_whole(&mut link.client).await?.0 <= STATEMENT_LIMIT => Large::Held,
         command::QUERY => Large::Fenced,
         // An execution whose reads need no check is not buffered.
@@ -98,7 +98,8 @@ pub(crate) async fn fence_large(link: &mut Link, tx: &mut Transaction, length: u
     }
 }
 
-/// Streams a command that may write anything.
+/// Streams a `Large::Guarded` command, and counts it as a write of every table. In autocommit it runs in a transaction of the
+/// proxy, so that the check comes before the commit.
 pub(crate) async fn run_large_checked(
     link: &mut Link,
     tx: &mut Transaction,
@@ -113,6 +114,8 @@ pub(crate) async fn run_large_checked(
     }
     link.uninspected_command_sent();
     let RunInTransaction { relayed, end, has_autocommitted } = run_large_in_transaction(link, length).await?;
+
+    // If the proxy's BEGIN was killed, the command has committed by itself, and nothing is left to check.
     let written = (!has_autocommitted).then_some(WriteEntry::anything(Reach::Everything));
     let failed = relayed.failed();
     finish_relayed(link, tx, written.as_slice(), Vec::new(), &end, failed).await

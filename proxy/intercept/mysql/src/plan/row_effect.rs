@@ -24,10 +24,10 @@ impl RowEffect {
         key.parts.iter().any(|part| self.changes(table, part.column))
     }
 
-    /// The foreign keys that would pass this effect on, each with the effect on its children.
+    /// The foreign keys that would pass this effect on, each with the effect on its children. `entry` describes the row's table.
     ///
-    /// ON DELETE CASCADE deletes the children. SET NULL changes their referencing columns, and so does ON UPDATE if a referenced
-    /// column may change. Each pair in `key.columns` is the child's column and this table's.
+    /// ON DELETE CASCADE deletes the children. ON DELETE SET NULL changes their referencing columns, and so does an ON UPDATE
+    /// action if a referenced column may change. Each pair in `key.columns` is the child's column and this table's.
     pub(crate) fn cascades<'e>(&'e self, entry: &'e Entry) -> impl Iterator<Item = (&'e Reference, Self)> {
         entry.cascades.iter().filter_map(|key| {
             let deleted = self.deletes && key.on_delete;

@@ -74,8 +74,9 @@ pub(crate) struct Plan {
     /// The length of the text without the semicolon or comment after its last token.
     body_length: usize,
     mode: SqlMode,
-    /// `None`: the session's settings were not known.
+    /// All settings that the plan depends on, as one string. `None`: the session's settings were not known.
     context: Option<Arc<str>>,
+    /// The results of the byte scans.
     words: Words,
     lazy: LazyParts,
     metrics: Arc<PlanMetrics>,
@@ -227,7 +228,7 @@ impl Plan {
         self.words.may_be_stateful
     }
 
-    /// Whether the statement may have LIMIT or SKIP LOCKED.
+    /// Whether the statement may have LIMIT or SKIP LOCKED, by which a worker claims a job from a table.
     pub(crate) fn may_claim(&self) -> bool {
         self.words.may_claim
     }
@@ -303,7 +304,7 @@ impl Plan {
         self.mentions().is_some()
     }
 
-    /// All of its names. `None` if one cannot be read.
+    /// All words and quoted names in the statement, including its keywords. `None` if one cannot be read.
     pub(crate) fn names(&self) -> Option<&Names> {
         let read = || {
             let names = names_in(self.text(), self.mode)?;
@@ -460,7 +461,7 @@ impl Plan {
             .get_or_init(|| self.outline().ok().is_none_or(Outline::may_read_unlocked_tables))
     }
 
-    /// Whether the statement is a write that reads other rows than it writes.
+    /// Whether the statement is a write that has *sources*: other rows that it reads, as the SELECT of an INSERT does.
     pub(crate) fn has_sources(&self) -> bool {
         *self.lazy.has_sources.get_or_init(|| {
             // Cheap tests rule most statements out. Only the rest have their conditions analysed. If that fails, the words
@@ -524,6 +525,7 @@ impl Plan {
 
 /// Questions about rare statements, such as multi-statements and DDL. Those seldom have a template, so the answers are not kept.
 impl Plan {
+    /// The statements of a multi-statement. `None` unless the server definitely splits it at the same places.
     pub(super) fn parts(&self) -> Option<Parts> {
         classify::parts(self.text(), self.mode)
     }
@@ -554,7 +556,8 @@ impl Plan {
         self.may_be_multi_statement() && classify::only_reads(self.text(), self.mode)
     }
 
-    /// Whether no part of a multi-statement writes or ends a transaction, except through what it calls.
+    /// Whether a multi-statement can run whole, because no part of it writes or ends a transaction, except through what it calls.
+    /// `has_writes` says that the local transaction has writes or savepoints.
     pub(crate) fn needs_no_split(&self, has_writes: bool, tables_locked: bool) -> bool {
         classify::needs_no_split(self.text(), self.mode, has_writes, tables_locked)
     }
@@ -616,7 +619,8 @@ impl HasShape for Plan {
     }
 }
 
-/// The length of a template without its semicolons, and without the comment that stands for any after them.
+/// The length of a template without its final semicolons. A template ends in ` /**/` if comments follow those, and that is left
+/// out too.
 fn length_without_terminator(template: &[u8]) -> usize {
     let statement = template.strip_suffix(b" /**/").unwrap_or(template);
     statement.iter().rposition(|byte| *byte != b';' && !byte.is_ascii_whitespace()).map_or(0, |last| last + 1)

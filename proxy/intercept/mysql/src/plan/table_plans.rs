@@ -24,7 +24,8 @@ const BYTES_PER_COLUMN: u64 = 512;
 pub(super) struct TablePlans {
     /// How a write waits for its rows.
     pub reservation: Slot<Option<Arc<Reservation>>>,
-    /// How a write is captured: outside a global transaction, in one, and in one by comparison.
+    /// How a write is captured, by `write::Variant`: outside a global transaction, in one, and in one by comparing the rows
+    /// before and after the statement.
     pub writes: [Slot<Result<Arc<WritePlan>, NoPlan>>; 3],
     /// How a locking read finds its rows, outside a global transaction and in one.
     pub reads: [Slot<Result<Arc<ReadPlan>, NoReadPlan>>; 2],

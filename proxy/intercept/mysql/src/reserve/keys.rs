@@ -3,8 +3,8 @@
 //! The statement then *reserves* those keys: it waits for their global locks before it takes a row lock. A key is *given* if its
 //! value stands in the statement, as in `WHERE id = 7`.
 //!
-//! The `Reservation` is the part of the statement's plan for this, with its tables and its queries. There are three sources of
-//! keys, from the cheapest on:
+//! The `Reservation` is the part of the statement's plan for this, with its queries and its tables. Each table is a pair of its
+//! catalog entry and its definition with only the key columns. There are three sources of keys, from the cheapest on:
 //!
 //! 1. `given`: the values in the statement.
 //! 2. `read`: the service account runs the statement's condition, as for `WHERE state = 'open'`.
@@ -82,6 +82,8 @@ impl<'a> Expected<'a> {
         // Only the server knows the canonical form of a string key, so it computes those.
         let computed = given_rows.iter().filter_map(|row| Some((row, rows.image_query(table, row)?)));
         let (computed, queries): (Vec<_>, Vec<_>) = computed.take(MAX_IMAGES).unzip();
+
+        // If the query fails, those keys are not reserved. The `None` beside the schema selects the time zone UTC.
         let images = if queries.is_empty() {
             Vec::new()
         } else {
@@ -125,7 +127,8 @@ impl<'a> Expected<'a> {
         let selected = rows.selected(&tables[0].1);
         let Some(found) = self.query(link, &query, versions).await? else { return Ok(None) };
 
-        // A result row has either the selected values for the first table, or the key columns of all tables.
+        // For an `INSERT … SELECT`, `selected` says which key columns the query supplies, and each result row is the image of one
+        // new row. For any other statement, a result row has the key columns of all tables, one table after the other.
         for row in found {
             if let Some(selected) = &selected {
                 let (entry, table) = &tables[0];

@@ -9,6 +9,10 @@
 //!
 //! A tag takes effect in two steps. A statement that only reads just records it, so that the session has *joined* the xid. The
 //! first statement that writes or locks *enters* the global transaction, and the session is then *bound*.
+//!
+//! A *gateway* is the proxy's HTTP listener, which runs requests in global transactions. A statement with a `gateway_trace`
+//! belongs to such a request. The session's `may_have_written` says that the open local transaction may have written outside a
+//! global one, and so cannot join any more.
 
 use super::{
     Session,
@@ -47,7 +51,8 @@ impl Session {
             return Ok(Role::Neutral);
         }
 
-        // Find the statement's role. One that uses only excluded tables needs no xid.
+        // Find the statement's role. One that uses only excluded tables needs no xid. A statement that is too large to analyse
+        // counts as a write.
         let role = match statement.body {
             Body::Text | Body::Control(_) => plan.role(),
             Body::Oversized => Role::Write,
@@ -117,7 +122,7 @@ impl Session {
             && self.link.state.autocommits()
             && self.link.state.aborted().is_none()
         {
-            // A write that changes no row has no phase one.
+            // An autocommit write that changes no row has no phase one, so its commit is noted here, without a branch.
             self.tx.binding.write_log.note_commit(None);
         }
 

@@ -36,7 +36,7 @@ pub(super) struct CheckedRows {
     window: Option<Window>,
     format: RowFormat,
     capabilities: u32,
-    /// The query has one block, so any value of its tables comes from its only snapshot.
+    /// The query has one block, with no WITH clause or set operator. So any value of its tables comes from its only snapshot.
     is_one_block: bool,
     /// The number of held bytes at which the next check is due.
     due_at: usize,
@@ -44,7 +44,7 @@ pub(super) struct CheckedRows {
     pub start: Vec<u8>,
     /// The sequence id after the packets that the client has got, if it has any.
     pub next_sequence: Option<u8>,
-    /// The read has passed its check.
+    /// The read has passed its check for good, so all further bytes go to the client.
     pub is_open: bool,
 }
 
@@ -140,7 +140,8 @@ impl Filter for CheckedRows {
 pub(super) struct RetypedRows {
     /// `None` once a row could not be converted.
     retyper: Option<Retyper>,
-    /// Rows may leave before the reply ends. That is so if the read's snapshot is pinned, so that no check follows it.
+    /// Rows may leave before the reply ends. That is so if the read's snapshot was taken and checked before it ran, so that no
+    /// check follows it.
     streams: bool,
     /// The sequence id after the packets that the client has got, if it has any.
     pub next_sequence: Option<u8>,

@@ -11,7 +11,7 @@ use atone_proxy_io::wire::{mysql::command::INIT_DB, text::mentions};
 use quick_cache::sync::Cache;
 use std::sync::Arc;
 
-/// Longer statement histories are not cached.
+/// The most bytes in a history, which is the texts of some statements in one string. A longer one is not cached.
 const MAX_LENGTH: usize = 1 << 10;
 const CAPACITY: usize = 1_000;
 
@@ -36,8 +36,8 @@ pub(crate) struct ChangeLog {
 }
 
 impl ChangeLog {
-    /// The log of a new session. `result` has the handshake fields that decide its defaults, which take the place of the
-    /// statements.
+    /// The log of a new session. `result` has the handshake fields that decide its defaults. They serve as its history, so that
+    /// sessions with the same handshake get the same prediction.
     pub(crate) fn for_account(result: Vec<u8>) -> Self {
         Self { before: None, history: Some(result), may_have_moved: false }
     }
@@ -64,12 +64,13 @@ impl ChangeLog {
     pub(crate) fn predicted(&self, settings_cache: &SettingsCache) -> Option<Arc<Settings>> {
         let found = self.key().and_then(|key| settings_cache.0.get(&key));
 
-        // The last known settings are no guess if the schema may have changed. With the former schema, a write would look for
-        // hidden rows in another tenant's table.
+        // The last known settings must not serve as a prediction if the schema may have changed. A write would look in the former
+        // schema, which may be another tenant's, for the rows that undecided changes hide from it.
         found.or_else(|| self.before.clone().filter(|_| !self.may_have_moved))
     }
 
-    /// Caches the confirmed settings for the next session with the same log.
+    /// Takes the settings that the server has confirmed, and resets the log. If the prediction was wrong, they are cached for the
+    /// next session with the same log.
     pub(crate) fn end(&mut self, now: &Arc<Settings>, settings_cache: &SettingsCache) {
         let right = self
             .predicted(settings_cache)

@@ -6,9 +6,9 @@
 //! 2. The DDL *drains* the tables: it waits for their present users to finish.
 //! 3. A *fence* keeps global transactions out of the tables while the DDL runs.
 //!
-//! DDL keeps its table locks until the commit, and no undo can run there meanwhile. A later statement of the same transaction, a
-//! *migration*, could therefore not wait for a global transaction that needs one of those tables. So a migration first closes the
-//! whole database: the present global transactions finish, and new ones wait briefly.
+//! DDL keeps its table locks until the commit, and no undo can run there meanwhile. A *migration* is a transaction in which
+//! further statements follow DDL. Those could not wait for a global transaction that needs one of the locked tables. So a
+//! migration first closes the whole database: the present global transactions finish, and new ones wait briefly.
 //!
 //! A smaller closure would not do, because the migration's later statements are not known when it takes its first table lock. The
 //! closure is brief, so that a long migration does not stop unrelated tables.
@@ -53,7 +53,7 @@ pub(crate) struct Wanted {
     pub is_alone: bool,
     /// The DDL may also lock the tables that foreign keys connect with its own.
     pub reaches_further: bool,
-    /// The DDL may lock any table.
+    /// The DDL's tables are not all known, so it may lock any.
     pub is_computed: bool,
 }
 
@@ -76,11 +76,12 @@ pub(crate) struct Turns {
 }
 
 impl Turns {
+    /// Whether the session has a turn, or has closed the database.
     pub(crate) fn any(&self) -> bool {
         !self.taken.is_empty() || self.database.is_some()
     }
 
-    /// Waits for a turn.
+    /// Waits for a turn. `wait` limits each of its steps.
     pub(crate) async fn take(
         &mut self,
         link: &mut Link,
@@ -113,7 +114,9 @@ impl Turns {
         }
         let mut queued =
             QueuedDdl::new(session.resource.fence_site(Reach::only(tables.clone()), session.id), children);
-        // Additive DDL in a longer transaction has waited for the whole database.
+
+        // Wait for the local transactions that use the tables. Additive DDL in a migration skips this, because `close_database`
+        // has waited for the whole database.
         if kind != Kind::Additive || is_alone {
             let names = Vec::from_iter(tables.iter().map(String::as_str));
             await_open_transactions(session, &names, wait.min(BRIEF_CLOSURE)).await;
@@ -172,7 +175,9 @@ impl Turns {
         closure.reopen_in(BRIEF_CLOSURE);
     }
 
-    /// After ROLLBACK TO SAVEPOINT. The DDL that remains still has its table locks, and the rest must not hold anybody up.
+    /// Reopens the tables after ROLLBACK TO SAVEPOINT. DDL from before the savepoint still has its table locks, and DDL that was
+    /// rolled back must not delay other sessions. A turn of the kind `ChangesParts` stays, since such DDL may have no table
+    /// locks.
     pub(crate) async fn rolled_back_to_savepoint(&mut self) {
         for (_, queued) in self.taken.iter_mut().filter(|(kind, _)| *kind != Kind::ChangesParts) {
             queued.reopen().await;

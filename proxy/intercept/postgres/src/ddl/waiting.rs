@@ -26,8 +26,8 @@ const HAS_LOCK: &str = "SELECT 1 FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_c
     JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE l.pid = pg_catalog.pg_backend_pid() \
     AND pg_catalog.concat(n.nspname, '.', c.relname) = ANY (pg_catalog.string_to_array($1, E'\\n'))";
 
-/// In a global transaction, waits for queued DDL on the tables of a Query, Parse or Bind. A read in a block waits too, because its
-/// table lock would hold the DDL up.
+/// In a global transaction, waits for queued DDL on the tables of a Query, Parse or Bind. A read in a transaction block waits
+/// too, because its table lock would hold the DDL up.
 pub(crate) async fn await_ddl(
     link: &mut Link,
     txn: &mut Transaction,
@@ -51,7 +51,9 @@ pub(crate) async fn await_ddl(
     // A Parse takes the table's lock before its tag has joined the session to a global transaction, so the tag is read here too.
     let tagged = || Some(tag::read(about.carried()?, &[]).ok()??.xid);
     let Some(xid) = txn.binding.joined().or_else(tagged) else { return Ok(()) };
-    // During a wait for the whole database, a migration closes further tables.
+
+    // While the statement waits for the whole database, DDL may close further tables. So the loop looks again after each wait,
+    // until it finds no closed table that it has not `awaited`.
     let mut awaited = BTreeSet::new();
     loop {
         let text = match about {
@@ -74,7 +76,8 @@ async fn await_tables(
     xid: Xid,
     mentioned: Vec<Mentioned>,
 ) -> Result<(), Stop> {
-    // A name with its schema is taken to mean that table. The client's session resolves any other.
+    // A name with its schema is taken to mean that table. The client's session resolves any other, by a query of the proxy.
+    // `place` is the server's transaction state, which that query needs. `locked_as` gives a table's name in lock keys.
     let mut tables = Vec::new();
     let place = Place::before_message(link);
     for one in mentioned {
@@ -103,13 +106,16 @@ async fn await_tables(
         |one: &Mentioned| one.was_closed_during(txn.binding.activity()) && (has_lock || one.table == FENCE);
     let keys = keys_to_await(tables, xid, is_ahead, &mut txn.reservations);
 
-    // The server would make it wait for the table's lock without a limit, unless the session has set one. A timeout below the
-    // proxy's default counts as set.
+    // Without the proxy, the server would make the statement wait for the table's lock without a limit, unless the session has
+    // set one. So it waits up to `MAX_WAIT` here. Only a timeout below the proxy's default counts as set by the session, and
+    // applies.
     let default = link.resource.lock_wait;
     let limit = |timeout| if timeout < default { timeout } else { MAX_WAIT };
     let has_waited = await_keys(link, txn, Some(xid), keys.clone(), Instant::now(), limit, place).await?;
-    // A waiter goes first if the DDL waits for it on the server, as `CREATE INDEX CONCURRENTLY` does for every older snapshot.
-    // That DDL has already changed the catalog, but its tables have not reopened, which is what normally clears the cache.
+
+    // A statement stops waiting early if the DDL waits for it on the server, as `CREATE INDEX CONCURRENTLY` does for every older
+    // snapshot. That DDL has already changed the catalog. The cache of table definitions is normally cleared when its tables
+    // reopen, which has not happened yet, so it is cleared here.
     if has_waited && !link.resource.ddl.closed.is_empty() {
         backend_of(&link.resource).forget_tables();
     }

@@ -32,7 +32,8 @@ pub(crate) struct RowsRead<'a> {
 }
 
 impl RowsRead<'_> {
-    /// Waits until their writers are decided. `Some`: one was undone, and the next read needs this mark.
+    /// Waits until the writers of the rows are decided. `None` means that the read's result stands. `Some` means that a writer
+    /// was undone, so the read must run again. It has the mark from before that new run.
     pub(crate) async fn await_writers(
         &self,
         link: &mut Link,
@@ -54,7 +55,8 @@ impl RowsRead<'_> {
         is_clear && self.outcome(link, txn, Ok(())).is_ok()
     }
 
-    /// Like [`Self::await_writers`], but waits only for the writers that have just begun. `Some` also means that one is undecided.
+    /// Like [`Self::await_writers`], but waits only until each writer's first branch is `read_wait` old. `Some` may then also
+    /// mean that a writer is still undecided.
     pub(crate) async fn await_writers_briefly(
         &self,
         link: &mut Link,
@@ -95,7 +97,8 @@ impl RowsRead<'_> {
         let xid = txn.binding.reads_as();
         match waited {
             Ok(()) => {
-                // The reader has seen the current rows, so before images that it got earlier no longer make its writes stale.
+                // A client that has got before images must not overwrite the changes that those hid. This read has returned the
+                // current rows, so that restriction ends for them.
                 undecided.stale_rows().forget_read(
                     Reader { connection: link.server.id, xid },
                     self.rows,

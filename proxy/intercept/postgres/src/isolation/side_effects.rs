@@ -6,7 +6,8 @@
 //! has those two flags. To *resolve* them is to look them up in the service account's catalog and to store them in the statement
 //! (`hides`), where its routing finds them.
 //!
-//! `defines` says that the transaction has uncommitted DDL.
+//! `defines` says that the transaction has uncommitted DDL. `arguments_write` says that the arguments of an EXECUTE may write, as
+//! in `EXECUTE p(next_number())`. It is false for a Bind, whose arguments are plain values.
 
 use crate::catalog::backend_of;
 use crate::{
@@ -89,8 +90,8 @@ fn resolve_side_effects(
     link.statements.hides(name, hidden);
 }
 
-/// The side effects of a statement. Uncommitted DDL (`defines`) is invisible to the service account, so
-/// anything may write then. In a global transaction the counters cover all writes.
+/// The side effects of a statement that matter to this session. Uncommitted DDL (`defines`) is invisible to the service account,
+/// so anything may write then. In a global transaction `writes` is false, because the row counters reveal all writes there.
 fn hidden_in(link: &Link, txn: &Transaction, statement: &Statement, defines: bool) -> Hidden {
     // `is_bound`: the session is in a global transaction. `checks_local_writes`: it is outside one, and its writes are checked
     // for global locks. `captures` means either. In any other session, side effects do not matter.

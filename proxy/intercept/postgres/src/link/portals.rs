@@ -23,9 +23,11 @@ use std::{
 pub(crate) enum Delivery {
     #[default]
     Sent,
-    /// The server has not got it, nor the Describe that followed if `described`.
+    /// The server has not got the Bind. If `described` is set, the client has sent a Describe after it, which the server has not
+    /// got either.
     Withheld { described: bool },
-    /// The proxy has answered it. The server hears nothing of this control statement.
+    /// The Bind is for a control statement, such as `SELECT atone_commit(…)`. The proxy has answered it, and the server never
+    /// gets it.
     Answered,
 }
 
@@ -33,6 +35,7 @@ pub(crate) enum Delivery {
 pub(crate) struct NextExecute {
     /// A Describe comes between them.
     pub described: bool,
+    /// The Execute asks for a limited number of rows.
     pub has_limit: bool,
     /// The type of the message after it.
     pub followed_by: u8,
@@ -94,7 +97,8 @@ pub(crate) struct Portals {
     stale: Vec<String>,
     /// The transaction has declared a cursor that locks rows.
     locking_cursor: bool,
-    /// The transaction may have a cursor for which a routine reads rows at each FETCH.
+    /// The transaction may have a *late* cursor: one for which a routine reads rows at each FETCH, and not only when it is
+    /// opened.
     late_cursor: bool,
     /// The names of the cursors that were declared `BINARY`.
     binary_cursors: BTreeSet<String>,
@@ -195,7 +199,8 @@ impl Portals {
         self.portals.get(name)?.own.clone()
     }
 
-    /// The proxy's portal has returned all its rows.
+    /// Ends the proxy's portal that runs in place of this one, as when it has returned all its rows. `take_stale` gives its name
+    /// to the caller that closes it.
     pub(crate) fn exhausted(&mut self, name: &[u8]) {
         self.stale
             .extend(self.portals.get_mut(name).and_then(|portal| portal.own.take()).map(|own| own.name));
@@ -217,7 +222,7 @@ impl Portals {
         }
     }
 
-    /// A DECLARE has been queued.
+    /// A DECLARE has been queued. `locks` says that its cursor locks rows.
     pub(crate) fn declared(&mut self, statement: &Statement, locks: bool) {
         self.locking_cursor |= locks;
         let binary = statement.plan.cursor.as_ref().filter(|cursor| cursor.is_binary);

@@ -2,6 +2,9 @@
 //!
 //! A *captured* statement is a write or locking read to which the proxy has added columns with its rows. "Write" in an index or a
 //! map stands for either, by its position among the captured statements of the round trip.
+//!
+//! A *pipeline* is the messages that the proxy sends in one round trip: the client's, mixed with its own queries. The *reply* is
+//! what the client gets of the answers.
 
 use atone_proxy_branch::Before;
 use atone_proxy_io::{
@@ -46,8 +49,8 @@ impl Held {
     }
 }
 
-/// Why a `result` of this size cannot be buffered: it exceeds the limit, or the memory budget has no room. `None` if it can. The
-/// charge rises to the size of `all` buffers, and is released after an overflow.
+/// Why a reply of `result` bytes cannot be buffered: it exceeds the limit, or the memory budget has no room. `None` if it can.
+/// `all` is the size of all buffers that `charge` pays for. The charge rises to that size, and is released after an overflow.
 pub(super) fn overflow_of(result: usize, all: usize, charge: &mut Charge) -> Option<Overflow> {
     let overflow = match result > BUFFER_LIMIT {
         true => Overflow::Limit,
@@ -74,10 +77,11 @@ pub(crate) struct CapturedRow {
     pub stamp: Option<Stamp>,
 }
 
-/// What a prepared statement says of itself and of its session.
+/// Two values that a rewritten statement returns beside its rows. The first changes after DDL on its table, and the second saves
+/// a query for the setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Stamp {
-    /// When the server last analysed it. See [`atone_undo_log::images::postgres::STAMP`].
+    /// When the server last analysed the prepared statement. See [`atone_undo_log::images::postgres::STAMP`].
     pub analysed: Option<u64>,
     /// The value of `atone.lock_wait`, or an empty text.
     pub lock_wait: String,
@@ -106,7 +110,7 @@ pub(crate) struct Unfetched {
     pub frames: VecDeque<Vec<u8>>,
 }
 
-/// The result of running the queue.
+/// The result of one round trip.
 #[derive(Debug, Default)]
 pub(crate) struct RunResult {
     /// The rows of each of the proxy's queries.
@@ -129,7 +133,7 @@ pub(crate) struct RunResult {
     pub ready: Option<u8>,
     /// The offset of the client's last CommandComplete in the reply.
     pub last_complete: Option<usize>,
-    /// How the client's last complete statement has ended its transaction, if it has and not by a rollback.
+    /// Set if the client's last complete statement has committed or prepared its transaction.
     pub ending: Option<Ending>,
     /// The end of each of the client's statements.
     pub completions: Vec<Completion>,
@@ -143,7 +147,8 @@ pub(crate) struct RunResult {
     pub may_be_unreplicated: bool,
     /// The error is the reply to the client's COMMIT.
     pub is_commit_refused: bool,
-    /// The error is the reply to the Describe that stands for a withheld Parse.
+    /// The proxy has kept the client's Parse from the server, and has sent a Describe in its place (`super::withheld_parse`). The
+    /// error is the reply to that Describe.
     pub fails_withheld_parse: bool,
     /// The notices of deferred triggers, which are not in the reply yet.
     pub commit_notices: Vec<u8>,

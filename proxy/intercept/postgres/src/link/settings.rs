@@ -1,4 +1,5 @@
-//! What the proxy knows of a session's settings. The server reports some with each ReadyForQuery; the proxy's own are queried.
+//! What the proxy knows of a session's settings. The server reports some before a ReadyForQuery. The proxy's own, such as
+//! `atone.lock_wait`, are queried. A *batch* is the client's messages up to a Sync.
 //!
 //! `COPIED_SETTINGS` are those that an undo must reproduce, such as the time zone, because a table's expressions may depend on
 //! them. The undo record has one value of each, so this module also notices a change between two writes of a branch.
@@ -21,9 +22,9 @@ pub(crate) struct SessionSettings {
     derived: Derived,
     /// A statement may have changed the client encoding, which the server reports only at the next Sync.
     recoded: bool,
-    /// Whether, and since when, the open transaction has written in a global one.
+    /// Whether the open local transaction has written under an xid, and in which batch it first did.
     writes: GlobalWrites,
-    /// The values that [`COPIED_SETTINGS`] had at such a write, and have lost since.
+    /// The old values of those [`COPIED_SETTINGS`] that have changed after such a write, each with its name.
     replaced_after_write: Vec<(String, String)>,
     /// Whether the session may enter global transactions, or why not.
     pub fit: Result<(), String>,
@@ -37,11 +38,12 @@ pub(crate) struct SessionSettings {
     pub lock_wait: Option<Duration>,
 }
 
-/// Whether the open transaction has written in a global one.
+/// When the open local transaction has first written under an xid.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GlobalWrites {
     None,
-    /// A change that the server reports for this batch may have come before the write.
+    /// The server reports a setting only at the end of a batch. So a change that it reports for this one may have come before the
+    /// write.
     InThisBatch,
     InEarlierBatch,
 }
@@ -126,11 +128,13 @@ impl SessionSettings {
         self.derived = Derived::of(&self.parameters);
     }
 
+    /// Notes whether a statement that is about to run may change the client encoding.
     pub(crate) fn statement_queued(&mut self, statement: &Statement) {
         let current = self.derived.encoding.as_deref().unwrap_or_default();
         self.recoded |= !statement.plan.session.encoding.keeps(current);
     }
 
+    /// The batch has ended, so the server has reported its changes of settings.
     pub(crate) fn synchronized(&mut self) {
         self.recoded = false;
         if self.writes == GlobalWrites::InThisBatch {
@@ -149,10 +153,11 @@ impl SessionSettings {
         self.replaced_after_write.clear();
     }
 
-    /// Whether a setting is known to have had another value at a write of the open transaction.
+    /// Whether a write of the open transaction is known to have run while this setting had another value than `value`.
     ///
-    /// Either the last reported value, which held after a write of an earlier batch, differs from `value`, or a value that has
-    /// been replaced since then does.
+    /// For example, a client writes under the time zone `UTC`, and sets `Europe/Paris` in a later batch. This is then true for
+    /// `Europe/Paris`. Two values are compared: the last reported one, if a write came in an earlier batch, and any that has been
+    /// replaced since that write.
     pub(crate) fn has_written_under_other(&self, name: &str, value: &str) -> bool {
         self.writes == GlobalWrites::InEarlierBatch
             && self.get(name).is_some_and(|reported| reported != value)

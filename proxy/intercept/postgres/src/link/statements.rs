@@ -3,10 +3,14 @@
 //! A Parse or Close takes effect here when it is sent, because later messages of the pipeline depend on it. If it fails or is
 //! skipped after an error, the statement that had its name comes back.
 //!
-//! A *handle* is a client's name for a statement that several tagged texts share (`super::shared`).
+//! A *handle* is a client's name for a statement that several tagged texts share (`super::shared`). The server knows that
+//! statement under a name of the proxy, and the handle keeps its own tag.
 //!
 //! The statements of Parse messages are in `parsed`. Those of SQL's PREPARE are in `by_sql`, `prepares` and `lockers`. The
 //! unnamed statement has the empty name. Its Parse is *withheld* if the server has not got it (`super::withheld_parse`).
+//!
+//! A *batch* is the client's messages up to a Sync. A `Subject` has the statements of a Query or Parse, or the one that a Bind
+//! names. `Subject::Bind(None)` names a statement that was prepared in SQL, or that the proxy does not know.
 
 use super::{own_statements::OwnStatements, shared::Handles, withheld_parse::WithheldParse};
 use crate::statement::{Prepares, STRINGS, Statement, Subject};
@@ -30,7 +34,7 @@ type Before = Option<(Vec<u8>, Arc<Statement>)>;
 
 #[derive(Default)]
 pub(crate) struct Statements {
-    /// The proxy's own.
+    /// The statements that the proxy has prepared for itself on this connection.
     pub own: OwnStatements,
     parsed: BTreeMap<Vec<u8>, Arc<Statement>>,
     /// The names in `parsed`, the oldest first.
@@ -39,7 +43,7 @@ pub(crate) struct Statements {
     pub(super) withheld: Option<WithheldParse>,
     /// The names that stand for a shared statement. That is in `parsed`, under the server's name for it.
     handles: Handles,
-    /// Changes when a new table, function or type may hide an older one of the same name. This is the last value seen.
+    /// The last seen value of a number that changes when a new table, function or type may hide an older one of the same name.
     names_version: u64,
     /// Names prepared with SQL's PREPARE, and whether each was always a read.
     by_sql: BTreeMap<String, bool>,
@@ -72,7 +76,7 @@ impl Statements {
         self.handles.get(name).is_some()
     }
 
-    /// What remains of a handle's comments.
+    /// The tag and the trace that a handle keeps from the comments of its text.
     pub(crate) fn comments_of_handle(&self, name: &[u8]) -> Option<Comments> {
         self.handles.get(name).map(|(_, comments)| comments)
     }
@@ -91,6 +95,7 @@ impl Statements {
     }
 
     /// Records the Parse of a statement without its tag, and makes `name` a handle. Returns the statement's name on the server.
+    /// `is_late` says that the Parse follows an Execute of the same batch.
     pub(crate) fn share(
         &mut self,
         name: &[u8],
@@ -105,17 +110,19 @@ impl Statements {
         on_server
     }
 
-    /// The descriptions of shared statements have arrived. After an `error`, no more will.
+    /// Takes the server's descriptions of shared statements, which show whether two of them can become one. After an `error`, no
+    /// more will arrive.
     pub(crate) fn described(&mut self, descriptions: Vec<Vec<u8>>, error: bool) {
         self.handles.described(descriptions, error);
     }
 
-    /// Removes a handle. Returns the statement to close, if it was its last.
+    /// Removes a handle. If no other handle shares its statement, this returns the statement's name on the server, which the
+    /// caller must close.
     pub(crate) fn remove_handle(&mut self, name: &[u8]) -> Option<Arc<str>> {
         self.handles.remove(name).inspect(|shared| self.remove(shared.as_bytes()))
     }
 
-    /// The shared statements may be outdated or gone.
+    /// Keeps new handles from moving to the present shared statements, because those may be outdated or gone.
     pub(crate) fn stop_sharing(&mut self) {
         self.handles.stop_sharing();
     }
@@ -193,7 +200,8 @@ impl Statements {
         self.lockers.contains(name) || self.parsed.get(name.as_bytes()).is_some_and(locking)
     }
 
-    /// Records whether the statement with this name may write or lock through a view or function.
+    /// Records the `hidden` side effects of the statement with this name: whether it may write or lock through a view or
+    /// function.
     pub(crate) fn hides(&mut self, name: &[u8], hidden: Hidden) {
         if let Some(statement) = self.get(name) {
             statement.hides(hidden);
@@ -343,14 +351,14 @@ impl Statements {
         std::mem::take(&mut self.parsed_late).into_iter().rev()
     }
 
-    /// The names in the database are at this version.
+    /// Takes the current value of `names_version`. If it has changed, a name may mean another object than before.
     pub(super) fn names_seen(&mut self, version: u64) {
         if std::mem::replace(&mut self.names_version, version) != version {
             self.names_changed();
         }
     }
 
-    /// The statements that are kept by their text may mean other objects than a new Parse would.
+    /// Stops reusing statements by their text. A new Parse of the same text may find other objects than the old statement has.
     fn names_changed(&mut self) {
         self.own.forget_reused();
         self.handles.names_changed();
@@ -364,6 +372,8 @@ impl Statements {
         if self.has_awaited_parse() {
             self.remove(b"");
         }
+
+        // Move each new handle to an older statement with the same text and description, and close the statement that it leaves.
         for name in self.handles.merge(has_portal) {
             self.remove(name.as_bytes());
             self.own.close_later(name);

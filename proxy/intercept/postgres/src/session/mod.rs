@@ -3,6 +3,9 @@
 //! It alternates between two modes. `relaying` forwards bytes, and looks at a message only to see whether it needs the proxy.
 //! `intercept` then handles messages one by one, until the session is outside a global transaction and has nothing pending. There
 //! the `driver` runs each statement, whether from an Execute or a simple `query`. `dispatch` routes it, and `sync` ends the batch.
+//!
+//! The `Link` has the two connections and the state of the protocol. The `Transaction` has what the proxy knows of the local
+//! transaction, and its binding to an xid.
 
 mod dispatch;
 mod driver;
@@ -56,6 +59,8 @@ impl Session {
         plans: Arc<Plans>,
         connected: Connected,
     ) -> Self {
+        // `given` has the `atone` settings with which the session starts, from the server's configuration, ALTER ROLE or ALTER
+        // DATABASE.
         let Connected { client, database, startup, parameters, key, status, given } = connected;
         let server = ServerConnection::new(database, key, cancels, given.identity);
         let account = startup.get("user").unwrap_or_default().to_owned();
@@ -70,6 +75,8 @@ impl Session {
             snapshot_mark: Default::default(),
         };
         txn.binding.activity().set_account(account.as_bytes());
+
+        // `fit` says whether the session may enter global transactions.
         let fit = fit(resource.backend.database(), &startup);
         let requires_xid = resource.rules.requires_xid(&account);
         let required = Vec::from_iter(resource.rules.tables_required_of(&account).map(str::to_owned));
@@ -117,7 +124,9 @@ impl Session {
                 tracing::debug!(resource = %self.link.resource.backend.name(), %error, "session ended with an I/O error");
             }
         }
-        // A load balancer may cut the connections of a proxy that drains.
+
+        // If the client has dropped its connection, report it as gone for the global transactions that it owns. That is skipped
+        // while the proxy drains, because a load balancer may then cut the connections of live clients.
         if !stop.is_cancelled() {
             Box::pin(
                 self.txn.binding.owners.session_ended(&mut self.link.client, &mut self.link.server.packets),
@@ -148,6 +157,8 @@ impl Session {
 
     /// One turn of the session loop: a period of interception, or one event of the relay.
     async fn step(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        // A database that has not been used for a while is *dormant*. `wake` then reads its views and routines before any
+        // statement runs.
         if self.link.resource.backend.note_activity() {
             Box::pin(self.link.resource.backend.wake()).await;
         }
@@ -158,15 +169,18 @@ impl Session {
             self.drain_relay().await?;
             boxed(|| self.intercept(stop)).await?;
 
-            // The baseline of the row counters does not outlast the interception, since relayed statements are not counted.
+            // The proxy compares the row counters with the values that it read last. Relayed statements would change them
+            // unnoticed, so those values are dropped.
             self.txn.writes.counters.forget();
             return Ok(());
         }
 
-        // Otherwise relay until something happens.
+        // Otherwise relay until something happens. `waits` means that no request is under way, and `idle` that no transaction is
+        // open either.
         let waits = self.relay.pending.is_empty() && self.relay.free() == (0, 0);
         let idle = waits && self.link.block.is_idle();
         if idle {
+            // DDL that has waited for this session's local transaction may go on.
             self.txn.reservations.leave_tables();
         }
         self.txn.binding.show(if waits { Phase::idle(!idle) } else { Phase::Active });

@@ -12,6 +12,7 @@ use super::{
     result_rows::{ResultColumn, ResultSet, RowFormat, head_of, result_sets, whole_frames},
 };
 
+// The protocol's codes of column types.
 const FLOAT: u8 = 0x04;
 const DOUBLE: u8 = 0x05;
 const TIMESTAMP: u8 = 0x07;
@@ -26,7 +27,7 @@ const UNUSED_BITS: usize = 2;
 
 /// Converts the frames of one result set, as they arrive.
 pub struct Retyper {
-    /// The start of the reply whose definitions the client gets. See [`head_of`].
+    /// The frames before the first row of the original reply, with the definitions that the client gets. See [`head_of`].
     original: Vec<u8>,
     /// The frames before the first row of the answer, once they have arrived.
     answer: Option<Vec<u8>>,

@@ -5,8 +5,8 @@
 //! the cycle. A connection is *bound* to the global transaction that its session works for.
 //!
 //! `Graph` is the wait-for graph of `deadlock.rs`. Its nodes are *parties*: a global transaction with all its connections, or a
-//! connection outside any. A cycle is a list of parties in which each waits for the next, and the last for the first. To wait
-//! *here* is to wait at the leader, for a global lock.
+//! connection outside any. A cycle is a list of parties in which each waits for the next, and the last for the first. To wait *at
+//! the leader* is to wait for a global lock. A `SessionId` names a proxy's stream to the leader.
 
 use super::{
     deadlock::Graph,

@@ -9,6 +9,9 @@
 //!
 //! The locks of Seata's clients are under resource names that begin with `SEATA_PREFIX`. So one table has two names, a
 //! `SeataTable` and a `ProxyTable`, and `SeataTable::may_be` decides whether they match.
+//!
+//! Seata is another system for global transactions. Its client library writes to the database without a proxy, and can use this
+//! coordinator.
 
 use super::table_writers::{ProxyTable, SeataWriter};
 use crate::leader::proxies::Proxies;
@@ -20,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The tables in which a branch is about to lock rows.
 #[derive(Debug, Clone)]
 pub(in crate::leader) struct Claim {
-    /// `None` in the lock query of a local transaction.
+    /// The branch's transaction. `None` if a local transaction only asks whether the rows are locked.
     pub xid: Option<Xid>,
     pub resource: String,
     pub tables: Vec<String>,
@@ -109,7 +112,8 @@ impl TableClaims {
     }
 }
 
-/// The tables whose rows these exclusive and shared keys stand for.
+/// The tables in which these exclusive and shared keys lock rows. A fence covers a whole table and stands for no row, so it is
+/// left out.
 pub(in crate::leader) fn tables_of(keys: &[LockKey], shared: &[LockKey]) -> Vec<String> {
     let shared = shared.iter().filter(|key| !is_reference(key.index()));
     let tables: BTreeSet<&str> =

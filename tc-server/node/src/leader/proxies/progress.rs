@@ -40,14 +40,15 @@ impl KnownProgress {
         self.newest = self.newest.max(time);
     }
 
-    /// Notes that the database's contents are being logged. The time among them replaces the known one.
+    /// Notes that the database's contents are being logged. The known time is reset, so that the time in those contents replaces
+    /// it even if that is older.
     pub(crate) fn propose_comparison(&mut self) {
         self.newest = 0;
         self.check = RestoreCheck::Proposed;
     }
 
-    /// Takes over what the log has, after the leader's last proposal has ended. If a comparison has failed to reach the log, the
-    /// old time comes back, and a proxy asks again.
+    /// Adopts the time that the Raft log has, after the leader's last proposal has ended. If a comparison has failed to reach the
+    /// log, `logged` is the time from before the restore. A proxy then finds the older time again, and the check starts over.
     pub(crate) fn follow_log(&mut self, logged: Millis) {
         self.advance(logged);
         if self.check == RestoreCheck::Proposed {
@@ -55,7 +56,7 @@ impl KnownProgress {
         }
     }
 
-    /// The time to log now, if one is due.
+    /// The time to write to the Raft log now, if one is due. `logged` is the time that the log has.
     pub(crate) fn take_due(&mut self, logged: Millis) -> Option<Millis> {
         if self.newest <= logged || self.logged_at.is_some_and(|at| at.elapsed() < LOG_INTERVAL) {
             return None;

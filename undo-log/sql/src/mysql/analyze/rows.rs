@@ -18,7 +18,8 @@ pub struct Rows {
     pub columns: Option<Vec<String>>,
     /// The number of rows.
     pub count: usize,
-    /// The rows, or only the first if there are over `LISTED`. So many would need several times the statement's memory.
+    /// The rows, or only the first if there are over `LISTED`. Keeping all of so many would take several times the memory of the
+    /// statement's text.
     pub(super) kept: Vec<Row>,
     /// The text of all rows, if they follow VALUES.
     pub span: Option<Range<usize>>,

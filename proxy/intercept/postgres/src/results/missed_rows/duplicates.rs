@@ -17,7 +17,9 @@ const DUPLICATES: [&str; 2] = ["23505", "23P01"];
 /// The SQLSTATE `foreign_key_violation`.
 const NO_PARENT: &str = "23503";
 
-/// Waits for the holder of the row that has caused this error. `Err`: the error does not stand, and the client gets this one.
+/// Waits for the holder of the row that has caused the server's error, the `fault`. `Ok` means that the client gets that error.
+/// `Err` has another error, which the client gets in its place.
+///
 /// `since` is a moment from before the statement, which shows whether a branch was undone meanwhile.
 pub(crate) async fn check_key_error(
     link: &mut Link,

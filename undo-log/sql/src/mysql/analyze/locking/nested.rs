@@ -29,8 +29,9 @@ pub struct Nested {
     pub order: Range<usize>,
 }
 
-/// Repeats the locking clause of `SELECT … FROM (SELECT … LIMIT 1) a … FOR UPDATE` inside the derived table.
-/// Sequelize sends this form to lock those rows. None for any other statement.
+/// Repeats the locking clause of `SELECT … FROM (SELECT … LIMIT 1) a … FOR UPDATE` inside the derived table, so that
+/// `nested_locks` can analyze the result. Sequelize sends this form to lock the derived table's rows. None for any other
+/// statement.
 ///
 /// The proxy replaces a locking read that has a LIMIT by a read of exactly the rows that it has locked. So the server never runs
 /// the client's original text.
@@ -43,7 +44,7 @@ pub fn with_inner_clause(sql: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
     Some([before, b" ", &sql[clause], after].concat())
 }
 
-/// The block of a SELECT whose first source is a derived table, and the block of that.
+/// The outer and the inner block of a SELECT whose first source is a derived table.
 fn blocks<'o>(outline: &'o Outline<'_>) -> Option<(&'o Block, &'o Block)> {
     let outer = plain_statement(outline)?;
     let SourceKind::Derived(query) = &outer.sources.first()?.kind else { return None };
