@@ -1,6 +1,7 @@
 //! The names of tables and columns that a file lists.
 
-/// Whether this is a plain name: not empty, and without quotes, wildcards or surrounding spaces.
+/// Whether this is a plain name: not empty, and without backticks, double quotes, the wildcards `*` and `%`, or surrounding
+/// spaces. A single quote is accepted.
 pub(crate) fn is_name(name: &str) -> bool {
     !name.is_empty() && name.trim() == name && !name.contains(['*', '%', '`', '"'])
 }

@@ -78,7 +78,8 @@ impl Trigger {
         self.form().is_some_and(|form| form.skips_undo)
     }
 
-    /// The schema and name of each table that it writes. `schema` is that of its own table.
+    /// The schema and name of each table that it is known to write. `schema` is that of its own table. The result is empty if
+    /// `effects` is an error, although the trigger may then write any table.
     pub fn written<'a>(&'a self, schema: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
         let tables = self.effects.iter().flat_map(|effects| &effects.written);
         tables.map(move |table| (table.schema.as_deref().unwrap_or(schema), table.name.as_str()))

@@ -28,7 +28,7 @@ fn sqlstate(kind: ErrorKind) -> &'static str {
     }
 }
 
-/// The ErrorResponse for a full listener.
+/// The ErrorResponse for a listener that has reached a limit on its connections.
 pub(crate) fn too_many_connections(full: Full) -> Vec<u8> {
     let mut out = Vec::new();
     build::error(&mut out, "FATAL", "53300", &format!("atone: {full}"));
@@ -74,7 +74,8 @@ pub(crate) fn unchecked_read(construct: &str) -> ClientError {
     ClientError::uncheckable("atone.isolation", construct)
 }
 
-/// A local write that cannot be checked for global locks.
+/// The error for a Query that may write outside a global transaction, and that the proxy cannot split into its statements with
+/// certainty. That is so if a SET in the same text changes how the rest is lexed.
 pub(crate) fn unchecked_write(construct: &Unsupported) -> ClientError {
     let message = format!(
         "{construct} cannot be checked for global locks; it was not executed. Send the SET as a separate query"

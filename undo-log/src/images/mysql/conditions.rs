@@ -2,6 +2,9 @@
 //!
 //! A *marker* is the `?` that stands for a value in a statement's template. Numbering them (`?0`, `?1`, …) lets a part of the
 //! statement be cut out and still say which values it needs. An *operand* is what a condition compares a column with.
+//!
+//! An `Outline` is a statement's structure: its tokens, and which of them form its tables, conditions and assignments.
+//! `Conditions` is the analysis of an outline that says which rows of each table the statement uses.
 
 use super::{
     Fragments, Literal,
@@ -20,7 +23,8 @@ use std::{borrow::Cow, sync::Arc};
 /// The digits of an integer that stay exact when the server compares it as a double.
 const EXACT_DIGITS: usize = 15;
 
-/// The outline with a numbered marker for each `?`. `None` if its text is not UTF-8.
+/// A copy of the outline with a numbered marker for each `?`, so that `a = ? AND b = ?` becomes `a = ?0 AND b = ?1`. `None` if
+/// its text is not UTF-8.
 pub fn with_numbered_markers(outline: &Outline<'_>) -> Option<Outline<'static>> {
     let all = outline.cursor();
     let mut text = Vec::with_capacity(all.sql().len());
@@ -38,21 +42,28 @@ pub fn with_numbered_markers(outline: &Outline<'_>) -> Option<Outline<'static>> 
         }
         token.end = text.len();
     }
+
+    // The outline refers to tokens by their index, and the number of tokens is the same. So `respelled` keeps the structure, and
+    // only replaces the text and the tokens.
     Some(outline.respelled(TokenList::new(String::from_utf8(text).ok()?, tokens, Dialect::MySql)))
 }
 
-/// The conditions of a statement, with numbered markers.
+/// The conditions of a statement, with numbered markers. `None` if its text is not UTF-8, or if it may use a table in a way that
+/// is not understood, as in a version comment.
 pub fn conditions_of(outline: &Outline<'_>) -> Option<Conditions> {
     Conditions::new(Arc::new(with_numbered_markers(outline)?))
 }
 
-/// Like [`conditions_of`], for a text.
+/// Like [`conditions_of`], for a text. It is also `None` if the text has no outline.
 pub fn conditions(sql: &str, mode: SqlMode) -> Option<Conditions> {
     conditions_of(&outline(sql, mode).ok()?)
 }
 
-/// Converts the operands that a column is compared with to the form that its row images have. `None` unless each is a constant of
-/// the column's own kind. `literals` are the values for the markers.
+/// Converts the operands that a column is compared with to the form that its row images have, so that the proxy can compare them
+/// itself. `literals` are the values for the markers.
+///
+/// `None` if only the server can tell what an operand equals. It must be a constant whose value in the column's type is certain,
+/// such as `7` or `'7'` for an integer column. Even then, a list that the server may compare inexactly gives `None`.
 pub fn operand_values(
     table: &Table,
     column: usize,
@@ -69,17 +80,24 @@ pub fn operand_values(
             None => Cow::Owned(Fragments::of((*operand).to_owned(), SqlMode::default()).fill(literals)),
         };
         has_other_than_integers |= sql.parse::<i128>().is_err();
+
+        // The proxy can evaluate a few calls. `table.builtins` tells whether the server has `UUID_TO_BIN` built in, since that
+        // name could otherwise be a stored function.
         values.push(match kind.is_mysql_text() {
             true => text_of_constant(&sql, table.builtins)?,
             false => image_of_constant(table, column, &sql)?,
         });
     }
-    // In a list with a string, the server may compare all numbers as doubles.
+    // If a list for a number column has anything but integer literals, such as a string, the server may compare all items as
+    // doubles. A long number could then equal its neighbours. The image of a number is its text, so `len()` is at least its
+    // number of digits.
     let may_round = *kind == ColumnKind::Number && operands.len() > 1 && has_other_than_integers;
     (!may_round || values.iter().all(|value| value.len() <= EXACT_DIGITS)).then_some(values)
 }
 
-/// The text of each item of a comma-separated list. The list must lex alike in every `sql_mode`.
+/// Splits a list, such as that of an IN, at the commas outside parentheses and strings. `1, f(2, 3)` gives `1` and `f(2, 3)`.
+/// `None` if the list cannot be lexed. It is lexed in the default `sql_mode`, so the caller must pass only a list that lexes
+/// alike in every mode.
 pub fn list_items(list: &str) -> Option<Vec<String>> {
     let tokens = stream(list.as_bytes(), SqlMode::default()).collect::<Result<_, _>>().ok()?;
     let whole = TokenList::new(list, tokens, Dialect::MySql);

@@ -38,7 +38,8 @@ fn rows_by_key(mut number: usize, table: &Table, keys: usize) -> String {
         return format!("FROM {} t WHERE {}", target(table), is_in_arrays(table, number));
     }
 
-    // Each comparison has the same text for all keys, except for the number of its parameter.
+    // Each comparison has the same text for all keys, except for the number of its parameter. So its start, such as `t.id = $`,
+    // is built once, and kept with the type to which the parameter is cast.
     let mut comparisons = Vec::with_capacity(table.key.parts.len());
     for part in &table.key.parts {
         let column = &table.columns[part.column];
@@ -46,6 +47,8 @@ fn rows_by_key(mut number: usize, table: &Table, keys: usize) -> String {
         comparisons.push((["t.", &quote(&column.name), " ", &equals(kind), " $"].concat(), kind));
     }
     let mut sql = ["FROM ", &target(table), " t WHERE "].concat();
+
+    // No row can match without a key, or if a key column has no PostgreSQL type.
     if keys == 0 || comparisons.len() < table.key.parts.len() {
         return sql + "FALSE";
     }

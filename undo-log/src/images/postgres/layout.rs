@@ -32,7 +32,7 @@ pub struct Field {
     pub column: Option<usize>,
     /// The name of a generated column.
     pub generated: Option<String>,
-    /// Where its values have arrays.
+    /// Where its values contain arrays, which `image_of` must find.
     pub nesting: Nesting,
 }
 
@@ -60,25 +60,26 @@ pub struct Layout {
     pub fields: Vec<Field>,
     /// How values of each of [`Table::columns`] compare.
     pub forms: Vec<Form>,
-    /// Which of them are nullable.
+    /// For each of `Table::columns`, whether it is nullable.
     pub nullable: Vec<bool>,
-    /// The NULLS NOT DISTINCT keys.
+    /// The names of the NULLS NOT DISTINCT keys.
     pub nulls_equal: Vec<String>,
-    /// The DEFERRABLE keys.
+    /// The names of the DEFERRABLE keys.
     pub deferrable: Vec<String>,
-    /// It has a CHECK, NOT NULL or domain constraint that old rows may violate.
+    /// The table has a CHECK, NOT NULL or domain constraint that old rows may violate.
     pub unvalidated: bool,
-    /// It is partitioned: its rows are in other tables.
+    /// The table is partitioned: its rows are in other tables.
     pub partitioned: bool,
     /// Its name in lock keys: that of the partition root.
     pub locked_as: String,
 }
 
-/// The most characters of a row without a key that are shown.
+/// The most characters in the display form of a lock key that is made from a whole row.
 const SHOWN: usize = 200;
 
 impl Layout {
-    /// The OID of a stored column's type.
+    /// The OID of a stored column's type, or 0 if the layout has no such column. A *stored* column is one that images have, so it
+    /// is not generated.
     pub fn type_of(&self, column: usize) -> u32 {
         self.fields.iter().find(|field| field.column == Some(column)).map_or(0, |field| field.kind)
     }
@@ -179,6 +180,8 @@ impl Layout {
             false => self.canonical(table, &table.key, &row, folds, false)?,
         };
         let mut row = Captured { key, uniques: all(&table.uniques, false)?, references, row };
+
+        // `give` files each derived value as a unique key, a referenced value or a foreign key, whichever its index stands for.
         for index in &table.derived {
             let value = self.derived(table, index, (&row.row, others), folds);
             index.give(&mut row, value);
@@ -206,6 +209,7 @@ impl Layout {
             let (value, form) = match stored {
                 Some(column) => (row.0[column].as_deref(), self.forms.get(column)?.clone()),
                 None => {
+                    // `true` makes `of_base` assume that equal values have equal bytes, unless the type has a form of its own.
                     let Some(&(kind, value)) = others.get(part.value.as_str()) else { continue };
                     (value, Form::of_base(kind, true)?)
                 }
@@ -260,7 +264,8 @@ impl Layout {
         self.fields.iter().filter(|field| field.generated.as_ref().is_some_and(used)).collect()
     }
 
-    /// The values that identify a row's keys. `others` adds the index expressions.
+    /// The columns that a query must return so that `decode_keys` can compute a row's lock keys. `others` adds the index
+    /// expressions.
     pub fn key_parts<'t>(&self, table: &Table, others: Option<&'t IndexValues>) -> KeyParts<'t> {
         let stored = self.key_columns(table).into_iter().map(|column| table.columns[column].name.clone());
         let generated = self.generated_columns(table).into_iter().filter_map(|field| field.generated.clone());
@@ -280,8 +285,8 @@ impl Layout {
         self.captured(table, row, &others, folds)
     }
 
-    /// Decodes a record of [`KeyParts`] of a row that a write is about to store. A key is left out if one of its values is NULL,
-    /// such as a number that is yet to be generated.
+    /// Decodes a record of [`KeyParts`] of a row that a write is about to store. The result has its unique keys (`own`) and its
+    /// foreign keys (`parents`). A key is left out if one of its values is NULL, such as a number that is yet to be generated.
     pub(super) fn decode_proposed(
         &self,
         table: &Table,
@@ -344,8 +349,8 @@ impl Layout {
         self.canonical(table, &table.key, row, &Folds::default(), false)
     }
 
-    /// A key's canonical value. None if it contains a NULL. `across` widens integers, because the two sides
-    /// of a foreign key may differ in size.
+    /// A key's canonical value. None if it contains a NULL and is not NULLS NOT DISTINCT, or if a value cannot be made canonical.
+    /// `across` widens integers, because the two sides of a foreign key may differ in size.
     pub(super) fn canonical(
         &self,
         table: &Table,
@@ -384,6 +389,7 @@ fn whole_row(table: &Table, row: &Row) -> Canonical {
 
 /// A key value under construction.
 struct Parts {
+    /// The canonical bytes of the parts so far.
     bytes: KeyBytes,
     /// The parts for display, separated by commas.
     shown: KeyBytes,
@@ -399,7 +405,7 @@ impl Parts {
         self.bytes.push_null();
     }
 
-    /// Adds a `value` of the type `kind`, which is `compared` by these bytes.
+    /// Adds one part. `compared` are its canonical bytes. Its original `value` and its type `kind` serve only for display.
     #[inline(always)]
     fn value(&mut self, compared: &[u8], kind: &str, value: &[u8]) {
         match integer(kind, value) {
@@ -422,7 +428,7 @@ impl Parts {
     }
 }
 
-/// The bytes that equal values share.
+/// The canonical bytes of one value, which all equal values share. `None` if the value is malformed, or missing from `folds`.
 #[inline(always)]
 fn compared<'a>(form: &Form, value: &'a [u8], folds: &'a Folds) -> Option<Cow<'a, [u8]>> {
     match form {

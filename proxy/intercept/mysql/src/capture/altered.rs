@@ -34,7 +34,8 @@ pub(crate) async fn recapture(
     let mut incomplete = Vec::new();
     let mut current = Vec::new();
 
-    // Read each table's current definition, and add its new columns to the images.
+    // Read each table's current definition, and add its new columns to the images. `insert_order` also has the generated columns,
+    // which images leave out.
     for (at, old) in branch.tables.clone().iter().enumerate() {
         let Ok(before) = &old.table else { return Ok(None) };
         let new = mysql.read_table(&before.schema, &before.name).await.map_err(CommitError::Backend)?;
@@ -60,7 +61,8 @@ pub(crate) async fn recapture(
     Ok(incomplete.into_iter().try_for_each(|image| complete(branch, image, &after)).map(|()| after))
 }
 
-/// Whether the new definition keeps all columns, keys, triggers, cascades and zone-dependent expressions of the old one.
+/// Whether the new definition at most adds columns to the old one. It must have the same keys, triggers and cascades, and the
+/// same expressions that depend on the session, mostly on its time zone (`zoned`).
 fn extends(new: &Entry, old: &Entry) -> bool {
     let (Ok(table), Ok(before)) = (&new.table, &old.table) else { return false };
     (&new.triggers, &new.cascades) == (&old.triggers, &old.cascades)
@@ -70,7 +72,7 @@ fn extends(new: &Entry, old: &Entry) -> bool {
 }
 
 /// Gives the images of table number `at` the new columns, still without values. `before` is its old definition, and `table` its
-/// new one.
+/// new one. Returns the before images, which `complete` must fill in.
 async fn add_columns(
     mysql: &MySql,
     branch: &mut Branch,

@@ -54,8 +54,9 @@ struct Replies {
 }
 
 impl Replies {
-    /// Reads the result of the before image's query, and the results from the write's own onward. `None` if the write must run again by
-    /// itself, so that the client gets the server's own error.
+    /// Reads the result of the before image's query, and the results from the write's own onward. `None` if the write must run
+    /// again by itself, so that the client gets the server's own error. `WriteError::Failed` is an error of the write, and
+    /// `WriteError::Server` one of the proxy's query.
     fn read(
         before_image: Option<QueryResult>,
         from_write: Vec<QueryResult>,
@@ -66,10 +67,12 @@ impl Replies {
             (Some(QueryResult::Rows(before_rows)), Some(QueryResult::Ok(ok, payload))) => {
                 Ok(Some(Self { before_rows, ok, payload, after_image: from_write.next() }))
             }
-            // The write has failed. The message of a syntax error would quote the proxy's query.
+            // The write has failed. The message of a syntax error would quote the proxy's query, so that write runs again by
+            // itself.
             (_, Some(QueryResult::Error(error))) if error.code == SYNTAX => Ok(None),
             (_, Some(QueryResult::Error(error))) => Err(WriteError::Failed(error)),
-            // The before image's query has failed, so the write has not run. It would have met the same lock error.
+            // The before image's query has failed, so the write has not run. After a lock error, the client gets that error,
+            // because the write would have met it too.
             (Some(QueryResult::Error(error)), None) if LOCKED.contains(&error.code) => {
                 Err(WriteError::Server(error))
             }
@@ -117,7 +120,8 @@ pub(crate) async fn capture_by_key(
     let description = table_of(&plan.entry)?;
 
     // Build the multi-statement. The after image's query clears the write's warnings, and only a second run could get them back.
-    // So that query is added only if the write can run again. `Batch` has the write with the queries before it.
+    // So that query is added only if the write can run again. `image_of_inserts` builds it, because that reads rows by their
+    // keys. `Batch` has the write with the queries before it.
     let reads_after_image = job.autocommit && write.verb == Verb::Update && job.is_repeatable();
     let key = plan.named.as_ref().filter(|_| reads_after_image);
     let after_query =
@@ -141,7 +145,8 @@ pub(crate) async fn capture_by_key(
         return start_over(&mut link.server, job).await;
     }
 
-    // Decode the images. Without usable after images, phase one reads them.
+    // Decode the images, and fail unless the write has matched as many rows as were read. Without usable after images, phase one
+    // reads them.
     let before = before_images(plan, description, before_rows)?.0;
     verify_count(&link.server, plan, before.len(), &ok)?;
     let after = match after_image {
@@ -169,10 +174,13 @@ pub(crate) async fn capture_by_key(
     branch.may_change_references |=
         write.verb == Verb::Update && description.assigns_references(&write.assigned);
     branch.captured(table, before, write.verb == Verb::Delete);
+
+    // Keep what the client would see without the proxy's queries: FOUND_ROWS(), and the tracked state of its transaction.
     link.note_matched(write.verb, &ok);
     link.server.tracked.wrote();
 
-    // The client must not expect the result of the after image's query.
+    // The write's OK packet says that more results follow, but the client does not get the after image. So that flag is cleared,
+    // and the packet is rebuilt with its changes of session state.
     let last = OkPacket { status: ok.status & !MORE_RESULTS, ..ok.clone() };
     let payload = if after_query.is_some() {
         changes::replaced(&payload, &last, &changes::of(&payload, &ok)).into()

@@ -22,8 +22,8 @@ use atone_sql::mysql::analyze::{TableName, Value, ValueKind};
 use atone_undo_log::images::mysql::KeyValue;
 use std::sync::Arc;
 
-/// Adds to `written` the rows that a statement of an XA branch may change, if it runs without images. `reach` are the tables that
-/// it may change, including those behind its triggers and routines.
+/// Adds to `written` the rows that a statement of an XA branch may change, if the proxy runs it without capturing row images.
+/// `reach` are the tables that it may change, including those behind its triggers and routines.
 pub(crate) async fn describe_write(
     link: &mut Link,
     statement: &Statement,
@@ -38,7 +38,7 @@ pub(crate) async fn describe_write(
     }
 
     // A write to one table that runs no stored code is described by its condition. Any other counts for all rows of each table
-    // that it may reach.
+    // that it may reach. `constant` gives the values that this run has in the condition.
     if let (Some(target), Ok(write), Ok(values)) = (plan.sole_target(), plan.write(), &input.values)
         && plan.calls_only_built_ins()
         && let Ok(entry) = link.frontend.planner(settings, Scope::Global).entry(target).await
@@ -74,10 +74,13 @@ pub(crate) async fn check_read(
     {
         return Ok(());
     }
+
+    // `written` describes the rows of all prepared branches of this global transaction. `None` means that none can be missed.
     let Some(written) = tx.binding.prepared_writes().await? else { return Ok(()) };
     let settings = link.settings().await?;
 
-    // For a read, `written` in its reach lists the tables that it may use.
+    // Find the tables that the read may use, also through views and routines. They are in `reached.written`, despite that name.
+    // If they are not known, the read fails.
     let Reach::Tables(reached) = reach_by(link, &settings, statement).await else {
         return Err(ClientError::missed_own_write(None).into());
     };
@@ -95,6 +98,7 @@ async fn concerns_other_rows(
     settings: &Arc<Settings>,
     written: &WrittenRows,
 ) -> Result<bool, End> {
+    // The values are not used under settings that the proxy cannot handle (`unreadable`), such as `sql_mode = ORACLE`.
     let sql = link.frontend.plans.in_utf8(&statement.sql, settings);
     let plan = &*sql.plan;
     let params = link.params_of(&statement.command).filter(|_| settings.unreadable.is_none());
@@ -115,6 +119,8 @@ async fn concerns_other_rows(
         let Ok(entry) = link.frontend.planner(settings, Scope::Global).entry(&name).await else {
             return Ok(false);
         };
+
+        // Without a usable definition, the conditions cannot be compared. A view may then show any written row.
         let may_match = match &entry.table {
             Ok(table) => {
                 written.may_match(table, place.constants(), &|operand| constant(values, settings, operand))

@@ -26,8 +26,10 @@ const UNDO_OVERHEAD: usize = 256 << 10;
 
 /// An open local transaction and the statement that commits it.
 pub(crate) struct LocalTransaction<'a> {
+    /// The session's own connection, on which the transaction is open.
     pub server: &'a mut ServerConnection,
     pub backend: &'a Backend,
+    /// The service account's MySQL operations. They do not see the transaction's changes.
     pub mysql: &'a MySql,
     pub client: &'a mut Packets,
     /// The statement that commits.
@@ -42,7 +44,8 @@ pub(crate) struct LocalTransaction<'a> {
 impl Local for LocalTransaction<'_> {
     type Specific = MySqlBranch;
 
-    /// Whether the branch's lock keys are known without reading any image.
+    /// Whether the branch's lock keys are known without reading any image. Phase one then reads the after images while the
+    /// coordinator registers the branch.
     fn keys_are_known(&self, branch: &Branch) -> bool {
         // The lock keys depend on the images if an inserted row is still unread, if a foreign-key or referenced column may have
         // changed, or if a table has a further unique key.
@@ -56,14 +59,15 @@ impl Local for LocalTransaction<'_> {
 
     /// Reads the missing images and checks that an undo can restore the rows. Returns the after images.
     async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
-        // `true` also reads the server's count of opened tables, which makes `changed_table` cheaper.
+        // `true` also reads the server's count of opened tables. An unchanged count proves to `changed_table` that no DDL has
+        // run.
         let after = match branch.specific.last_statement.after.take() {
             Some(after) => after,
             None => read_after_images(self.server, branch, true).await?,
         };
 
         // The keys by which the inserted rows were read may have found other rows, for example if the server has converted a
-        // value.
+        // value. `confirm_new_rows` fails if such a row has existed before its INSERT.
         if branch.specific.has_unproven_keys {
             Box::pin(confirm_new_rows(self.mysql, branch)).await?;
         }
@@ -78,8 +82,8 @@ impl Local for LocalTransaction<'_> {
         branch.orphans =
             orphans.into_iter().map(|at| (relinked[at].0, relinked[at].1.key.bytes.clone())).collect();
 
-        // Adopters are looked for only in the tables that were written with the checks off, and in their parents. This records
-        // them.
+        // Adopters are looked for only in the tables that any session has written with the checks off, and in their parents.
+        // `note_unchecked_write` adds this branch's tables to those.
         if self.skipped_foreign_keys {
             branch.tables.iter().for_each(|entry| self.mysql.note_unchecked_write(entry));
         }
@@ -121,6 +125,7 @@ impl Local for LocalTransaction<'_> {
     }
 
     /// Inserts the undo record and commits, or prepares if `undo.prepare` is set. `Err` means that the connection was lost.
+    /// `Refused` and `LostBefore` say that nothing has committed. After `InDoubt`, only the undo table can tell.
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
         // Insert the parts of the undo record. The first is sent last, in one multi-statement with the commit.
         let insert = |(at, part): (usize, &&[u8])| {
@@ -148,7 +153,7 @@ impl Local for LocalTransaction<'_> {
         }
 
         // An XA transaction is prepared or committed before the client's own statement runs. On MySQL, XA PREPARE replaces a
-        // statement that only commits.
+        // statement that only commits. `end_xa` ends with a semicolon, which must then go.
         let end_xa = self.server.xa().map(|xa| xa.end(undo.prepare.is_some(), self.mysql.is_mariadb()));
         let mut sql = [&first, "; ", &end_xa.unwrap_or_default()].concat();
         if undo.prepare.is_some() && self.only_commits && !self.mysql.is_mariadb() {
@@ -198,7 +203,8 @@ async fn adopters(
 ) -> Result<Vec<(usize, Datum)>, CommitError> {
     let wanted: Vec<bool> = branch.tables.iter().map(|entry| mysql.may_adopt(entry)).collect();
 
-    // A row is new if the first change with its key has added it.
+    // A row is new if the first change with its key has added it. `seen` has the keys of the earlier changes, and `new` collects
+    // the after images of the new rows.
     let mut seen = BTreeSet::new();
     let mut new = Vec::new();
     for change in branch.changes.iter().filter(|change| wanted[change.table()]) {

@@ -39,7 +39,7 @@ const UNKNOWN_SOURCE_TTL: Duration = Duration::from_secs(1);
 
 /// What the columns in the reply to a COM_STMT_PREPARE follow from. The proxy repeats that reply only while this is unchanged.
 pub(crate) enum ColumnSource {
-    /// The definitions of these tables.
+    /// The definitions of these tables. An `Entry` is one definition in the catalog cache.
     Tables(Vec<Arc<Entry>>),
     /// Views, functions or temporary tables, as they were at this time and in this generation of the catalog.
     Unknown { at: Instant, generation: u64 },
@@ -48,6 +48,8 @@ pub(crate) enum ColumnSource {
 impl ColumnSource {
     /// Whether the server would give the same columns `now`.
     fn still_holds(&self, now: &Self) -> bool {
+        // The catalog makes a new entry whenever it reads a definition again, so the contents are compared too. `created` is the
+        // output of SHOW CREATE TABLE.
         let is_same = |(then, now): (&Arc<Entry>, &Arc<Entry>)| {
             Arc::ptr_eq(then, now)
                 || then.table == now.table && then.as_mysql().created == now.as_mysql().created
@@ -89,11 +91,12 @@ struct Shared {
     source: ColumnSource,
     /// The number of its open handles.
     handles: usize,
-    /// The handle that has used it last.
+    /// The handle that has used it last, or 0 before its first use.
     user: u32,
     /// The comments of the statement's newest handle.
     newest: Comments,
-    /// For each parameter, the types with which the server's statement has run. NULL is no type.
+    /// The types with which the server's statement has run, each with the index of its parameter. A `ParamType` is a type code
+    /// and its flags. NULL is no type.
     seen_types: BTreeSet<(usize, ParamType)>,
 }
 
@@ -138,7 +141,8 @@ impl Handles {
             .then_some(statement)
     }
 
-    /// The server has prepared a statement, which is about to get its first handle.
+    /// Records a statement that the server has prepared, so that later handles of this `text` can share it. The caller then gives
+    /// it its first handle with `add`.
     pub(crate) fn share(
         &mut self,
         statement: u32,
@@ -154,7 +158,8 @@ impl Handles {
         );
     }
 
-    /// Adds a handle. Returns it, and the server's reply.
+    /// Adds a handle. Returns its id, and the server's reply to the statement's COM_STMT_PREPARE. `None` if the statement is not
+    /// shared.
     pub(crate) fn add(&mut self, statement: u32, comments: Comments) -> Option<(u32, &[u8])> {
         let shared = self.shared.get_mut(&statement)?;
         (shared.handles, shared.newest) = (shared.handles + 1, comments);
@@ -195,7 +200,8 @@ impl Handles {
         self.shared.get(&statement).is_some_and(|shared| shared.seen_types.iter().any(differs))
     }
 
-    /// Moves all handles of a statement to a new one with the same text.
+    /// Moves all handles of a statement to a new one, after the server has prepared the same text again. The new one has seen no
+    /// types.
     pub(crate) fn replace(&mut self, old: u32, new: u32) {
         let Some(shared) = self.shared.remove(&old) else { return };
         let of_handles = self.handles.values_mut().map(|handle| &mut handle.statement);

@@ -73,7 +73,7 @@ pub(crate) struct Statements {
     long_data_memory: Charge,
     /// The last statement prepared, unless that failed.
     last: Option<u32>,
-    /// A statement was prepared whose text was too large to keep.
+    /// A statement was prepared whose text was too large to keep. An unknown id may then name that one.
     has_oversized: bool,
     /// Statements prepared with the SQL command PREPARE, by name: the context epoch at that time, and the text.
     by_name: BTreeMap<String, (u64, Bytes)>,
@@ -87,7 +87,7 @@ struct Prepared {
     sql: Sql,
     /// The same text under the settings of its last execution. They may have been unknown when it was prepared.
     last_executed: Option<Sql>,
-    /// The same statement with columns of the proxy, if that has been prepared too.
+    /// The same statement with result columns that the proxy has added, if that has been prepared too.
     extended: Option<Extended>,
     /// The number of parameters.
     params: u16,
@@ -97,7 +97,8 @@ struct Prepared {
     carried: Carried,
     /// The parameter types of the last execution that has sent any.
     types: Vec<ParamType>,
-    /// The server has not seen `types`, because the execution that sent them was refused.
+    /// The server's statement may not have `types`, so the next execution must carry them. The execution that sent them was
+    /// refused, or the statement has a new user, or has been prepared again.
     types_unsent: bool,
     /// The handle that has made all executions of this statement, if a single one has. That handle may change its types without a
     /// new prepare, as it could without the proxy.
@@ -106,13 +107,15 @@ struct Prepared {
     long: Vec<Option<Vec<u8>>>,
     /// Some long data was too large to keep.
     too_long: bool,
-    /// The settings epochs at which the statement was prepared.
+    /// The epochs at which the statement was prepared. They identify the settings under which the server has read its text.
     reading: Epochs,
 }
 
 /// A prepared locking read with added columns (`super::added_columns`).
 struct Extended {
+    /// The SQL of the added columns.
     columns: String,
+    /// The server's id of the statement with those columns.
     id: u32,
 }
 
@@ -303,8 +306,8 @@ impl Statements {
         let user = self.handles.user(id)?;
         let unknown = Resolved { id: NO_STATEMENT, needs_reset: None };
 
-        // A close reaches the server only if this is the statement's last open handle. Any other command of the current user goes
-        // to the statement as it is.
+        // A close reaches the statement only if this is its last open handle. Any other command of the current user goes to the
+        // statement as it is.
         match head[0] {
             command::STMT_CLOSE => {
                 return Some(if self.handles.remove(handle) { Resolved { id, ..unknown } } else { unknown });
@@ -316,6 +319,7 @@ impl Statements {
         }
 
         // Another handle takes the statement over. Drop the long data of the last user, and swap the types and the tag.
+        // `statement` is the start of a command with the server's id, by which the methods below find the statement.
         let statement = [&head[..1], &id.to_le_bytes()].concat();
         let needs_reset = self.sent_ahead(&statement).then_some(id);
         if needs_reset.is_some() {
@@ -396,7 +400,8 @@ impl Statements {
         }
     }
 
-    /// Follows the commands that affect prepared statements.
+    /// Updates this record for a command that goes to the server. After a COM_STMT_PREPARE there is no last statement until
+    /// `prepared` records its success.
     pub(crate) fn note(&mut self, payload: &[u8]) {
         match payload.first() {
             Some(&command::STMT_PREPARE) => self.last = None,
@@ -465,7 +470,7 @@ impl Statements {
         self.get(payload).map(|prepared| &prepared.sql)
     }
 
-    /// The statement that a command names, as these settings read it.
+    /// The statement that a command names, lexed and planned under these settings. The result is kept for the next execution.
     pub(super) fn sql_under(&mut self, payload: &[u8], plans: &Plans, settings: &Settings) -> Option<Sql> {
         let Prepared { sql, last_executed, .. } = self.get_mut(payload)?;
         last_executed.take_if(|last| !last.is_under(settings));
@@ -476,7 +481,7 @@ impl Statements {
         self.get(payload)?.control.clone()
     }
 
-    /// The settings epochs at which it was prepared.
+    /// The epochs at which the statement that a command names was prepared.
     pub(crate) fn reading(&self, payload: &[u8]) -> Option<Epochs> {
         self.get(payload).map(|p| p.reading)
     }
@@ -511,7 +516,8 @@ impl Statements {
         self.known.values_mut().for_each(|p| p.types.clear());
     }
 
-    /// The executions that a bulk execution stands for. `None`: it cannot be split.
+    /// The single executions that MariaDB's COM_STMT_BULK_EXECUTE stands for, one for each row of parameters. `None`: it cannot
+    /// be split.
     pub(crate) fn bulk_rows(&mut self, payload: &[u8]) -> Option<Vec<Vec<u8>>> {
         let ahead = self.sent_ahead(payload);
         let prepared = self.get_mut(payload).filter(|_| !ahead)?;

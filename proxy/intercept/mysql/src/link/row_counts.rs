@@ -3,7 +3,7 @@
 //! Each call is *pinned*: it is rewritten to read a user variable, which is set just before the statement. A query for nothing
 //! but such values is left to `diagnostics_reply`, which also keeps the warnings.
 //!
-//! In outline, `INSERT INTO log VALUES (ROW_COUNT())` becomes:
+//! Without the casts, `INSERT INTO log VALUES (ROW_COUNT())` becomes:
 //!
 //! ```text
 //! SET @`proxy row count` = 3;
@@ -25,7 +25,8 @@ use atone_sql::{
 /// Each function with its variable.
 const COUNTS: [(&str, &str); 2] =
     [("ROW_COUNT", "@`proxy row count`"), ("FOUND_ROWS", "@`proxy found rows`")];
-/// The first words of statements that evaluate their expressions at once, unlike a definition.
+/// The first words of statements that evaluate their expressions at once. Others, such as CREATE TRIGGER, store the call for
+/// later, and must stay as they are.
 const EVALUATING: [&str; 9] =
     ["SELECT", "WITH", "INSERT", "REPLACE", "UPDATE", "DELETE", "SET", "DO", "CALL"];
 /// The words that may precede a select list.
@@ -70,7 +71,7 @@ pub(crate) fn with_pinned_counts(sql: &Sql) -> Option<Vec<u8>> {
 /// Rewrites the calls in the first statement of a text. `None` if there is none to rewrite.
 ///
 /// A qualified name such as `db.ROW_COUNT()` is a stored function, and stays. A text that already has the variable was pinned
-/// before.
+/// before. One that `asks_only_diagnostics` is left to `diagnostics_reply`.
 fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
     let all = tokens(text, mode).ok().filter(|_| !asks_only_diagnostics(text))?;
     let all = all.split(|token| token.is_punct(text, b';')).next()?;
@@ -90,7 +91,8 @@ fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
         // The inner cast limits the width to 19 characters. MariaDB takes a cast's width from its argument, and an unset variable
         // has no limit.
         let count = format!("CAST(CAST({variable} AS CHAR(19)) AS SIGNED)");
-        // In a result the call stays, for its type and its warning. It is never evaluated.
+        // In a SELECT the call stays inside IFNULL, so that the column keeps its type and the server still gives any warning
+        // about the function. The call is never evaluated, because the variable is not NULL.
         let new = match first.is_word(text, "SELECT") {
             true => format!("IFNULL({count}, {function}())"),
             false => count,
@@ -101,7 +103,8 @@ fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
         );
     }
 
-    // A column without an alias is named after its text. So a rewritten item gets its original text as an alias.
+    // A column without an alias is named after its text. So a rewritten item gets its original text as an alias, with any
+    // backticks doubled. An edit with an empty range is such an alias, and no call.
     for item in select_list(text, all).into_iter().filter(|item| !has_alias(text, item)) {
         let start = item.first()?.start;
         let end = item.last()?.end;
@@ -156,7 +159,8 @@ fn has_alias(text: &[u8], item: &[Token]) -> bool {
         && (before.kind != Kind::Punct || before.is_punct(text, b')'))
 }
 
-/// Sets the variables that a statement reads. A query is rewritten here, and a prepared statement was before.
+/// Sets the variables that a statement reads, just before it runs. A query's `command` and `sql` are rewritten here. A prepared
+/// statement was rewritten when it was prepared.
 ///
 /// A variable gets the value that the proxy has saved. If there is none, the server still has the right one, and the SET reads
 /// it.

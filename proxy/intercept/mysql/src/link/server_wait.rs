@@ -16,7 +16,7 @@ use atone_proxy_io::net::Packets;
 use atone_proxy_isolation::server_wait::{BoxFuture, ServerWait, Stopped, WaitKind};
 use std::{io, sync::Arc, time::Instant};
 
-/// A diagnostics statement, which leaves the warnings as they are.
+/// Saves ROW_COUNT() in a user variable. It is a diagnostics statement, which leaves the warnings as they are.
 const SAVE_ROW_COUNT: &str = "GET DIAGNOSTICS @`proxy rows` = ROW_COUNT";
 /// A hint that lifts MySQL's `max_execution_time` from the waiting query. That limit applies only to a SELECT. The waiting query
 /// is one, but must not time out if it waits on behalf of a write. MariaDB has no such setting.
@@ -51,6 +51,7 @@ impl ServerConnection {
 
     /// Reads the diagnostics of the last statement. `None` if the session can run no query now.
     async fn read_diagnostics(&mut self) -> io::Result<Option<Diagnostics>> {
+        // One round trip saves the row count, reads the warnings, and then reads the saved count.
         let mut queries = self.frames_of(&[SAVE_ROW_COUNT]);
         queries.extend(Diagnostics::queries(self));
         queries.extend(self.frames_of(&["SELECT CAST(@`proxy rows` AS BINARY) LIMIT 1"]));
@@ -68,6 +69,9 @@ impl ServerConnection {
     fn waiting_query(&self, lock: WaitLockId) -> String {
         let lock = lock.for_mysql();
         let statement = self.waits.statement.as_ref();
+
+        // The query gets the timeouts of the client's statement. A read's own hint is copied, and without one the session's
+        // setting applies. `with_options` adds those of MariaDB's `SET STATEMENT`. Only MariaDB runs the text in `/*M! … */`.
         let hint = match statement.filter(|statement| statement.plan.is_read()) {
             Some(select) => {
                 select.max_execution_time().map(|limit| format!("/*+ MAX_EXECUTION_TIME({limit}) */"))
@@ -84,8 +88,8 @@ impl ServerConnection {
 }
 
 impl ServerWait for ServerConnection {
-    /// Saves the diagnostics, and sends the waiting query. False would mean that the connection can run no statement, which is
-    /// never reported here.
+    /// Saves the diagnostics, and sends the waiting query. The result says that the query was sent, which on MySQL is always
+    /// true.
     fn begin_wait(&mut self, lock: WaitLockId, kind: WaitKind) -> BoxFuture<'_, Result<bool, Stopped>> {
         Box::pin(async move {
             // A *reservation* is the wait for a statement's keys. It comes before the client's statement, so there are no
@@ -131,7 +135,8 @@ impl ServerWait for ServerConnection {
         })
     }
 
-    /// Completes once the client has sent a request through a proxy to cancel the statement that has `begun` at this time.
+    /// Completes once a request to cancel this session's statement has passed through a proxy. `begun` is when that statement
+    /// began.
     fn cancel_request(&self, begun: Instant) -> BoxFuture<'static, ()> {
         let monitor = self.waits.resource.monitor.clone();
         let connection = self.id();

@@ -18,7 +18,8 @@ use atone_proxy_io::wire::{
     text::mentions,
 };
 
-/// A connection's protocol state. The fields change only through the events below.
+/// A connection's protocol state. The getters explain the fields. Those change only through the other methods, each of which is
+/// named after the event that it records.
 pub(crate) struct ProtocolState {
     /// The status flags of the server's last OK or EOF packet.
     status: u16,
@@ -133,7 +134,8 @@ impl ProtocolState {
         self.status = outside(self.status);
     }
 
-    /// The transaction was rolled back without a request from the client.
+    /// The transaction was rolled back without a request from the client. `repeated` keeps the metrics from counting the error
+    /// again for each later statement.
     pub(crate) fn transaction_aborted(&mut self, failure: ClientError) {
         self.aborted = Some(failure.repeated());
     }
@@ -153,12 +155,14 @@ impl ProtocolState {
         self.tables_locked = false;
     }
 
-    /// The client sends a statement whose writes are checked. It may turn state tracking on.
+    /// The client sends a statement, and the proxy checks local writes for global locks. The statement may turn on
+    /// `session_track_transaction_info`.
     pub(crate) fn checked_statement_sent(&mut self, sql: &[u8]) {
         self.is_tracked |= mentions(sql, b"session_track_transaction_info");
     }
 
-    /// The client sends a statement that is relayed without any check. It may lock or unlock tables.
+    /// The client sends a statement, and the proxy does not check local writes (`local_writes = "pass"`). The statement is only
+    /// relayed, so its first word must tell whether it locks or unlocks tables.
     pub(crate) fn unchecked_statement_sent(&mut self, sql: &[u8]) {
         if starts_with(sql, &["LOCK", "UNLOCK"]) {
             self.tables_locked = starts_with(sql, &["LOCK"]);
@@ -171,7 +175,8 @@ impl ProtocolState {
     }
 }
 
-/// A statement's status flags as they would be after it autocommitted.
+/// A statement's status flags as they would be after it autocommitted. `STATE_CHANGED` is cleared too, which says that the packet
+/// lists changes of the session's state.
 pub(crate) fn outside(status: u16) -> u16 {
     status & !(IN_TRANS | IN_TRANS_READONLY | STATE_CHANGED)
 }

@@ -41,7 +41,7 @@ pub(crate) struct TransactionStart {
     last: Vec<&'static str>,
     /// The opening statements that came directly before the current command.
     by: Vec<&'static str>,
-    /// A transaction was open when the last command arrived.
+    /// A transaction was open when the current command arrived.
     in_one: bool,
     /// Characteristics that the proxy cannot repeat may have been set for the open or next transaction.
     characterized: bool,
@@ -50,7 +50,8 @@ pub(crate) struct TransactionStart {
 }
 
 impl TransactionStart {
-    /// The statements that begin the current command's transaction again. `None` if it may not be the first in it.
+    /// The statements that begin the current command's transaction again. `None` unless the command is certainly the first in it.
+    /// `in_transaction` says that the server reports an open transaction.
     pub(crate) fn opening(&self, in_transaction: bool) -> Option<Vec<&'static str>> {
         self.is_first(in_transaction).then(|| self.by.clone())
     }
@@ -81,7 +82,8 @@ impl TransactionStart {
         let ended = std::mem::replace(&mut self.in_one, in_one) && !in_one;
         self.characterized &= !ended;
         self.saved &= !ended;
-        // A level that no BEGIN has followed may have applied to the last command, or may still be pending.
+        // `by` and `last` still describe the previous command. If that followed one of `LEVELS` and was no opening statement, the
+        // level may have applied to it, or may still be pending. The proxy cannot tell which, so it cannot repeat the level.
         self.characterized |= self.by.iter().any(|by| LEVELS.contains(by)) && self.last.is_empty() && !ended;
         self.by = std::mem::take(&mut self.last);
         if text.is_empty() {
@@ -134,12 +136,14 @@ fn canonical(text: &[u8], statements: &[&'static str]) -> Option<&'static str> {
 /// Whether the statement may set characteristics for the next transaction only.
 fn characterizes(text: &[u8]) -> bool {
     let says = |word: &[u8]| mentions(text, word);
+
+    // The forms are `SET TRANSACTION …`, and assignments such as `SET @@transaction_isolation` or `SET @@tx_isolation`.
     if !says(b"TRANSACTION") && !says(b"TX_") {
         return false;
     }
 
-    // Only a lone SET SESSION or SET GLOBAL certainly does not. A comment may hide the SET or its scope, and a comma may add an
-    // assignment.
+    // Any SET with those words counts, except a lone SET SESSION or SET GLOBAL, which sets lasting defaults. A comment may hide
+    // the SET or its scope, and a comma may add an assignment.
     let comment = says(b"/*") || says(b"--") || says(b"#");
     let mut words = text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
     let set = words.next().is_some_and(|word| word.eq_ignore_ascii_case(b"SET"));

@@ -23,7 +23,7 @@ use atone_sql::{
 use atone_undo_log::images::mysql as mysql_images;
 use std::collections::BTreeMap;
 
-/// The entries for one write.
+/// The entries for one write that has succeeded with the packet `ok`.
 pub(crate) fn write_entries(
     server: &ServerConnection,
     plan: &RunPlan,
@@ -47,12 +47,15 @@ pub(crate) fn write_entries(
 /// The entry for a statement that names one row by an integer key, provided that the row exists. `None`: the row must be read
 /// first.
 ///
-/// If an UPDATE assigns no key, unique column or foreign key (`keeps_links`), only the row's key must be free. A global
-/// transaction that has a lock on one of the row's other values also has one on the row. The exception is a value from a write
-/// that was itself checked.
+/// If an UPDATE assigns no key, unique column or foreign key (`keeps_links`), only the row's key must be free. The lock keys of
+/// its unique values need no check. A global transaction that has locked such a value has locked the row too, unless a local
+/// write has given the row that value. Such a write has had its own check.
 pub(crate) fn entry_by_key(plan: &RunPlan) -> Option<WriteEntry> {
     let named = plan.named.as_ref()?;
     let table = plan.table()?;
+
+    // `named` has the key's literals from the WHERE clause. Only plain digits for integer columns give a lock key without a
+    // query.
     let mut keys = mysql_images::key_of_numbers(table, named).map(|key| vec![key]);
     match plan.write.verb {
         Verb::Update if plan.keeps_links() => {}
@@ -106,7 +109,7 @@ fn matched(plan: &RunPlan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> 
     let table = plan.table()?;
     let entry = plan.entry.clone();
 
-    // The plan has no image query if the statement names its row by key.
+    // The caller has removed the image query from the plan if `entry_by_key` gives the entry. It applies only if the row existed.
     if plan.image.is_none() && written <= 1 {
         return entry_by_key(plan).map(|entry| Vec::from_iter((written == 1).then_some(entry)));
     }
@@ -120,7 +123,8 @@ fn matched(plan: &RunPlan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> 
         return None;
     }
 
-    // If the UPDATE assigns key columns, the image query has the computed new values behind each row's own columns.
+    // If the UPDATE assigns key columns, the image query has the computed new values behind each row's own columns, of which
+    // there are `width`. `keeps` says that the key stays the same.
     let width = mysql_images::widths_of_keys(table);
     let mut rows = Vec::with_capacity(images.len());
     for mut row in images {
@@ -132,7 +136,8 @@ fn matched(plan: &RunPlan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> 
         rows.push(row);
     }
 
-    // `linked` says that foreign key values may have changed. `again` says that the new values must be read.
+    // `linked` says that foreign key values may have changed. `again` says that the new values must be read. If the query behind
+    // the write has read them all, the lock keys are complete. Otherwise the check reads them.
     let deletes = plan.write.verb == Verb::Delete;
     let assigned = &plan.write.assigned;
     let linked = deletes || table.assigns_references(assigned);
@@ -151,7 +156,8 @@ fn as_left(rows: &[Captured], found: Vec<Captured>) -> Option<Vec<Captured>> {
     rows.iter().map(|row| found.remove(&row.key.bytes)).collect()
 }
 
-/// The locks of updated rows, before and after.
+/// The lock keys of updated rows: the row keys and unique values of both versions, and the foreign key values that differ between
+/// them.
 fn changed(table: &str, before: &[Captured], now: &[Captured]) -> Locks {
     let mut locks = Locks::default();
     for (was, now) in before.iter().zip(now) {

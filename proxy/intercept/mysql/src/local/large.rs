@@ -1,9 +1,10 @@
-//! Large commands outside global transactions, which are buffered only if necessary.
+//! Large commands outside global transactions, which are streamed to the server unless a check needs them whole.
 //!
-//! Large statements are buffered even with `local_writes = "pass"`, because a tag may be at the very end.
+//! The session looks for a tag before it comes here. For that it buffers a large text even with `local_writes = "pass"`, because
+//! the tag may be at the very end.
 //!
-//! The other limits are one frame (`MAX_PAYLOAD`, 16 MiB) and `STATEMENT_LIMIT`, above which no statement is analysed. A *fence*
-//! keeps global transactions out of tables while a statement runs that cannot be checked before it commits (`super::fenced`).
+//! Two sizes matter here. `MAX_PAYLOAD` is one frame, 16 MiB. Above `STATEMENT_LIMIT`, no statement is analysed. A *fence* keeps
+//! global transactions out of tables while a statement runs that cannot be checked before it commits (`super::fenced`).
 
 use super::{
     commit::finish_relayed,
@@ -20,7 +21,7 @@ use atone_proxy_io::wire::mysql::{
     packet::{HEADER, MAX_PAYLOAD},
 };
 
-/// The offset of the data in COM_STMT_SEND_LONG_DATA.
+/// The offset of the data in COM_STMT_SEND_LONG_DATA. That many bytes of any command show its code and its statement's id.
 const LONG_DATA: usize = 7;
 
 /// How a large command is handled.
@@ -74,6 +75,7 @@ pub(crate) async fn classify_large(link: &mut Link, length: usize, checks_reads:
             }
         }
         command::STMT_PREPARE => {
+            // A prepare runs nothing. Its text is not kept, so the session only notes that it has a statement of unknown text.
             link.statements.prepared_oversized();
             Large::Passed
         }
@@ -86,6 +88,7 @@ pub(crate) async fn classify_large(link: &mut Link, length: usize, checks_reads:
 pub(crate) async fn fence_large(link: &mut Link, tx: &mut Transaction, length: usize) -> Result<(), End> {
     match check_and_fence(link, tx, Reach::Everything).await {
         Ok(fence) => {
+            // The query may have an UNLOCK TABLES, so the table locks count as released.
             link.state.tables_unlocked();
             let relayed = relay_large(link, length).await;
             lift_fence(&mut link.server, fence, relayed).await?;
@@ -115,7 +118,8 @@ pub(crate) async fn run_large_checked(
     link.uninspected_command_sent();
     let RunInTransaction { relayed, end, has_autocommitted } = run_large_in_transaction(link, length).await?;
 
-    // If the proxy's BEGIN was killed, the command has committed by itself, and nothing is left to check.
+    // The reply has been relayed, except for its last packet, `end`. `finish_relayed` checks the write and commits before the
+    // client gets that. If the proxy's BEGIN was killed, the command has committed by itself, and nothing is left to check.
     let written = (!has_autocommitted).then_some(WriteEntry::anything(Reach::Everything));
     let failed = relayed.failed();
     finish_relayed(link, tx, written.as_slice(), Vec::new(), &end, failed).await

@@ -37,7 +37,7 @@ pub(crate) enum Scope {
 /// A table's entry, and its definition with only the key columns.
 pub(crate) type Keyed = (Arc<Entry>, Table);
 
-/// What the accepted routines of a statement may do.
+/// What the stored routines of a statement may do, once `check_calls` has accepted them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Calls {
     OnlyRead,
@@ -100,7 +100,8 @@ impl<'a, C: Catalog> Planner<'a, C> {
     }
 
     /// Caches the table plan `built` in its `slot` of the statement's `plan`. It is stored with the entries that `look_up` has
-    /// returned for it, and with the isolation `level` that it assumes. It is not cached if a lookup has failed.
+    /// returned for it, and with the isolation `level` that it assumes. It is not cached if a lookup has failed. `tables_planned`
+    /// tells the cache that the plan has grown.
     pub(super) fn keep<T: Clone>(&self, plan: &Plan, slot: &Slot<T>, built: &T, level: IsolationLevel) {
         debug_assert_eq!(plan.context(), Some(self.settings.plan_context()));
         let used = self.used.lock().unwrap_or_else(PoisonError::into_inner).replace(Vec::new());
@@ -128,7 +129,8 @@ impl<'a, C: Catalog> Planner<'a, C> {
         found
     }
 
-    /// A table's entry, and its definition reduced to the columns of its own keys. That is `None` if it has no usable key.
+    /// A table's entry, and its definition reduced to the columns of its own keys. That is `None` if it has no usable key. Keys
+    /// on expressions and generated columns (`derived`) are left out.
     pub(super) async fn keyed(&self, name: &TableName) -> Result<(Arc<Entry>, Option<Table>), NoPlan> {
         let entry = self.entry(name).await?;
         let keys = entry.table.as_ref().ok().map(|table| Table { derived: Vec::new(), ..table.keys_only() });
@@ -160,7 +162,8 @@ impl<'a, C: Catalog> Planner<'a, C> {
         Ok(entry)
     }
 
-    /// The entry of a table that a write changes. Outside a global transaction it has only the key columns.
+    /// The entry of a table that a write changes. Outside a global transaction it is a reduced copy with only the key columns,
+    /// because the write needs a lock check and no undo.
     pub(super) async fn written_entry(&self, name: &TableName) -> Result<Arc<Entry>, NoPlan> {
         let entry = self.entry(name).await?;
         Ok(match &entry.table {
@@ -186,8 +189,9 @@ impl<'a, C: Catalog> Planner<'a, C> {
 }
 
 impl Planner<'_> {
-    /// Refuses stored functions that may write, and views that call them, because those writes are not captured. `names` are those of a
-    /// statement. The catalog has no version for its list of functions, so each run asks.
+    /// Refuses stored functions that may write, and views that call them, because those writes are not captured. `names` are the
+    /// identifiers in a statement, or `None` if they are not UTF-8. The result is not kept in a table plan, because the catalog
+    /// has no version for its list of functions. So each run of the statement calls this.
     pub(crate) async fn refuse_writers(&self, names: Option<&Names>) -> Result<(), NoPlan> {
         self.check_calls(names, &[]).await.map(drop)
     }
@@ -212,14 +216,15 @@ impl Planner<'_> {
             return Err(Unsupported::new(format!("view {view}, whose definition locks rows,")).into());
         }
 
-        // `unchecked` is a name in the statement that is or calls a stored function which may write.
+        // `unchecked` is a name in the statement that is a stored function which may write, or that calls one, as a view can.
         let mut unchecked = writers.writing(names, schema);
         if unchecked.is_none() && procedures.is_empty() {
             return Ok(Calls::OnlyRead);
         }
 
-        // Follow the routines that the statement itself calls. A routine behind a view is not followed, so the statement is
-        // refused.
+        // Analyse the bodies of the routines that the statement itself calls. `routine_refusal` names one that writes or locks a
+        // table which is not excluded. A routine behind a view or in a package (`writing_indirectly`) is not analysed, so the
+        // statement is refused.
         if let Some(rules) = self.routine_rules {
             unchecked = writers.writing_indirectly(names, schema);
             if unchecked.is_none() {

@@ -33,6 +33,7 @@ use std::sync::Arc;
 
 /// The open local transaction of a session, and its part in a global one.
 pub(crate) struct Transaction {
+    /// The global transaction that the session is bound to, if any, and the session's reports to the coordinator.
     pub binding: Binding,
     /// In a global transaction: what it has written.
     pub branch: Option<Branch>,
@@ -50,13 +51,15 @@ pub(crate) struct Transaction {
     pub sources: Option<Sources>,
     /// The check for rows that undecided changes have hidden from the running statement, with the values for its conditions.
     pub miss_check: Option<(MissCheck, Literals)>,
-    /// The moment before its snapshot.
+    /// The moment before the transaction's snapshot.
     pub snapshot_mark: Moment,
-    /// Its snapshot, as reads at `read_committed` need to know it.
+    /// What reads at `read_committed` know of that snapshot, such as the branches that they have hidden, and the rows that the
+    /// transaction has changed since.
     pub snapshot: KeptSnapshot,
     /// The moment before the running write, for the check of a duplicate-key error.
     pub write_mark: Moment,
-    /// Keeps global transactions from the tables of its LOCK TABLES … WRITE.
+    /// Keeps global transactions out of the tables of the session's LOCK TABLES … WRITE. That statement waits in the same queue
+    /// as DDL.
     pub table_lock: Option<Box<QueuedDdl>>,
 }
 
@@ -129,7 +132,7 @@ impl Transaction {
             self.check_after_error(link, code).await?;
         }
         if !self.binding.is_bound() && link.settings.may_change_tables() {
-            // Other sessions must not wait for the catalog cache to expire.
+            // The command may have been DDL. Clear the cached table definitions, so that other sessions see the change at once.
             link.mysql.catalog.forget();
         }
         Ok(!relayed.failed())
@@ -158,6 +161,7 @@ impl Transaction {
     ) -> Result<(), End> {
         let succeeded = self.relay(link, command).await?;
         if matches!(savepoint, Savepoint::RollbackTo(_)) {
+            // The rows that `snapshot` lists as changed by this transaction may have their old versions again.
             self.snapshot.partly_rolled_back();
         }
         if self.scope() == Scope::Local && matches!(savepoint, Savepoint::RollbackTo(_)) {
@@ -210,6 +214,7 @@ impl Transaction {
     /// would then autocommit unprotected. ERR packets carry no status flags, but a ping returns them and
     /// preserves the diagnostics.
     pub(crate) async fn check_after_error(&mut self, link: &mut Link, code: u16) -> Result<(), End> {
+        // Outside a global transaction, the error is only noted, and the ping is left for later. Inside one, it is settled here.
         if !self.binding.is_bound() {
             link.state.statement_failed(code);
             return Ok(());
@@ -232,7 +237,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Reports the server's error for one of the proxy's queries as that of the client's statement.
+    /// Reports the server's error for one of the proxy's queries as that of the client's statement. `autocommit` says that this
+    /// statement is a transaction of its own.
     pub(crate) async fn report_server_error(
         &mut self,
         link: &mut Link,
@@ -273,11 +279,12 @@ impl Transaction {
         link.fail(&failure).await
     }
 
-    /// Reports before a write that the local transaction is an open branch, for which a global commit waits. In autocommit that
-    /// is not needed, because the client gets the write's reply only after the branch is registered.
+    /// Tells the coordinator before a write that the local transaction is an *open branch*: it writes under the xid, and has not
+    /// committed. A global commit waits for it. In autocommit that is not needed, because the client gets the write's reply only
+    /// after the branch is registered.
     pub(crate) fn open_branch(&mut self, link: &mut Link) {
         if let Some(xid) = self.binding.xid().filter(|_| !link.state.autocommits()) {
-            // The closure encodes an error as the reply to this statement.
+            // If the branch cannot be opened, the client gets an error. The closure encodes that as the reply to this statement.
             let sequence = link.state.reply_sequence();
             self.binding
                 .open_branch
@@ -288,7 +295,8 @@ impl Transaction {
     /// Records a write or locking read of a global transaction, so that operators see it among the branch's statements.
     pub(crate) fn show_statement(&self, plan: &Plan) {
         if let Some(xid) = self.binding.xid() {
-            // `true` marks the write as global. A statement whose shape the branch has had before is counted without its text.
+            // `true` marks the write as global. `is_new` is false if the branch has had a statement of the same form, with
+            // whatever values. It is then counted without its text.
             let is_new = self.binding.write_log.note_write(true);
             self.binding.activity().note_statement(xid, is_new.then(|| plan.shown()));
         }

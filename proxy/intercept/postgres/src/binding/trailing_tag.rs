@@ -23,7 +23,7 @@ use std::borrow::Cow;
 /// No more of a batch is looked at. pgJDBC sends a Sync after a few hundred statements.
 const MAX_LOOKAHEAD: usize = 1 << 20;
 
-/// What the rest of a batch has.
+/// The result of searching the rest of a batch for a tag.
 enum Next {
     /// The batch has not arrived completely. The client waits for no reply yet, so more will come. The number is the offset of
     /// the first message that has not been examined, where the search resumes.
@@ -35,7 +35,8 @@ enum Next {
     Tag(Carried),
 }
 
-/// Whether the statement has no tag, and is the first write of its local transaction, so that a later tag would come too late.
+/// Whether the proxy must look ahead for a tag before this statement runs. That is so if it has no tag itself, and is the first
+/// write of its local transaction. Once it has run, a tag would come too late.
 ///
 /// A locking read counts as a write here. So do `Counted::Plain`, such as MERGE or a read that calls a writing function, and
 /// `Counted::Procedure`, which is CALL or DO. `txn.unchecked` has the earlier writes that were relayed without capture.
@@ -50,7 +51,8 @@ pub(crate) fn may_follow(txn: &Transaction, statement: &Statement, carried: &Car
         )
 }
 
-/// Whether the Bind of this statement must be intercepted for such a tag. `rest` is what has arrived after it.
+/// Whether the Bind of this statement must be intercepted, because a tag follows or the batch is still incomplete. `rest` is what
+/// has arrived after it.
 pub(crate) fn is_possible(link: &Link, txn: &Transaction, statement: &Statement, rest: &[u8]) -> bool {
     may_follow(txn, statement, statement.carried()) && !matches!(next(link, rest, 0), Next::Other)
 }
@@ -88,7 +90,7 @@ fn next(link: &Link, arrived: &[u8], mut at: usize) -> Next {
         let Some(body) = arrived.get(at + HEADER..end) else { return Next::Incomplete(at) };
         at = end;
 
-        // The subject of a Parse is its text, and that of a Bind is its statement's name.
+        // `tag` is the message's type byte here. The subject of a Parse is its text, and that of a Bind is its statement's name.
         let subject = subject(tag, body);
         let (text, carried) = match tag {
             b'P' => (

@@ -63,7 +63,8 @@ pub(crate) async fn commit_checked(
     // `planted` skips the check only in a build that tests whether the test suite notices a bug.
     let checked = if planted::skips_commit_check() { Ok(()) } else { check(link, txn, &mut branch).await };
 
-    // `lost` says that the database connection is lost, and `by_database` that the error is the server's own.
+    // `lost` says that the database connection is lost, and `by_database` that the error is the server's own. `queued` are the
+    // client's messages that have not been sent yet.
     let failed = |response, lost, by_database| Committed::No(FailedCommit { response, lost, by_database });
     let mut queued = link.pipeline.split();
     if let Err(error) = checked {
@@ -88,7 +89,8 @@ pub(crate) async fn commit_checked(
 
 /// Waits until no global transaction holds a key of the written rows.
 async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Result<(), CommitError> {
-    // Rows that got only counter updates do not need an exclusive lock. They must be found before the changes are rearranged.
+    // A row whose declared counters were only added to does not need an exclusive lock. Such rows must be found before the search
+    // below replaces any changes.
     branch.find_counter_rows();
 
     // `takes_tables` says that DDL may have truncated, dropped or altered tables, or added foreign keys.
@@ -104,13 +106,15 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
     let tables = LockRequest::tables(tables);
     let wait = link.lock_wait();
     let mut after = None;
+
+    // Ask without waiting. A *refusal* is the coordinator's answer that a key is locked. Any other error fails the commit.
     if let Err(error) = txn.lock_check(link).await_free(tables.clone(), Duration::ZERO).await {
         if !error.is_refusal() {
             return Err(error.into());
         }
         // Some keys of these tables are locked. Find out whether they belong to the written rows. `evidence` has what is known of
-        // the writes, such as the server's counts of removed rows. The `false` tells the search that its rows serve only a lock
-        // check, and no undo.
+        // the writes, such as the server's counts of removed rows. The search adds its changes to `branch`, and their after
+        // images to `found`. The `false` tells the search that its rows serve only a lock check, and no undo.
         let mut found = AfterImages::default();
         let evidence = Evidence::of(branch);
         let only_inserts =
@@ -130,10 +134,12 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
                 | CommitError::TooLarge
                 | CommitError::Backend(BackendError::Uncomputed(..) | BackendError::OwnerCode(..)),
             ) => {
-                // The rows cannot be found, so wait for the whole tables.
+                // The rows cannot be found: a table cannot be searched, too many rows have changed, or the service account cannot
+                // compute their keys. So wait for the whole tables.
                 let mut tables = tables;
-                // The server itself keeps new rows apart. Only a value that a branch has freed could be needed by an undo. So
-                // there is no conflict if both this transaction and the undecided branches have only inserted into these tables.
+                // The server's unique indexes keep two inserts of one value apart. An insert can only harm an undo by taking a
+                // value that a branch has freed. So there is no conflict if both this transaction and the undecided branches have
+                // only inserted into these tables.
                 if only_inserts && link.resource.undecided.are_all_inserts(&tables.tables.written).await {
                     tables.tables.written.clear();
                 }
@@ -155,7 +161,8 @@ async fn check_tables(link: &mut Link, txn: &Transaction, named: &[String]) -> R
     let rows = query_one(link, TAKEN, &[&named.join("\n")], &[]).await?;
     let resource = link.resource.clone();
     let wait = link.lock_wait();
-    // These are the old names: the service account does not see uncommitted DDL.
+    // `names` gives the tables of one kind in `TAKEN`, as lock keys name them. These are the old names, because the service
+    // account does not see uncommitted DDL.
     let names = async |kind: &str| {
         let of_kind = rows.iter().filter(|row| text_at(row, 1) == Some(kind));
         let oids: Vec<u32> = of_kind.filter_map(|row| text_at(row, 0)?.parse().ok()).collect();
@@ -166,6 +173,8 @@ async fn check_tables(link: &mut Link, txn: &Transaction, named: &[String]) -> R
     // they are free could starve.
     txn.await_tables(link, names("named").await?, wait).await?;
     let written: BTreeSet<String> = names("exclusive").await?.into_iter().collect();
+
+    // DDL has really run. So a routine with DDL, which otherwise waits for its turn only now and then, does so at its next call.
     if !written.is_empty() {
         resource.ddl.tables_changed();
     }

@@ -39,6 +39,7 @@ use atone_proxy_isolation::{ddl_queue::raise_fence, fence::Fence, server_wait::W
 use atone_sql::postgres::Ddl;
 use std::{sync::Arc, time::Instant};
 
+/// The query for the session's search path, which decides what the names in a statement mean.
 const PATH: &str = "SHOW search_path";
 
 /// A session's fences.
@@ -62,7 +63,8 @@ impl Fences {
         !self.standing.is_empty() || self.turns.any()
     }
 
-    /// Whether a fence is up. It covers all that the procedure or function for which it was raised can reach.
+    /// Whether a fence is up, which then guards the running call. It covers all tables that the procedure or function can reach.
+    /// The fences of DDL belong to `turns`, and do not count here.
     pub(crate) fn guard_a_call(&self) -> bool {
         !self.standing.is_empty()
     }
@@ -111,7 +113,8 @@ impl Fences {
         }
         let needs = fences_needed(link, statements);
         if !needs.is_empty() || statements.iter().any(|statement| may_have_ddl(link, statement)) {
-            // A Query may end transactions before the statement that needs the fence.
+            // `ends()` counts the transactions that the client has ended. A Query may end further ones before its last statement
+            // that needs a fence or a turn, so those are added.
             let is_fenced =
                 |one: &Arc<Statement>| !one.plan.definition.fences.is_empty() || may_have_ddl(link, one);
             let earlier = &statements[..statements.iter().rposition(is_fenced).unwrap_or(0)];
@@ -119,7 +122,8 @@ impl Fences {
                 link.block.ends() + earlier.iter().filter(|one| one.ends_transaction()).count() as u64;
         }
 
-        // Raise the fences, and then wait for the turn of any DDL.
+        // Raise the fences, and then wait for the turn of any DDL. `fenced_names` is the part of a statement's text in which to
+        // look for names.
         if !needs.is_empty() {
             let names =
                 Vec::from_iter(statements.iter().map(|one| one.plan.definition.fenced_names.as_str()))
@@ -128,7 +132,7 @@ impl Fences {
                 Box::pin(self.raise_one(link, txn, need, &names, tag != b'P', begins_batch)).await?;
             }
         }
-        // The fence of a procedure that commits covers its DDL.
+        // A procedure that commits has a fence, which covers its DDL too. That DDL needs no turn.
         let is_covered = self.guard_a_call() && !link.block.is_explicit();
         if tag != b'P' && !is_covered && statements.iter().any(|statement| may_have_ddl(link, statement)) {
             Box::pin(queue_ddl(link, txn, &mut self.turns, statements)).await?;
@@ -191,7 +195,9 @@ impl Fences {
         };
         let mut reach = backend.reach(text, path.as_deref(), how).await?;
         if procedure && txn.writes.may_have_written() {
-            // The procedure also commits the earlier writes of its pipeline.
+            // The procedure also commits the earlier writes of its pipeline, so the fence must cover their tables. The row
+            // counters add those that no statement has returned rows of (`uncaptured`). `referred` are the tables that their
+            // foreign keys reference.
             check_counters(link, txn).await?;
             if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &txn.writes.branch) {
                 branch.tables.iter().for_each(|entry| tables.whole(entry));
@@ -205,7 +211,8 @@ impl Fences {
             return Ok(());
         }
 
-        // DDL waits for its turn. Anything else gets a fence directly.
+        // DDL waits for its turn. Anything else gets a fence directly. The session may wait in a query on the server, and the
+        // first call keeps that query out of the statement's own batch.
         link.server.waits.next_statement_must_be_first();
         let wait = link.lock_wait();
         match (need, reach) {
@@ -233,7 +240,8 @@ impl Fences {
         }
     }
 
-    /// Lifts fences after ReadyForQuery: all if the transaction is over, and those of its last statements if it has failed.
+    /// Lifts fences and ends turns after ReadyForQuery: all if the transaction is over, and those of its last statements if it
+    /// has failed. If it goes on without an error, all stay and count as `succeeded`.
     pub(crate) async fn lift(&mut self, link: &Link) {
         let is_over = match link.block.status() {
             _ if link.skips() => return,

@@ -34,7 +34,7 @@ struct Found {
     is_additive: bool,
     /// The statements may lock neighbours of their tables.
     reaches_further: bool,
-    /// The statements may lock any table.
+    /// The statements may lock any table, because a routine or `DO` block may lock tables that its text does not name.
     is_computed: bool,
 }
 
@@ -110,8 +110,11 @@ pub(crate) async fn queue_ddl(
     if oids.is_empty() && !found.is_computed {
         return Ok(());
     }
+
+    // The wait is limited by the session's timeout for global locks and by its statement timeout.
     let wait = timeouts(link, txn, place).await.map(|(lock, statement)| lock.min(statement))?;
-    // The *family* is the tables with their neighbours. After a failure here or below, the check at commit decides.
+    // The *family* is the tables with their neighbours. If it cannot be read, it is empty, and only the check at commit protects
+    // the tables. `is_alone` says that no other statement shares the DDL's transaction.
     let family = backend_of(&resource).family_of(&oids).await.unwrap_or_default();
     let is_alone = statements.len() == 1 && !link.block.is_explicit();
     let wanted = Wanted {
@@ -127,15 +130,17 @@ pub(crate) async fn queue_ddl(
         return Ok(());
     }
 
-    // Wait for the turn. After a failure, only DDL that is alone in its transaction fails at once.
+    // Wait for the turn. `Stopped` means that the wait was cancelled, has timed out on the server, or has lost a connection.
+    // After any other error, only DDL that is alone in its transaction fails at once. Other DDL runs, and is checked at its
+    // commit.
     let error = match turns.take(link, wanted, wait).await {
         Ok(()) => return Ok(()),
         Err(CheckError::Stopped(stopped)) => return Err(stopped.into()),
         Err(CheckError::Call(error) | CheckError::Unskippable(error)) => *error,
     };
     match error {
-        // The conflict is only with a transaction that references a row of the table. An index or a trigger does not concern
-        // that.
+        // An `EXISTENCE` lock only protects a value that foreign keys reference. A CREATE, as of an index or a trigger, does not
+        // concern such a lock, so it may run.
         CallError::Refused(Refusal::Conflict { key, .. })
             if key.index().starts_with(EXISTENCE) && first.starts_with(&["CREATE"]) => {}
         // Only a DDL statement itself fails here. The DDL of a routine may not run at all.

@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 /// How often the server is asked whether the open transactions have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What DDL does to its tables.
+/// What DDL does to its tables. That decides which steps its turn has (`await_turn`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Undo records from before the DDL still apply after it.
@@ -68,6 +68,7 @@ struct DdlSession<'a> {
 /// The turns of one session.
 #[derive(Default)]
 pub(crate) struct Turns {
+    /// The turns in the order of their statements. A `QueuedDdl` owns the closure and any fence of one turn.
     taken: Vec<(Kind, QueuedDdl)>,
     /// How many of the turns belong to statements that have succeeded.
     succeeded: usize,
@@ -81,7 +82,8 @@ impl Turns {
         !self.taken.is_empty() || self.database.is_some()
     }
 
-    /// Waits for a turn. `wait` limits each of its steps.
+    /// Waits for a turn. `wait` limits each of its steps. The client's cancel request or statement timeout ends the wait, but the
+    /// server's lock timeout does not (`WaitKind::Optional`).
     pub(crate) async fn take(
         &mut self,
         link: &mut Link,
@@ -95,6 +97,7 @@ impl Turns {
     }
 
     /// Closes the tables that no earlier turn has fenced, waits for their users, and raises a fence if the kind of DDL needs one.
+    /// `interrupt` stops the DDL if it loses that fence. The turn is kept even if the wait fails, because the DDL may still run.
     async fn await_turn(
         &mut self,
         session: DdlSession<'_>,
@@ -112,17 +115,20 @@ impl Turns {
         if tables.is_empty() {
             return Ok(());
         }
+
+        // `QueuedDdl::new` closes the tables. It closes their children too, because a write to a child locks its parent's key.
         let mut queued =
             QueuedDdl::new(session.resource.fence_site(Reach::only(tables.clone()), session.id), children);
 
-        // Wait for the local transactions that use the tables. Additive DDL in a migration skips this, because `close_database`
-        // has waited for the whole database.
+        // Wait for the local transactions that the server shows on the tables, for a few seconds at most. Additive DDL in a
+        // migration skips this, because `close_database` has waited for the whole database.
         if kind != Kind::Additive || is_alone {
             let names = Vec::from_iter(tables.iter().map(String::as_str));
             await_open_transactions(session, &names, wait.min(BRIEF_CLOSURE)).await;
         }
         let taken = match kind {
-            // Undo records stay usable, so only open local transactions are awaited, and not the holders of global locks.
+            // Undo records stay usable, so only the open local transactions that the coordinator knows are awaited, and not the
+            // holders of global locks.
             Kind::Additive if is_alone => {
                 queued.await_open_transactions(wait).await;
                 Ok(())
@@ -149,7 +155,8 @@ impl Turns {
 
     /// Closes the database for a statement that may be followed by others, or whose tables are not all known.
     async fn close_database(&mut self, session: DdlSession<'_>, wanted: &Wanted, wait: Duration) {
-        // An earlier closure is renewed once it has reopened, unless this DDL is additive.
+        // A first closure is due if statements may follow, or if the DDL may lock tables that it does not name. A later one is
+        // due once the earlier one has reopened, unless this DDL is additive.
         let is_due = match &self.database {
             Some(closure) => !closure.is_closed() && wanted.kind != Kind::Additive,
             None => !wanted.is_alone || wanted.reaches_further,
@@ -164,6 +171,8 @@ impl Turns {
         // The table name `FENCE` stands for the whole database.
         let closure = Closure::new(&resource.coordinator, resource.backend.name(), session.id, [FENCE]);
         let closure = self.database.insert(closure);
+
+        // The DDL runs whether or not the others finish, so both limits are only a few seconds.
         let limit = wait.min(if wanted.is_computed { BRIEF_CLOSURE } else { OPTIONAL_WAIT });
         let begun = Instant::now();
         await_open_transactions(session, &[], limit).await;
@@ -185,7 +194,8 @@ impl Turns {
         self.database = None;
     }
 
-    /// The statements so far have succeeded, and the transaction goes on.
+    /// Records that the statements so far have succeeded. Their turns then last until the transaction is over, even if a later
+    /// statement fails.
     pub(crate) fn keep(&mut self) {
         self.succeeded = self.taken.len();
     }
@@ -202,8 +212,11 @@ impl Turns {
     }
 }
 
-/// Waits for the transactions that have locks on these tables now, or on any if there are none. The coordinator does not know those
-/// that have only read so far. The statement would wait for them behind its fence, where their later writes would deadlock.
+/// Waits up to `limit` for the transactions that have the server's locks on these tables now. An empty list means any table.
+///
+/// The server is asked, because the coordinator does not know a transaction that has only read so far. Without this wait, the DDL
+/// would raise its fence and then wait for that transaction's table lock. A write of the transaction would wait for the fence,
+/// which is a deadlock.
 async fn await_open_transactions(session: DdlSession<'_>, tables: &[&str], limit: Duration) {
     let users = async || {
         backend_of(session.resource).transactions_using(tables, session.id).await.unwrap_or_default()

@@ -34,12 +34,13 @@ pub(crate) async fn await_ddl(
     message: &Message,
     about: &Subject,
 ) -> Result<(), Stop> {
+    // Clear the cached table definitions if DDL has ended on any proxy.
     link.resource.ddl.refresh();
     let tag = message.tag;
     let body = message.body();
 
     // There is nothing to wait for if no table is closed, or if an earlier error keeps the statement from running (`can_run`). A
-    // read outside a block does not wait either.
+    // read outside a block does not wait either. `tag` is the message's type byte.
     if link.resource.ddl.closed.is_empty()
         || !matches!(tag, b'Q' | b'P' | b'B')
         || !link.can_run()
@@ -48,7 +49,8 @@ pub(crate) async fn await_ddl(
         return Ok(());
     }
 
-    // A Parse takes the table's lock before its tag has joined the session to a global transaction, so the tag is read here too.
+    // A Parse takes the table's lock before its tag has joined the session to a global transaction, so that xid tag is read here
+    // too. A session without an xid does not wait.
     let tagged = || Some(tag::read(about.carried()?, &[]).ok()??.xid);
     let Some(xid) = txn.binding.joined().or_else(tagged) else { return Ok(()) };
 
@@ -69,7 +71,8 @@ pub(crate) async fn await_ddl(
     }
 }
 
-/// Waits until DDL reopens those of the `mentioned` closed tables that the statement really means.
+/// Waits until DDL reopens the closed tables that the statement uses. `mentioned` are those whose names occur in its text, where
+/// a name may also mean a table of another schema.
 async fn await_tables(
     link: &mut Link,
     txn: &mut Transaction,
@@ -96,7 +99,7 @@ async fn await_tables(
     }
 
     // A transaction that has a lock on a closed table is ahead of the DDL, and must not wait for it. Only one that is older than
-    // the closure can be ahead. It always is if the whole database is closed.
+    // the closure (`was_closed_during`) can be ahead. Such a one always counts as ahead of a closure of the whole database.
     let mut has_lock = false;
     if tables.iter().any(|table| table.was_closed_during(txn.binding.activity())) {
         let closed = Vec::from_iter(link.resource.ddl.closed.list().into_keys()).join("\n");
@@ -119,6 +122,8 @@ async fn await_tables(
     if has_waited && !link.resource.ddl.closed.is_empty() {
         backend_of(&link.resource).forget_tables();
     }
+
+    // From here on the transaction uses these tables, so later DDL waits for it.
     txn.reservations.enter_tables(xid, keys);
     Ok(())
 }

@@ -59,7 +59,8 @@ pub struct Connected {
     pub key: Vec<u8>,
     /// The transaction status of the first ReadyForQuery.
     pub status: u8,
-    /// The `atone` settings from the server's configuration, ALTER ROLE or ALTER DATABASE.
+    /// The `atone` settings from the server's configuration, ALTER ROLE or ALTER DATABASE. It also has the server's *identity*, a
+    /// text that changes with a failover.
     pub(crate) given: InitialSettings,
 }
 
@@ -78,7 +79,7 @@ pub(crate) async fn authenticate(
     }
 }
 
-/// Relays what follows AuthenticationOk, up to the first ReadyForQuery.
+/// Relays what follows AuthenticationOk, up to the first ReadyForQuery. `None`: the client has received an error.
 async fn finish(
     endpoint: Endpoint<'_>,
     applicant: Applicant,
@@ -93,8 +94,8 @@ async fn finish(
             b'E' => return client.write(&message.frame).await.map(|()| None),
             b'S' => parameters.extend(parameter(message.body())),
             b'K' => key = message.body().to_vec(),
-            // At ReadyForQuery, query the session's settings. A login to another database is refused if Atone protects that one
-            // too.
+            // At ReadyForQuery, query the session's settings and the server's identity. A login to another database than the
+            // listener's is refused if Atone protects that one too, because this listener would not check its writes.
             b'Z' => {
                 let status = message.body().first().copied().unwrap_or(b'I');
                 let backend = &endpoint.resource.backend;
@@ -149,6 +150,7 @@ struct Handshake<'a> {
 }
 
 impl Handshake<'_> {
+    /// Relays the exchange up to AuthenticationOk, and returns the connection to the server.
     async fn log_in(mut self) -> Result<Packets, Failure> {
         // Connect, and check what the server would demand of a client at this address.
         let route = self.endpoint.route;
@@ -197,7 +199,8 @@ impl Handshake<'_> {
                     self.applicant.client.write(&message.frame).await?;
                     return Ok(database);
                 }
-                // Every other request but the last message of SASL expects an answer.
+                // Every other request but the last message of SASL expects an answer. The server is thus checking credentials, so
+                // its AuthenticationOk can be accepted.
                 (b'R', Some(kind)) if kind != SASL_FINAL => {
                     self.challenge(&mut database, &message, kind).await?;
                     needs_credentials = false;
@@ -207,7 +210,8 @@ impl Handshake<'_> {
         }
     }
 
-    /// Gets the server an answer to its authentication request.
+    /// Relays one authentication request of this `kind`, and the client's answer. If channel binding prevents that, the proxy
+    /// logs in with the client's password instead.
     async fn challenge(
         &mut self,
         database: &mut Packets,
@@ -228,7 +232,8 @@ impl Handshake<'_> {
             let offered = without_channel_binding(request.body())
                 .ok_or_else(|| invalid("a malformed list of SASL mechanisms"))?;
 
-            // A client on TLS cannot do without the binding, so the proxy asks for its password (`super::scram`).
+            // A client on TLS that is offered no binding says so in its proof, which the server rejects as an attack. So the
+            // proxy asks the client for its password, and runs SCRAM itself (`super::scram`).
             if client.is_tls() && offered != request.body() {
                 let answer = self.request(&framed(b'R', &CLEARTEXT_PASSWORD.to_be_bytes())).await?;
                 let password = BodyReader(answer.body()).text().filter(|_| answer.tag == b'p');
@@ -249,7 +254,7 @@ impl Handshake<'_> {
         tokio::select! {
             biased;
             answer = self.applicant.client.message(MESSAGE_LIMIT) => Ok(answer?),
-            // A client that stays silent must give its place to one that waits.
+            // The listener limits its unauthenticated clients. One that stays silent must give its place to one that waits.
             () = self.ticket.displaced() => Err(Failure::Refused(too_many_connections(Full::Unauthenticated))),
         }
     }
@@ -275,6 +280,7 @@ fn exposes_password(route: &Route, origin: Origin, client: &Packets, database: &
 enum Failure {
     /// The client gets this ErrorResponse.
     Refused(Vec<u8>),
+    /// A connection has failed, or a peer has violated the protocol.
     Broken(io::Error),
 }
 

@@ -23,7 +23,7 @@ use atone_proxy_isolation::{
 /// The check of the rows that a statement reads.
 pub(crate) struct RowsRead<'a> {
     pub rows: &'a TableUses,
-    /// The statement, if its values are known.
+    /// The statement with the values of this run, if those are known.
     pub execution: Option<&'a Execution>,
     /// The moment before its snapshot.
     pub since: Moment,
@@ -45,7 +45,8 @@ impl RowsRead<'_> {
         self.outcome(link, txn, waited)
     }
 
-    /// Whether the read's result stands without a wait.
+    /// Whether the read's result stands without a wait. If so, the read is counted in the metrics, and `outcome` records that the
+    /// client has seen the current rows.
     pub(crate) async fn is_clear(&self, link: &mut Link, txn: &mut Transaction) -> bool {
         let is_clear =
             self.finding(link, txn).await.lets_rows_pass(&link.resource.undecided, txn.binding.reads_as());
@@ -97,8 +98,9 @@ impl RowsRead<'_> {
         let xid = txn.binding.reads_as();
         match waited {
             Ok(()) => {
-                // A client that has got before images must not overwrite the changes that those hid. This read has returned the
-                // current rows, so that restriction ends for them.
+                // If an earlier read gave this client a before image, the proxy refuses its save of that row, which would
+                // overwrite a change that it has not seen. This read has returned the current rows, so the client may save them
+                // again.
                 undecided.stale_rows().forget_read(
                     Reader { connection: link.server.id, xid },
                     self.rows,
@@ -108,6 +110,7 @@ impl RowsRead<'_> {
             }
             Err(MissError::Undone) => Ok(Some(undecided.mark())),
             Err(MissError::Lock(CheckError::Call(error) | CheckError::Unskippable(error))) => {
+                // The lock is still held, or the coordinator has not replied. `retry` remembers the conflict for a further run.
                 txn.binding.retry.note_call(&error);
                 Err(ClientError::read(ISOLATION, xid, &error).into())
             }

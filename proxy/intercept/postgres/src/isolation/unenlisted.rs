@@ -25,6 +25,7 @@ use atone_sql::postgres::Hidden;
 
 /// What the relay does with a message that may write, or begin or end a block.
 pub(crate) enum Passage {
+    /// The relay stops, and the session handles the message with its checks.
     Intercept,
     /// The message runs nothing by itself, or only begins or ends a block.
     Pass,
@@ -49,7 +50,7 @@ pub(crate) fn passage_of(
     // portal.
     let mut next =
         messages(rest).filter(|(next, _)| *next != b'D').skip_while(|(next, _)| tag == b'P' && *next == b'B');
-    // A portal that is executed later would run outside its admission.
+    // Without that Execute the message is intercepted, because the portal might run after its admission has ended.
     let executed = next.next().is_some_and(|(next, frame)| {
         next == b'E' && (tag != b'B' || fields(&frame[HEADER..]).next() == fields(body).next())
     });
@@ -91,6 +92,8 @@ fn admit_unchecked(
         return None;
     }
     let traits = &statement.plan.traits;
+
+    // `plain_target` is the table of a write that calls no function.
     let name = traits.plain_target.as_deref()?;
 
     // Its *sources* are rows that it reads and does not write, as in `INSERT … SELECT`.
@@ -109,15 +112,17 @@ fn admit_unchecked(
         return None;
     }
 
-    // The text must not be in an encoding that hides ASCII bytes in its characters, and must have no locking clause and no hidden
-    // side effects.
+    // The text must not be in an encoding that hides ASCII bytes in its characters (`wide`), and must have no locking clause. The
+    // views and functions that it reaches must do nothing that the text does not show (`Hidden`). `admit` then succeeds if none
+    // of the tables is enlisted.
     let is_harmless = (settings.reported_syntax().wide.is_none() || statement.text.is_ascii())
         && !traits.may_lock
         && link.effects_of(statement).reached.local == Hidden::default();
     if is_harmless { link.resource.enlistment.admit(reach) } else { None }
 }
 
-/// Queues an intercepted Execute unchanged if its write is admitted. Returns whether it is.
+/// Queues an intercepted Execute unchanged if its write is admitted. Returns whether it is. A statement of a simple Query, or an
+/// Execute with a row limit, is never admitted here.
 pub(crate) fn pass_unenlisted(
     link: &mut Link,
     txn: &mut Transaction,

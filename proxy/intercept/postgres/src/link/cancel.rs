@@ -1,5 +1,7 @@
-//! Cancel requests. They are forwarded to the server, except while the proxy runs its own statements in that
-//! session. Deadlock victims are interrupted the same way.
+//! Cancel requests. They are forwarded to the server, except while the proxy runs its own statements in that session. A request
+//! must not hit those, such as the statements of a commit. The proxy sends the same request to interrupt a deadlock victim.
+//!
+//! A request comes on a connection of its own, and names its session by the *cancel key* that the server gave it at login.
 
 use super::connector::connect;
 use atone_protocol::dyn_future;
@@ -18,13 +20,16 @@ const CONCURRENT: usize = 16;
 /// The running sessions, by their cancel key.
 pub struct Cancels {
     sessions: DashMap<Vec<u8>, Arc<Signals>>,
+    /// The database server to which requests go.
     server: Upstream,
+    /// Has `CONCURRENT` permits.
     forwarding: Semaphore,
 }
 
+/// What one session shares with the tasks that forward its cancel requests.
 #[derive(Default)]
 struct Signals {
-    /// Held while the session runs the proxy's own statements.
+    /// Held while the session runs the proxy's own statements, and while a request is being forwarded. So the two never overlap.
     busy: Arc<Mutex<()>>,
     /// Wakes the session if it waits in the proxy, as for a global lock.
     cancelled: Arc<Notify>,
@@ -54,8 +59,8 @@ impl Cancels {
         Cancellable { all: self.clone(), key, signals }
     }
 
-    /// Forwards a request, unless the session is running the proxy's statements. An unknown key may belong to
-    /// another proxy, and is forwarded too.
+    /// Forwards a request, unless the session is running the proxy's statements. An unknown key may belong to another proxy, and
+    /// is forwarded too. In any case, a session that waits in the proxy is woken.
     #[dyn_future]
     pub async fn forward(&self, key: &[u8]) {
         let _turn = self.forwarding.acquire().await;

@@ -80,11 +80,12 @@ pub(crate) use streaming::StreamCheck;
 /// The rows of a simple Query are forwarded when this much is buffered.
 const BUFFER_LIMIT: usize = 1 << 20;
 
-/// The portal of the queries that stay prepared.
+/// The portal in which the proxy runs those of its own queries that stay prepared.
 const PORTAL: &str = "atone counts";
 
 /// Both sockets of a session, and what the proxy knows of the protocol's state on them.
 pub(crate) struct Link {
+    /// What all sessions of the database share, such as the service account and the coordinator's client.
     pub resource: Arc<Resource>,
     pub client: Packets,
     pub server: ServerConnection,
@@ -103,7 +104,7 @@ pub(crate) struct Link {
     pub replay: Replay,
     /// The failed runs of the current statement. One that keeps failing gets a *turn*, in which its tables are closed to others.
     pub turn: Turn,
-    /// Shared with the other sessions of the database.
+    /// The plan cache, which is shared with the other sessions of the database.
     pub plans: Arc<Plans>,
     /// The statements of the message at which the relay has stopped. They are kept so that its text is lexed only once.
     pub left_by_relay: Option<Subject>,
@@ -128,6 +129,8 @@ impl Link {
         // Failed writes are reported to the coordinator before the client gets any further bytes.
         client.set_hook(write_log.clone());
         let mut statements = Statements::default();
+
+        // `STRINGS` is `standard_conforming_strings`, which decides how statements are lexed.
         statements.reported(STRINGS, settings.get(STRINGS).unwrap_or("on"));
         Self {
             notifications: notifications::Notifications::new(resource.undecided.view().clone(), server.id),
@@ -161,12 +164,14 @@ impl Link {
         if self.skips() { Err(Stop::Skipped) } else { Ok(()) }
     }
 
-    /// Whether the next statement will reach the server's executor.
+    /// Whether the next statement will reach the server's executor. It will not after an error in its batch or block, or after
+    /// the proxy has rolled the client's block back (`abort_reason`).
     pub(crate) fn can_run(&self) -> bool {
         !self.skips() && !self.block.has_failed() && self.block.abort_reason().is_none()
     }
 
-    /// Whether the client's Sync comes next and commits nothing, so that it can be sent with the current statement.
+    /// Whether the client's Sync comes next and commits nothing, so that it can be sent with the current statement. A Sync does
+    /// commit an implicit transaction, and a block that the proxy has begun (`is_internal`).
     pub(crate) fn may_sync_early(&self) -> bool {
         self.batch.sync_follows() && !self.block.is_internal() && !self.batch.is_implicit()
     }
@@ -189,7 +194,8 @@ impl Link {
         Syntax { strings, ..self.settings.reported_syntax() }
     }
 
-    /// The statements that a client's message is about. `known` is an earlier result, which may be for this message.
+    /// The statements that a client's message is about. `tag` is its type: `Q` (Query), `P` (Parse) or `B` (Bind). `known` is an
+    /// earlier result, which is reused if it is for this message.
     pub(crate) fn subject_of(&self, tag: u8, body: &[u8], syntax: Syntax, known: Option<Subject>) -> Subject {
         match tag {
             b'Q' | b'P' => known
@@ -231,7 +237,8 @@ impl Link {
         }
     }
 
-    /// Records the session state in a result: settings, and which Parse and Close messages succeeded.
+    /// Takes what a round trip has shown of the session: its settings, how many of the client's Parse and Close messages have
+    /// succeeded (`named`), and the descriptions of statements that the proxy has asked for.
     pub(crate) fn observe(&mut self, ran: &mut RunResult) {
         self.record_parameters(std::mem::take(&mut ran.parameters));
         self.statements.names_answered(std::mem::take(&mut ran.named), ran.error.is_some());
@@ -284,6 +291,8 @@ impl Link {
 
     /// Sends the buffered reply to the client.
     pub(crate) async fn flush_reply(&mut self) -> Result<(), End> {
+        // Add the settings and notifications that have arrived while the session was waiting for a lock. Then take out the
+        // notifications that must be held back.
         let arrived = self.server.waits.take_async_messages();
         let settings = messages(&arrived).filter(|(tag, _)| *tag == b'S');
         self.record_parameters(settings.filter_map(|(_, frame)| parameter(&frame[HEADER..])));
@@ -295,6 +304,8 @@ impl Link {
             self.replay.forbid();
             self.client.write(&bytes).await?;
         }
+
+        // Keep or free the buffers, and drop the error of a failed wait, which must not replace that of a later statement.
         self.reply.sent(bytes);
         self.client.reply_sent();
         self.server.packets.reply_sent();
@@ -325,8 +336,10 @@ impl Link {
     pub(crate) fn open(&mut self, execution: &Execution) {
         let Execution { statement, bind, .. } = execution;
 
-        // A statement of a simple Query runs in the extended protocol. An extended one has been sent already, unless the proxy
-        // has withheld its Bind.
+        // The proxy runs a statement of a simple Query in the extended protocol, and gives the client only the replies that a
+        // Query would have. There the server runs all but plain reads before it describes their rows, so `Withhold` delays the
+        // RowDescription. For a statement of the extended protocol, the client's messages have been sent already, unless the
+        // proxy has withheld the Bind.
         if execution.is_simple() {
             self.pipeline.parse_query(statement.sent());
             self.pipeline.bind(bind, ReplyAction::DropExceptDiagnostics);
@@ -374,6 +387,7 @@ impl Link {
         self.queue_own(&prepared, sql, values, ReplyAction::Keep);
     }
 
+    /// Queues one run of a statement of the proxy that stays prepared. `sql` is called only if the server does not have it yet.
     fn queue_own(
         &mut self,
         prepared: &Prepared,
@@ -386,7 +400,8 @@ impl Link {
             self.pipeline.parse(&prepared.name, sql().as_bytes(), &[], ReplyAction::Drop);
         }
 
-        // A single format code applies to all parameters, and 1 is binary.
+        // A single format code applies to all parameters, and 1 is binary. The zeros below mean no added columns and no row
+        // limit.
         let bind = Bind { formats: vec![1; values.len().min(1)], values, ..Bind::default() };
         self.pipeline.bind_as(PORTAL, &prepared.name, &bind, 0, ReplyAction::Drop);
         self.pipeline.execute(PORTAL, 0, action);
@@ -394,7 +409,8 @@ impl Link {
     }
 
     /// Stops using the prepared statements that the proxy keeps by their text, if a name in them may have come to mean a new
-    /// table, function or type. The server does not notice that by itself.
+    /// table, function or type. The server does not notice that by itself. The sum changes if the catalog shows such a change, or
+    /// if any proxy has announced DDL.
     pub(crate) fn drop_outdated_statements(&mut self) {
         let backend = crate::catalog::backend_of(&self.resource);
         self.statements.names_seen(backend.names_version().wrapping_add(self.resource.ddl.announcements()));

@@ -4,9 +4,14 @@
 //! The methods only append to the queue, and `run` sends it. The server's message tags in `run` are `Z` (ReadyForQuery), `N`
 //! (notice), `E` (error), `t` (ParameterDescription) and `G` (CopyInResponse).
 //!
-//! A reply is kept from the client for two reasons. That of a *captured* statement, a write or locking read with extra columns,
-//! stays in the buffer, since a later check may replace it with an error. That of a checked read is *held* apart
-//! (`ReplyAction::Hold`) until its check, or until `stream_check` lets a part of it pass.
+//! Two separate mechanisms keep a reply from the client, and their names look alike:
+//!
+//! * The reply of a *captured* statement, a write or locking read with extra columns, stays in the client's buffer, since a later
+//!   check may replace it with an error. `holds` says that the buffer is being kept, and `hold` and `HOLD` limit its size.
+//! * The reply of a read at `read_committed` is *held* in a buffer of its own until its check, or until `stream_check` lets a
+//!   part of it pass. `ReplyAction::Hold`, `hold_last`, `held_bytes` and `release_held` belong to this one.
+//!
+//! Likewise, the field `gate` concerns only deadlocks. `Replies::gated` concerns only the isolation level.
 
 use super::{
     copy::forward_copy_data,
@@ -45,7 +50,8 @@ const CANCELLED: &str = "57014";
 /// Replies are forwarded when this much is buffered.
 const PASS_ON: usize = 32 << 10;
 
-/// The buffer limit for a local write's reply, which only a failed commit would retract.
+/// The most bytes of a local write's reply that stay in the client's buffer. More is forwarded early, since only a failed commit
+/// would retract it.
 const HOLD: usize = 1 << 20;
 
 /// A new name for one of the proxy's statements or portals. No name is used twice, because an error makes the server skip the
@@ -127,7 +133,7 @@ impl Pipeline {
         }
     }
 
-    /// Whether the queue holds nothing that executes or ends anything.
+    /// Whether the queue has no Execute, Sync or empty Query (`Expected::Nothing`), and so runs and ends nothing.
     pub(crate) fn only_prepares(&self) -> bool {
         !self
             .awaited
@@ -167,8 +173,8 @@ impl Pipeline {
         self.awaited.push_back((expected, action));
     }
 
-    /// Buffers the reply to the last queued Execute. Returns false if there is none that the client would
-    /// get.
+    /// Gives the last queued message the action `Hold`, so that its reply is held apart until the read is checked. Returns false
+    /// unless that message is an Execute whose reply would have been forwarded.
     pub(crate) fn hold_last(&mut self) -> bool {
         match self.awaited.back_mut() {
             Some((Expected::Execute, action @ ReplyAction::Pass)) => {
@@ -292,6 +298,9 @@ impl Pipeline {
         reply: &mut Vec<u8>,
     ) -> io::Result<RunResult> {
         // Send the queue. Without a Sync at its end, a Flush makes the server reply.
+        //
+        // `failure_of_wait` is set if the session's wait for a global lock has failed on the server. It replaces the first error
+        // of this run, which would only say that the transaction is aborted.
         let Some((last, _)) = self.awaited.back() else { return Ok(RunResult::default()) };
         let mut failure_of_wait = server.waits.take_failure();
         let database = &mut server.packets;
@@ -308,8 +317,9 @@ impl Pipeline {
             drop(out);
         }
 
-        // Decide how much of the client's reply may be buffered before it is forwarded. `reads` is the number of a locking read's
-        // tables, and 0 for a write. So `captures(0)` finds any captured statement, and `captures(1)` a locking read.
+        // Decide how much of the client's reply may be buffered before it is forwarded. A captured statement's `reads` is 0 for a
+        // write, and the number of its tables for a locking read. `captures(n)` says whether the queue has one with at least n.
+        // So `captures(0)` means "a write or locking read", and `captures(1)` means "a locking read".
         let captures = |tables| {
             self.awaited
                 .iter()
@@ -320,12 +330,15 @@ impl Pipeline {
         // before their check.
         let hold = if self.max_captured.is_some() && !captures(1) { HOLD } else { usize::MAX };
 
-        // While `holds` is set, the buffer may grow to `hold`. A held reply is offered to `stream_check` once it exceeds
-        // `check_at`.
+        // While `holds` is set, the client's buffer may grow to `hold` instead of `PASS_ON`. The held reply of a read is offered
+        // to `stream_check` once it exceeds `check_at` bytes. `copying` is set during COPY FROM.
         let mut holds = captures(0);
         let mut copying = false;
         let stream_check = self.stream_check.take();
         let mut check_at = STREAMED_PART;
+
+        // `client.buffered` is no buffer, but the session's *charge*: its share of the proxy's memory budget. `replies` raises it
+        // as it buffers rows, and gives it back at the end.
         let mut replies = Replies::new(reply, self.max_captured, std::mem::take(&mut client.buffered));
         while !self.awaited.is_empty() {
             // Read the next message. A large captured row is skipped if there is no room for it.
@@ -352,15 +365,18 @@ impl Pipeline {
                 );
             }
 
-            // Handle it: a notice, an error, the end of the expected reply, or a part of that. `gated` adapts the action if an
-            // earlier query in the queue has read `atone.isolation`.
+            // Handle it: a notice, an error, the end of the expected reply, or a part of that. `gated` turns `Hold` into `Pass`
+            // if the read needs no further check, as when an earlier query in the queue has found another level than
+            // `read_committed`. `is_urgent` sends the client's buffer at once.
             let expected = self.awaited[0].0;
             let action = replies.gated(self.awaited[0].1);
             let mut is_urgent = false;
             match (message.tag, expected) {
                 (b'N', _) => {
-                    // The statement may run for a long time before its next message, so the notice is forwarded at once. If the
-                    // reply is held, its check runs at once instead.
+                    // `is_last` says that this notice is the last message that has arrived from a running statement, and that the
+                    // client's buffer may be sent (`prompt`, and not `holds`). The statement may run for a long time before its
+                    // next message, so the notice is forwarded at once. If the read's reply is held, its check runs at once
+                    // instead.
                     let is_last = self.prompt
                         && !holds
                         && expected == Expected::Execute
@@ -373,8 +389,8 @@ impl Pipeline {
                         Some(frame) => Message { tag: b'E', frame },
                         None => self.translate_error(message).await,
                     };
-                    // The client gets the rows before the error, as it would without a proxy. `false` lets only the rows so far
-                    // pass.
+                    // The client gets the rows before the error, as it would without a proxy. `false` releases only the rows so
+                    // far, and does not mark the read as checked.
                     if let Some(check) = stream_check.as_ref().filter(|_| action == ReplyAction::Hold)
                         && replies.held_bytes() > 0
                         && Box::pin(check.lets_rows_pass()).await
@@ -382,10 +398,13 @@ impl Pipeline {
                         replies.release_held(false);
                     }
                     replies.error(error, expected, action);
-                    // The server skips to the next Sync, except after a simple Query.
+                    // The server skips to the next Sync, so only Syncs still get a reply. If the proxy's empty Query
+                    // (`Expected::Nothing`) has failed, nothing is skipped, and each ReadyForQuery is still due.
                     self.awaited.retain(|(later, _)| {
                         *later == Expected::Sync || expected == Expected::Nothing && later.awaits_ready()
                     });
+
+                    // The error stays in the client's buffer, because the caller may still replace it or run the statement again.
                     (holds, copying) = (true, false);
                 }
                 (tag, _) if expected.ends(tag) => {

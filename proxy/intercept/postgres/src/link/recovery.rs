@@ -14,13 +14,15 @@ struct Skipping {
     poisoned: bool,
 }
 
+/// An error that waits for the client's next message.
 struct Deferred {
     /// The ErrorResponse.
     response: Vec<u8>,
-    /// A lone Sync gets it too.
+    /// The error is reported even if that message is a Sync.
     at_sync: bool,
 }
 
+/// The session's state after an error. Both fields are `None` while there is none.
 #[derive(Default)]
 pub(crate) struct Recovery {
     skipping: Option<Skipping>,
@@ -71,9 +73,11 @@ impl Recovery {
         self.skipping = None;
     }
 
-    /// The implicit transaction has failed after the client got its last ReadyForQuery.
+    /// The implicit transaction has failed after the client got its last ReadyForQuery. The client's next message gets
+    /// `response`.
     ///
-    /// `at_sync`: a lone Sync gets the error too.
+    /// `at_sync` says that a Sync gets the error too. It is set if the proxy has rolled back because the global transaction does.
+    /// It is not set for an error of the server, which would itself have answered a lone Sync with success.
     pub(crate) fn deferred(&mut self, response: Vec<u8>, at_sync: bool) {
         self.deferred = Some(Deferred { response, at_sync });
     }
@@ -85,7 +89,7 @@ impl Recovery {
             matches!(tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F') || tag == b'S' && deferred.at_sync
         };
         let Deferred { response, at_sync } = self.deferred.take_if(gets_it)?;
-        // A Bind of an unknown statement gets the server's own error, which also ends the transaction.
+        // Without `at_sync`, a Bind of an unknown statement gets the server's own error instead, which also ends the transaction.
         (tag != b'B' || at_sync || is_known()).then_some(response)
     }
 }

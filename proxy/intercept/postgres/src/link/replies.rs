@@ -38,16 +38,19 @@ const NO_ACTIVE_TRANSACTION: &str = "25P01";
 pub(crate) struct Replies<'a> {
     /// The messages for the client.
     reply: &'a mut Vec<u8>,
+    /// What the proxy keeps of the replies.
     ran: RunResult,
     /// The most captured rows to keep. Further ones are only counted.
     max_captured: Option<usize>,
     /// The rows of the proxy's running query.
     rows: Rows,
-    /// A RowDescription that waits for the first row or the end.
+    /// A RowDescription that the client gets only with the statement's first row or its end. After an error it gets none, as from
+    /// the server.
     withheld: Vec<u8>,
     /// The last ParameterDescription that the client has not asked for.
     parameter_types: Bytes,
-    /// The offset at which the result of the running captured statement starts, once it has.
+    /// The offset in `reply` at which the result of the running captured statement starts, once it has. A failed check cuts the
+    /// reply there.
     start: Option<usize>,
     /// The size of the captured rows.
     captured_bytes: usize,
@@ -73,7 +76,7 @@ impl<'a> Replies<'a> {
         }
     }
 
-    /// The client's part.
+    /// The messages for the client that have not been sent yet.
     pub(crate) fn buffered(&self) -> &[u8] {
         self.reply
     }
@@ -90,12 +93,13 @@ impl<'a> Replies<'a> {
         (self.ran, self.charge)
     }
 
-    /// The action that applies, given the result of the last [`ReplyAction::Gate`].
+    /// Turns `Hold` into `Pass` once the held reply needs no further check. That is so if the last [`ReplyAction::Gate`] has
+    /// found another level than `read_committed`, or after `release_held` has covered the whole read.
     pub(crate) fn gated(&self, action: ReplyAction) -> ReplyAction {
         if action == ReplyAction::Hold && self.ran.held.passed { ReplyAction::Pass } else { action }
     }
 
-    /// The size of the held reply, while it has not ended.
+    /// The size of the held reply so far. It is 0 once that reply has ended, because the session then checks it as a whole.
     pub(crate) fn held_bytes(&self) -> usize {
         if self.ran.held.complete.is_some() { 0 } else { self.ran.held.frames.len() }
     }
@@ -110,10 +114,12 @@ impl<'a> Replies<'a> {
         self.reply.append(&mut held.frames);
     }
 
-    /// Returns whether the notice comes from the client's running statement and was added to its reply.
+    /// Forwards, holds or drops a notice. Returns whether it comes from the client's running statement and was added to its
+    /// reply.
     pub(crate) fn notice(&mut self, message: &Message, expected: Expected, action: ReplyAction) -> bool {
         let notice = Fault::read(message.body());
-        // The warning's text depends on the server's language, but its routine does not.
+        // The server warns if the commit's wait for a synchronous replica was cancelled. The warning's text depends on the
+        // server's language, but its routine does not.
         self.ran.may_be_unreplicated |= notice.routine == "SyncRepWaitForLSN";
 
         // The proxy runs a COMMIT or SET CONSTRAINTS for the client, so the notices are those of the client's deferred
@@ -194,6 +200,7 @@ impl<'a> Replies<'a> {
             }
             ReplyAction::KeepLast(columns) => self.keep(message, columns)?,
             ReplyAction::Hold => self.hold(message),
+            // A captured statement has run out of room (`make_room`), so all further captured rows are dropped.
             ReplyAction::Capture { .. } if self.ran.unbuffered.is_some() => {}
             ReplyAction::Capture { write, limit, reads } => self.capture(message, write, limit, reads)?,
             ReplyAction::Drop
@@ -225,6 +232,9 @@ impl<'a> Replies<'a> {
         let ran = &mut self.ran;
         let row_start = self.reply.len();
         reserve(self.reply, message.frame.len());
+
+        // `split_row` appends the client's columns to the reply, and passes the proxy's to the closure. Rows beyond
+        // `max_captured` are only counted, by statement and by table OID (`found`).
         split_row(message, write, reads, self.reply, |row| {
             if self.max_captured.is_some_and(|max| ran.captured.len() >= max) {
                 *ran.overflow.entry(write).or_default().entry(row.found).or_default() += 1;
@@ -234,7 +244,8 @@ impl<'a> Replies<'a> {
             }
         })?;
 
-        // Rows beyond the client's limit wait for its next Execute.
+        // The server returns all rows at once. Those beyond the client's limit wait for its next Execute. `given` counts the rows
+        // that the client gets now.
         if limit > 0 {
             let rest = ran.unfetched.entry(write).or_default();
             if rest.given >= limit {
@@ -278,14 +289,14 @@ impl<'a> Replies<'a> {
         }
     }
 
-    /// The message that ends the expected reply.
+    /// Handles the message that ends the expected reply.
     pub(crate) fn end(
         &mut self,
         message: &Message,
         expected: Expected,
         action: ReplyAction,
     ) -> io::Result<()> {
-        // Count the client's own Parse and Close messages.
+        // Count the client's own Parse and Close messages that have succeeded.
         self.ran.named += usize::from(matches!(message.tag, b'1' | b'3') && action == ReplyAction::Pass);
         match (message.tag, action) {
             _ if expected == Expected::Execute => self.completion(message, action),
@@ -316,7 +327,7 @@ impl<'a> Replies<'a> {
         Ok(())
     }
 
-    /// CommandComplete, EmptyQueryResponse or PortalSuspended.
+    /// Handles the end of an Execute's reply: CommandComplete, EmptyQueryResponse or PortalSuspended.
     fn completion(&mut self, message: &Message, action: ReplyAction) {
         let is_complete = message.tag == b'C';
 
@@ -353,7 +364,8 @@ impl<'a> Replies<'a> {
                 self.ran.last_complete = Some(self.reply.len());
                 self.ran.suspended.extend((!is_complete).then_some(write));
                 match self.ran.unfetched.get_mut(&write) {
-                    // The server would suspend here, not knowing yet that no rows remain.
+                    // The client has got as many rows as it asked for. The server would suspend here, not knowing yet whether
+                    // rows remain. So the client gets PortalSuspended, and the CommandComplete waits for a later Execute.
                     Some(rest) if is_complete && limit > 0 && rest.given >= limit => {
                         rest.frames.push_back(message.frame.to_vec());
                         build::suspended(self.reply);
@@ -392,6 +404,7 @@ impl<'a> Replies<'a> {
         self.reply.append(&mut self.withheld);
     }
 
+    /// Adds a message to the held reply, after any RowDescription that was withheld.
     fn hold(&mut self, message: &Message) {
         self.ran.held.extend(&std::mem::take(&mut self.withheld), &mut self.charge);
         self.ran.held.extend(&message.frame, &mut self.charge);

@@ -53,6 +53,8 @@ impl Link {
         {
             return false;
         }
+
+        // Record the statement as the client's unnamed one. The flag says that its Parse follows an Execute of the same batch.
         self.statements.parse_withheld(statement, self.batch.has_executed());
 
         // Close the server's previous unnamed statement.
@@ -77,7 +79,9 @@ impl Link {
         }
     }
 
-    /// Queues what must precede a message that binds or describes the client's statement with this name.
+    /// Queues what must precede a message that binds or describes the client's statement with this name. That is a withheld
+    /// Parse, either because the client still awaits its reply, or because the message needs the unnamed statement. In the second
+    /// case the client has had its ParseComplete, so the reply is dropped.
     pub(crate) fn before_use_of(&mut self, name: &[u8]) {
         self.send_awaited_parse();
         if let Some(WithheldParse { statement, .. }) =
@@ -102,7 +106,9 @@ impl Link {
         self.bind(bind, ReplyAction::DropUnlessError);
     }
 
-    /// The Describe in place of a Parse has failed with this error, which is in the reply. Moves its position to the client's text.
+    /// The Describe in place of a Parse has failed with this error, which is in the reply. The error's position is in the
+    /// rewritten text, so this moves it to the same place in the client's text. The client's unnamed statement is forgotten, as
+    /// after a failed Parse.
     pub(crate) fn withheld_parse_failed(&mut self, error: &Message) {
         let Some(WithheldParse { statement, described: Some(rewrite) }) = self.statements.withheld.take()
         else {

@@ -21,7 +21,8 @@ const TEMPORARY_SCHEMAS: &str =
 /// which is checked. `pg_statistic` has no data that an undo would restore.
 const ACCOMPANYING: [&str; 2] = ["pg_catalog.pg_shdepend", "pg_catalog.pg_statistic"];
 
-/// The condition for the rows of a catalog that describe permanent objects. `None` if a temporary table needs no row there.
+/// The condition for the rows of a catalog that describe permanent objects. `None` if the catalog is not listed here. Unless it
+/// is one of `ACCOMPANYING`, temporary tables then do not explain its change.
 fn permanent_rows(catalog: &str) -> Option<String> {
     let (column, temporary) = match catalog.strip_prefix("pg_catalog.")? {
         "pg_class" => ("relnamespace", TEMPORARY_SCHEMAS),
@@ -32,14 +33,15 @@ fn permanent_rows(catalog: &str) -> Option<String> {
         "pg_attrdef" => ("adrelid", TEMPORARY_TABLES),
         "pg_index" => ("indrelid", TEMPORARY_TABLES),
         "pg_sequence" => ("seqrelid", TEMPORARY_TABLES),
-        // Only a dependency on an extension changes without its object's own row.
+        // Other dependencies change together with their object's own row, which is checked. One on an extension (`e`, `x`) can
+        // change alone, so it counts as permanent.
         "pg_depend" => return Some("t.deptype IN ('e', 'x')".to_owned()),
         _ => return None,
     };
     Some(format!("t.{column} NOT IN {temporary}"))
 }
 
-/// Whether DDL on a temporary table may have caused this change.
+/// Whether DDL on a temporary table may have caused this change, which the row counters show and no statement has returned.
 pub(crate) fn may_explain(change: &UncapturedChange) -> bool {
     ACCOMPANYING.contains(&change.table.as_str()) || permanent_rows(&change.table).is_some()
 }

@@ -4,7 +4,10 @@
 //! intercepting loop then reuses that `Subject`, if `was_read_from` confirms that it is of the same message.
 //!
 //! A part of each xid is *secret*. It is *masked*, or overwritten, in the text that the server gets, so that the server's logs do
-//! not show it. `tag` as a parameter is the message's type byte: `Q` for Query, or `P` for Parse.
+//! not show it.
+//!
+//! `tag` and `tags` are unrelated. `tag` is the message's type byte: `Q` for Query, or `P` for Parse. `tags` are the xids in the
+//! text's comments.
 
 use super::{
     plan::{BlockRole, Plans},
@@ -78,14 +81,22 @@ impl Subject {
         self.sent().filter(|_| !carried.tags.is_empty() || !carried.settings.is_empty())
     }
 
-    /// Whether its text is this one, before its secrets were masked.
+    /// Whether this subject was read from `text`. The subject keeps only its masked text, so `text` is masked too and then
+    /// compared.
+    ///
+    /// A wrong `false` is harmless, because the caller then reads the text again. So only the secrets of `tags` are masked here.
+    /// A text that assigns an xid to `atone.xid` (`settings`) has a further one masked in `sent`, and may just compare as
+    /// different.
     fn has_text(&self, text: &[u8]) -> bool {
         let Some(((_, sent), carried)) = self.sent().zip(self.carried()) else { return false };
         let tags = carried.tags.iter();
         let secrets = tags.flat_map(|xid| secret::within(text, 0..text.len(), xid)).collect::<Secrets>();
 
-        // Mask each occurrence of the xid in `text`, and compare the result with `sent`. An xid that the text also has as data is
-        // not masked in `sent`. The two then differ, and the caller only reads the text again.
+        // If `text` has none of the subject's xids, it can be the same only if the subject has no tag. Otherwise a text that
+        // merely looks like the masked one would get the subject's xid.
+        //
+        // Each occurrence of an xid is masked here. One that the text also has as data is not masked in `sent`, so the two then
+        // differ.
         if secrets.is_empty() {
             sent == text && carried.tags.is_empty()
         } else {
@@ -120,11 +131,14 @@ impl Subject {
         }
     }
 
-    /// Whether its first statement begins or ends a block.
+    /// Whether its first statement begins or ends a transaction block, as BEGIN, COMMIT and ROLLBACK do.
     pub(crate) fn moves_block(&self) -> bool {
         self.statements().first().is_some_and(|statement| statement.plan.traits.moves_block)
     }
 
+    /// What the message means for the start of a block: it begins one, sets its isolation level, has several statements, or is
+    /// anything else. The session follows that to know when a block takes its snapshot. Unlike `moves_block`, it ignores a
+    /// block's end.
     pub(crate) fn block_role(&self) -> BlockRole {
         match self.statements() {
             [] => BlockRole::Other,

@@ -1,4 +1,5 @@
-//! What the table names in a session's writes resolve to. Only a *plain* table's rows can be captured with RETURNING.
+//! What the table names in a session's writes resolve to. Only a *plain* table's rows can be captured with RETURNING. A `number`
+//! here is a table's OID.
 //!
 //! A table is plain if the client may read it, and it has no rules and no policies that apply. The proxy knows three things of a
 //! name, from the most certain to the least:
@@ -6,8 +7,9 @@
 //! - A *prediction* is another session's resolution. A query that precedes the write confirms it.
 //! - A *guess* is never confirmed. It serves where a wrong table does no harm, as for reservations.
 //!
-//! This prediction saves a lookup before the write. It is separate from the one in `results::prediction`, which takes the table from the
-//! session's own last write (`written`), and confirms it after the write.
+//! A *lookup* is a query in the client's session that resolves a name. A prediction saves that round trip. `results::prediction`
+//! has another kind of prediction, which takes the table from the session's own last write (`written`), and confirms it after the
+//! write.
 //!
 //! The *context* is what decides the meaning of a name: mainly the session's role and `search_path`. Sessions with equal contexts share
 //! their resolutions (`super::name_cache`). A lookup also reports whether `atone.lock_wait` is set, since a write that skips the lookup
@@ -76,6 +78,7 @@ pub(crate) enum Target {
     WithPolicies(u32),
     /// A table or view with rules.
     WithRules,
+    /// Any other relation, such as a temporary table or one that the client may not read, or no relation at all.
     Other,
 }
 
@@ -100,7 +103,8 @@ pub(crate) struct Prediction {
 pub(crate) struct Targets {
     /// Shared with the other sessions of the database.
     shared: Arc<NameCache>,
-    /// The key for the shared cache.
+    /// The session's role, `search_path` and related settings, as far as the proxy has followed them. They give the key for the
+    /// shared cache.
     context: NameContext,
     /// A statement that was prepared in SQL may change the context.
     has_prepared_change: bool,
@@ -112,11 +116,13 @@ pub(crate) struct Targets {
     written_expires: bool,
     /// The schema versions, which are digests of definitions, that the session has read for its tables.
     pub versions: Versions,
+    /// The session's schemas, once they have been queried.
     pub search_path: Option<SearchPath>,
     /// The session has set `atone.lock_wait` at some time.
     sets_lock_wait: bool,
     /// Name resolution was changed, perhaps only until the transaction ends.
     moved: bool,
+    /// The queued write whose predicted table is not confirmed yet.
     prediction: Option<Prediction>,
     /// Real lookups still due after a misprediction.
     forced_lookups: u8,
@@ -180,7 +186,8 @@ impl Targets {
 
     /// The table that a name probably means; `Some(None)` if it recently meant none.
     pub(crate) fn guess(&self, name: &str) -> Option<Option<u32>> {
-        // In a pipeline, the result of a write may arrive after a later statement has changed the context.
+        // `written` is not used after a change of the context. In a pipeline, the result of an earlier write may have added a
+        // name to it since.
         let written = self.written.peek(name).filter(|_| !self.written_expires);
         if let Some(oid) = written.copied().or(self.number(name)) {
             return Some(Some(oid));
@@ -242,7 +249,7 @@ impl Targets {
 
     /// Predicts the OID of a write's table from the shared cache. `Some(None)`: the name has lately meant no plain table. `None`:
     /// there is no prediction, so the caller uses the session's own resolution or a lookup. The caller must have the server
-    /// confirm a table before the write runs.
+    /// confirm a table before the write runs. `execution` and `rewind` are kept, to run the write again if that fails.
     pub(crate) fn predict(
         &mut self,
         name: &str,
@@ -254,7 +261,8 @@ impl Targets {
         }
         let resolution = self.shared.resolutions.get(&self.resolution_key(name))?;
         let Some(number) = resolution.number else {
-            // This is not stored in the session: a locking read that relied on it would go unchecked.
+            // "No plain table" is never confirmed, so it is not stored in `known`. A locking read that relied on it would go
+            // unchecked.
             return (resolution.resolved_at.elapsed() < NON_PLAIN_TTL).then_some(None);
         };
         self.learn(name, Target::Plain(number), resolution.waits);
@@ -296,7 +304,8 @@ impl Targets {
         self.has_unannounced_ddl |= definition.may_define && definition.session_object.is_none();
     }
 
-    /// Follows a statement that has been sent for execution with these parameters.
+    /// Updates the context for a statement that has been sent for execution with these parameters. `end_sent` ends the values of
+    /// `SET LOCAL`, and `unknown_changes` makes all settings of the context unknown.
     pub(crate) fn statement_sent(
         &mut self,
         resource: &Resource,
@@ -329,7 +338,7 @@ impl Targets {
         self.change_context(|context| context.assign(&changes));
     }
 
-    /// A statement has failed, or was rolled back.
+    /// A statement has failed, or was rolled back. The server may thus have taken back a change of the context.
     pub(crate) fn failed(&mut self) {
         self.change_context(NameContext::may_have_reverted);
     }
@@ -345,6 +354,7 @@ impl Targets {
         self.reverted();
     }
 
+    /// Applies a change to the context, and clears the session's own names if its key has changed.
     fn change_context(&mut self, change: impl FnOnce(&mut NameContext)) {
         let before = self.name_context();
         change(&mut self.context);
@@ -353,7 +363,8 @@ impl Targets {
         }
     }
 
-    /// Clears the session's own names after a statement that may change resolution or privileges.
+    /// Clears the session's own names after a statement that may change resolution or privileges. Unlike `expire`, it sees the
+    /// statement, and so can sometimes keep `written`.
     pub(crate) fn forget(&mut self, statement: &Statement) {
         let text = statement.text.as_bytes();
         self.known.clear();
@@ -407,7 +418,8 @@ impl Targets {
         self.has_unannounced_ddl && !self.ddl
     }
 
-    /// Makes the sessions of all proxies drop the statements that they keep by their text.
+    /// Tells all proxies that a name may have a new meaning. Their sessions then drop the statements that the proxy keeps
+    /// prepared on the server. `session` is the id of this server connection.
     pub(crate) async fn announce_ddl(&mut self, resource: &Resource, session: u64) {
         if self.must_announce_ddl() {
             self.has_unannounced_ddl = false;

@@ -22,7 +22,9 @@ impl State {
         self.format >= 8
     }
 
-    /// Whether the reason for a reader's rollback says that its writer is blocked. That text is part of the state.
+    /// Whether the reason for a reader's rollback may say that its writer is blocked. A *reader* is a global transaction that has
+    /// read undecided rows of another, its *writer*, and that cannot commit a write if the writer rolls back. The text of the
+    /// reason is part of the state, so before format 9 it must keep its old wording.
     pub(in crate::state) fn names_blocked_writers(&self) -> bool {
         self.format >= 9
     }
@@ -30,8 +32,9 @@ impl State {
     /// Discards the data that the last entry has added, if the release that wrote the log did not keep such data. `self.format`
     /// is the log's format at that entry.
     pub(in crate::state) fn discard_data_of_later_formats(&mut self, effects: &Effects) {
-        // Format 8 has added the counts of released locks, the rows of committed transactions, and what is needed to notice a
-        // restore.
+        // Format 8 has added three things. `releases` has the counts of released locks. `rows` has the first lock keys of each
+        // committed transaction, which tell an operator what it wrote if a database loses that commit. `restores` has the newest
+        // time that each database is known to hold. An older time there shows that it was restored from a backup.
         if self.format < 8 {
             self.locks.releases.clear();
             self.retention.rows.clear();
@@ -50,9 +53,10 @@ impl State {
         }
     }
 
-    /// Drops the undo keys of finished branches. From format 7 on they are kept, so that an undo can be repeated after a
-    /// failover. An *undo key* signs a branch's undo record. `effects.moved` has the transactions in which the entry has changed
-    /// a branch.
+    /// Drops the undo keys of the branches whose phase two is over, which have the status `Done`. An *undo key* signs a branch's
+    /// undo record. From format 7 on, a branch that was undone keeps its key, so that the undo can be repeated after a failover.
+    /// The older formats keep it for no `Done` branch, undone or committed. `effects.moved` has the transactions in which the
+    /// entry has changed a branch.
     fn discard_keys_of_undone_branches(&mut self, effects: &Effects) {
         for xid in &effects.moved {
             let Some(tx) = self.transactions.get_mut(xid).map(Arc::make_mut) else { continue };

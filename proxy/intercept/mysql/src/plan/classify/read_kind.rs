@@ -15,15 +15,16 @@ use atone_sql::{
 /// Whether and how a statement returns table rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadKind {
-    /// The statement returns no table rows.
+    /// The statement returns no table rows, or is a write.
     Other,
     /// A plain read, which can run again.
     Read,
     /// A read that locks rows.
     Locks,
-    /// EXECUTE.
+    /// EXECUTE, whose kind depends on the prepared text.
     Executes,
-    /// A read that changes its session, as by INTO, so that a second run would not be the same.
+    /// A read that keeps something in its session, as by INTO, so that a second run would not be the same. It waits for undecided
+    /// writers before it runs.
     Keeps,
     /// Another statement that may store what it reads, such as CALL or CREATE TABLE … AS.
     Copies,

@@ -32,8 +32,9 @@ pub(crate) use duplicates::check_key_error;
 pub(crate) use queries::syncs;
 use std::sync::Arc;
 
-/// Notes the statement that was queued last. `hidden` are the checks for rows that undecided branches hide from it, and
-/// `selected` are the rows that it will store, if a query for them has succeeded.
+/// Adds the checks that the last queued statement needs to `txn.writes.to_check`. `hidden` are the checks for rows that met its
+/// condition until an undecided change. `selected` is the subquery for the rows that it will store, if that has just run without
+/// an error.
 pub(crate) async fn note(
     link: &mut Link,
     txn: &mut Transaction,
@@ -57,7 +58,8 @@ pub(crate) async fn note(
     if link.skips() {
         return;
     } else if (matches_rows || may_insert) && !link.block.has_failed() && txn.captures(link) {
-        // The check of a duplicate-key error needs the moment before the statement.
+        // `mark()` is the present moment in the proxy's copy of the global locks. After a duplicate-key error, it shows whether a
+        // branch has been undone since.
         txn.writes.before_queue.get_or_insert_with(|| link.resource.undecided.mark());
 
         // In a global transaction whose branches can be XA (`may_prepare`), earlier branches may be prepared and invisible. A
@@ -78,6 +80,8 @@ pub(crate) async fn note(
                 txn.writes.marks.note_opaque();
             }
         }
+
+        // An INSERT may skip duplicates, as with `ON CONFLICT DO NOTHING`. Its `mark` is such a moment too, and no advisory lock.
         if may_insert && statement.plan.may_skip_inserts() {
             let mark = Box::pin(skipped_inserts::mark(link, txn, statement)).await;
             checks.push(MissedRows::SkippedInserts { mark, selected });
@@ -89,7 +93,8 @@ pub(crate) async fn note(
     }
 }
 
-/// Whether a statement that has run needs this check. Most have found all the rows that they name, and need none.
+/// Whether a statement that has run needs this check. Most have found all the rows that they name, and need none. Nor does a
+/// statement without a completion, which has failed or was skipped.
 pub(crate) fn is_needed(pending: &PendingCheck, completions: &[Completion]) -> bool {
     let Some(completion) = completions.get(pending.position) else { return false };
     !matches!(&pending.rows, MissedRows::Hidden(check) if check.has_found_all(completion.rows))

@@ -73,17 +73,21 @@ pub(crate) async fn check(
 ) -> Result<(), Stop> {
     let statement = &*execution.statement;
     let Some(xid) = txn.binding.xid() else { return Ok(()) };
+
+    // Only a plain write to one table can be checked by the marks of that table.
     let (Class::Write(_), [name]) = (statement.class(), statement.tables()) else {
         return refuse_after_any_write(link, xid).await;
     };
 
-    // A write that has found all the rows that it names has missed none.
+    // A write that has found all the rows that it names has missed none. `known` is the OID that the name had at the session's
+    // last write.
     let known = txn.targets.written.get(name).copied();
     if found_all(link, known, statement, count).await? {
         return Ok(());
     }
 
-    // Read the marks that prepared branches of this global transaction have left for the table.
+    // Read the marks that prepared branches of this global transaction have left for the table. `mark_class` is the hash of the
+    // xid. The rows of a view or parent are in other tables, whose marks this query does not find.
     let rows = queries::run(link, READ_MARKS, &[Param::text(name), mark_class(xid)]).await?;
     let column = |at| text_at(rows.first()?, at);
     let Some(oid) = column(0).and_then(|oid| oid.parse().ok()) else { return Ok(()) };
@@ -106,7 +110,9 @@ pub(crate) async fn check(
             statement.plan.comparisons().condition_on(statement.values(), &unchanged)
     {
         // `condition` has only the statement's comparisons on unchanged key columns. So it holds for the visible version of any
-        // row whose prepared version would match.
+        // row whose prepared version would match. For example, of `customer = 7 AND total > 5` only `customer = 7` remains, if
+        // `customer` is such a column. The query then looks whether a branch has replaced a row of customer 7. A nonzero `xmax`
+        // names the transaction that has replaced or locked a version.
         let mut params = execution.params(&used);
         params.push(Param::text(branches));
         let sql = format!(
@@ -125,7 +131,7 @@ pub(crate) async fn check(
     ))))
 }
 
-/// For a statement whose tables are not known: fails if a prepared branch of the xid has marked any table.
+/// For a statement whose tables are not known: fails if a prepared branch of the xid has inserted into or updated any table.
 async fn refuse_after_any_write(link: &mut Link, xid: Xid) -> Result<(), Stop> {
     const ANY_MARK: &str = "SELECT FROM pg_catalog.pg_locks WHERE pid IS NULL AND locktype = 'advisory' AND objsubid = 2 \
         AND (classid::pg_catalog.int4 # $1::pg_catalog.int4) IN (0, -1) \
@@ -137,7 +143,7 @@ async fn refuse_after_any_write(link: &mut Link, xid: Xid) -> Result<(), Stop> {
     Err(Stop::Refused(ClientError::behind_prepared_branch()))
 }
 
-/// Whether the statement found a row for each key value that it names.
+/// Whether the statement found a row for each key value that it names. For `WHERE id IN (1, 2)`, `count` must be 2.
 async fn found_all(
     link: &Link,
     oid: Option<u32>,

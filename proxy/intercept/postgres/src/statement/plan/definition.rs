@@ -21,17 +21,18 @@ pub(crate) struct Definition {
     /// The statement may create an object through which a read can write or lock, such as a view. The proxy must know that object
     /// before the client gets the reply, so it intercepts the statement instead of relaying it as bytes.
     pub(crate) may_create_side_effects: bool,
-    /// The statement may truncate, drop or alter tables, after which an undo might not find its rows.
+    /// The statement may truncate, drop or alter tables, after which an undo might not find its rows. Its commit then checks
+    /// those tables for global locks.
     pub(crate) takes_tables: bool,
-    /// The statement creates something that references other tables.
+    /// The statement is a CREATE with a foreign key. Its commit checks the referenced tables for global locks.
     pub(crate) adds_reference: bool,
-    /// Set if it may concern only objects that end with the session.
+    /// Set if it may concern only objects that end with the session, such as temporary tables.
     pub(crate) session_object: Option<SessionObject>,
     /// Set if it is DDL on tables or indexes.
     pub(crate) on_tables: Option<TableDdl>,
     /// The DDL in the body of a DO.
     pub(crate) nested: Option<NestedDdl>,
-    /// The fences that it needs.
+    /// The fences that it needs. `ddl::fences` explains each `Need`.
     pub(crate) fences: Vec<Need>,
     /// The text in which to search for the tables to fence. It is empty if no fence is needed.
     pub(crate) fenced_names: String,
@@ -44,7 +45,8 @@ pub(crate) struct TableDdl {
     pub(crate) relations: Vec<String>,
     /// The table that it alters, or gives a trigger or an index.
     pub(crate) altered: Option<String>,
-    /// What it adds to the altered table. `None` if the table's older undo records certainly no longer apply afterwards.
+    /// What it adds to the altered table, such as a column. This is no PostgreSQL extension. `None` if the table's older undo
+    /// records certainly no longer apply afterwards.
     pub(crate) extension: Option<Extension>,
     /// It drops something or cascades, and so may also lock tables that it does not name.
     pub(crate) reaches_further: bool,
@@ -63,7 +65,8 @@ impl Definition {
     pub(super) fn of(sql: &str, class: &Class) -> Self {
         let text = sql.as_bytes();
 
-        // DDL has the class `Unsupported`, since a global transaction refuses it.
+        // Only DDL, CALL and DO have anything to describe. DDL has the class `Unsupported`, since a global transaction refuses
+        // it.
         if !matches!(class, Class::Unsupported(_) | Class::Counted(Counted::Procedure)) {
             return Self::default();
         }
@@ -94,7 +97,8 @@ impl Definition {
     }
 }
 
-/// Whether the statement may truncate, drop or alter tables. CONCURRENTLY is excluded, since it commits internally.
+/// Whether the statement may truncate, drop or alter tables. A new rule, trigger or index counts as altering its table. DDL with
+/// CONCURRENTLY is excluded: it commits by itself, so a check at the commit would be too late.
 fn takes_tables(text: &str) -> bool {
     let sql = text.as_bytes();
 

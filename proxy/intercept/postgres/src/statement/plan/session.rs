@@ -30,9 +30,9 @@ pub(crate) struct SessionChanges {
     pub(crate) mentions_strings: bool,
     /// The statement's changes to `client_encoding`.
     pub(crate) encoding: Assigned,
-    /// The statement's change to `atone.lock_wait`. `Ok` has the new value, which is `None` after a RESET or for DEFAULT. `Err`
-    /// is the message for an invalid value of that setting or of `atone.isolation`. A later query confirms the value, since a
-    /// rollback may revert it.
+    /// The statement's change to `atone.lock_wait`. It is `None` if there is none. `Ok` has the new value, which is `None` after
+    /// a RESET or for DEFAULT. `Err` is the message for an invalid value of that setting or of `atone.isolation`. A later query
+    /// confirms the value, since a rollback may revert it.
     pub lock_wait: Option<Result<Option<Duration>, String>>,
     /// The statement's first keyword shows that it may change what names mean or what the session may do, as `SET search_path`,
     /// `SET ROLE` and DDL do.
@@ -43,6 +43,7 @@ pub(crate) struct SessionChanges {
     pub(crate) may_deallocate: bool,
     /// The statement may drop all prepared statements.
     pub(crate) may_deallocate_all: bool,
+    /// The statements that it may define with SQL's PREPARE. Most statements have an empty list of names.
     pub(crate) prepares: Prepares,
     /// The prepared statements that its EXECUTE or DEALLOCATE names.
     pub(crate) named_statements: Vec<NamedStatement>,
@@ -113,14 +114,16 @@ impl SessionChanges {
         }
     }
 
-    /// Whether a statement with this plan may change name resolution. `text` is its own, with its values.
+    /// Whether a statement with this plan may change what names mean. The plan's template does not show the arguments of
+    /// `set_config`, so `text` is the statement's own, with its values.
     pub(crate) fn changes_names(&self, text: &[u8]) -> bool {
         self.changes_names || self.calls_set_config && configures(text)
     }
 }
 
 /// Whether a string literal names a setting whose changes a plan records, as in `set_config('client_encoding', …)`. A template
-/// would replace that literal with a marker, so the caller analyses the statement's own text.
+/// would replace that literal with a marker, so the caller analyses the statement's own text. `string` includes its quotes, and
+/// so is longer than the name.
 pub(crate) fn names_followed_setting(string: &[u8]) -> bool {
     [STRINGS, ENCODING].iter().any(|name| string.len() > name.len() && mentions(string, name.as_bytes()))
 }
@@ -172,6 +175,7 @@ fn assigned(text: &[u8], setting: &str) -> Assigned {
 
 /// The name after each EXECUTE or DEALLOCATE in the text, as the server folds it.
 fn named_statements(text: &[u8]) -> Vec<NamedStatement> {
+    // The word PREPARE is dropped, because it is optional in `DEALLOCATE PREPARE name`.
     let all = stream(text, true).map_while(Result::ok).filter(|token| !token.is_word(text, "PREPARE"));
     let all = Vec::from_iter(all);
     let mut named = Vec::new();
@@ -204,6 +208,8 @@ fn assigned_lock_wait(text: &[u8]) -> Option<Result<Option<Duration>, String>> {
     if word(at + 2, "lock_wait") {
         return Some(lock_wait::read(LOCK_WAIT, value));
     }
+
+    // For `atone.isolation`, only an invalid value gives a result.
     word(at + 2, "isolation").then(|| Isolation::parse(ISOLATION, value).err()).flatten().map(Err)
 }
 
@@ -217,6 +223,9 @@ fn keeps_names(text: &[u8]) -> bool {
     // These parts occur in the settings that affect names or rights, such as `search_path` and `ROLE`, in `RESET ALL`, or in a
     // text that could hide one. An application's custom setting is harmless whatever its value.
     let names = ["path", "role", "auth", "schema", "security", "atone", "all", "(", "\"", "\\"];
+
+    // `own` says that the setting is the application's. Its name is the first word after SET or RESET, and after any LOCAL or
+    // SESSION.
     let leading =
         skip_comments(text).split(|b| b.is_ascii_whitespace() || *b == b'=').filter(|word| !word.is_empty());
     let range = |word: &&[u8]| ["LOCAL", "SESSION"].iter().any(|w| word.eq_ignore_ascii_case(w.as_bytes()));
@@ -232,7 +241,8 @@ fn is_own(name: &[u8]) -> bool {
     name.contains(&b'.') && name.iter().all(plain) && !is_setting_of_proxy
 }
 
-/// Whether `set_config` is called for anything but a custom setting.
+/// Whether `set_config` is called for anything but an application's own setting (`is_own`). A first argument that is no plain
+/// string literal may be any setting.
 fn configures(body: &[u8]) -> bool {
     const CALL: &[u8] = b"set_config";
     places(body, CALL).any(|at| {

@@ -2,6 +2,11 @@
 //!
 //! What a name means depends on the session, so a plan keeps these parts for a few sets of tables. Each set is identified by its
 //! catalog entries. The catalog makes a new entry whenever it reads a definition again, so after DDL the old parts are never found.
+//!
+//! Four parts come from `Plan::expected_rows`, which is what the text of a write or locking read says of the rows that it will
+//! lock. The session uses them to find those rows before the statement runs, so that it can wait for their global locks. They are
+//! `None` for any other statement. A table's `layout` describes its rows in binary form, and is `None` if they cannot be
+//! captured.
 
 use super::{Plan, Plans};
 use atone_proxy_database::Entry;
@@ -95,6 +100,9 @@ impl TablePlan<'_> {
     /// for the statement's values.
     pub(crate) fn key_query(&self) -> Option<&Fragment> {
         let make = || {
+            // Each item says what the query returns for a table. `None` would be the whole row. For an unknown table the query
+            // returns no values at all, which is `KeyParts::default()`. `key_rewrite` uses `None` there, and so gets the whole
+            // row.
             let keys = self.entries().iter().map(|entry| match entry {
                 Some(entry) => Some(key_parts(entry, false)),
                 None => Some(KeyParts::default()),
@@ -104,7 +112,8 @@ impl TablePlan<'_> {
         self.parts.key_query.get_or_init(make).as_ref()
     }
 
-    /// The rows that it will store, if the server must compute some of their unique keys.
+    /// The rows that a write will store, as a subquery. From it the server computes the unique keys that the proxy cannot, such
+    /// as `lower(email)`, so that they can be reserved before the write. `None` if that is not needed or not possible.
     pub(crate) fn proposed_rows(&self) -> Option<&Arc<ProposedRows>> {
         let make = || {
             let keys = self.only_entry()?.table_keys()?;
@@ -121,7 +130,7 @@ impl TablePlan<'_> {
             .as_ref()
     }
 
-    /// The conditions by which the statement chooses the rows of these tables.
+    /// The rows that a write or locking read will lock, described by the conditions with which it chooses them in these tables.
     pub(crate) fn locked_rows(&self) -> &TableUses {
         self.parts.locked_rows.get_or_init(|| {
             let is_use_of = |path: &[String], table: &Table| path.last() == Some(&table.name);
@@ -159,7 +168,10 @@ impl TablePlan<'_> {
     }
 }
 
-/// The expressions that return a table's keys. Expression index values are included only for `written` rows.
+/// The expressions that return a table's keys. There are none if the table cannot be captured.
+///
+/// `index_values` are the expressions of its unique indexes, such as `lower(email)`. They are included only for the `written`
+/// rows of a write's RETURNING, whose new unique values must be checked for global locks. A locking read changes no such value.
 fn key_parts(entry: &Entry, written: bool) -> KeyParts<'_> {
     let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
         return KeyParts::default();
@@ -172,7 +184,9 @@ fn key_parts(entry: &Entry, written: bool) -> KeyParts<'_> {
 fn returns_all_changes(write: &Write, entry: &Entry) -> bool {
     // `contained` is set if the write reaches only its own table, provided that these names are columns of it.
     let (Ok(table), Some(names)) = (entry.restorable(), &write.contained) else { return false };
-    // The row that a write replaces is found by its key, so the key must stay.
+    // The row that a write replaces is found by its key, so the key must stay. In a table without a key, the whole row is the
+    // key, so any UPDATE or assignment changes it. `auto_increment` is a column that is GENERATED ALWAYS AS IDENTITY, which must
+    // stay too.
     let may_move_rows = if table.is_keyless() {
         write.verb == Verb::Update || !write.assigned.is_empty()
     } else {
