@@ -24,9 +24,9 @@ pub(crate) const SESSION_ERRORS: [u16; 3] = [1041, 1205, 1105];
 pub(crate) const TOO_LARGE: u16 = 1153;
 /// MySQL's error for a row lock that NOWAIT has met.
 pub(crate) const LOCK_NOWAIT: u16 = 3572;
-/// Errors of the proxy's locking read before a write, which the write itself would hit as well: a lock wait timeout (1205), a
-/// deadlock (1213), a kill (1317), time limits (1969, 3024), a read-only transaction (1792) and NOWAIT. The last two, a row
-/// changed since the snapshot and a full lock table (1206), roll back the whole transaction.
+/// Errors of the proxy's locking read before a write, which the write itself would hit as well. They are a lock wait timeout
+/// (1205), a deadlock (1213), a kill (1317), time limits (1969, 3024), a read-only transaction (1792), NOWAIT, a row that has
+/// changed since the snapshot, and a full lock table (1206). The last two roll back the whole transaction.
 pub(crate) const LOCKED: [u16; 9] =
     [1205, 1213, 1317, 1969, 3024, 1792, LOCK_NOWAIT, CHANGED_SINCE_SNAPSHOT, 1206];
 /// Errors that roll back only the statement: a column, key or trigger rejected a value.
@@ -40,7 +40,8 @@ pub(crate) const MARIADB_STATEMENT_TIMEOUT: u16 = 1969;
 /// `max_execution_time` has passed.
 pub(crate) const MYSQL_STATEMENT_TIMEOUT: u16 = 3024;
 
-/// The error number and SQLSTATE. Applications depend on these, so they must not change.
+/// The error number and SQLSTATE. Applications depend on these, so they must not change. Each error that asks for a retry of the
+/// whole transaction has those of a deadlock.
 fn codes(kind: ErrorKind) -> (u16, &'static str) {
     match kind {
         ErrorKind::Unsupported | ErrorKind::TransactionTooLarge => (1235, "42000"),

@@ -21,6 +21,7 @@ pub struct Frontend {
     pub(crate) plans: Plans,
     /// Predicts a session's settings from the statements that it has run.
     pub(crate) settings_cache: SettingsCache,
+    /// The limit and the caches for the reads that the service account runs for sessions.
     pub(crate) service_reads: ServiceReads,
     /// Decrypts the passwords of clients without TLS.
     pub password_key: Arc<PasswordKey>,
@@ -41,7 +42,8 @@ impl Frontend {
         Self { resource, mysql, plans, settings_cache, service_reads, password_key, route }
     }
 
-    /// A planner for a session with these settings.
+    /// A planner for a session with these settings. It makes the part of a plan that depends on the tables' definitions. `scope`
+    /// says whether the statement runs in a global transaction.
     pub(crate) fn planner<'a>(&'a self, settings: &'a Settings, scope: Scope) -> Planner<'a> {
         Planner::new(&self.mysql, &self.plans, settings, scope)
     }
@@ -63,7 +65,7 @@ pub(crate) struct ServiceReads {
     pub(crate) running: Semaphore,
     /// When an account was last found to be allowed a query with these names.
     pub(crate) allowed: Cache<ReadRight, Instant>,
-    /// When an account was last found to be allowed the query for a whole table.
+    /// When an account was last found to be allowed a query on one table. The key is the account and the query's text.
     pub(crate) readable: Cache<(String, String), Instant>,
 }
 

@@ -2,6 +2,11 @@
 //!
 //! The session keeps each name with its text, if that was one string literal, and with its *context epoch*. That is a counter of
 //! possible changes to the default schema and `sql_mode`. A statement keeps the meaning that it had at its epoch.
+//!
+//! `link.settings.current()` has the session's settings if the proxy knows them, and `link.settings()` queries them if not.
+//! `is_current` says that the schema and `sql_mode` are still those of an epoch. A client that uses
+//! `session_track_transaction_info` (`is_tracked`) would notice a query of the proxy, so none is sent for it here just to learn
+//! more.
 
 use super::{
     link::{End, Link},
@@ -21,6 +26,8 @@ pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End>
     if !sql.plan.may_prepare() {
         return Ok(());
     }
+
+    // Lex the text as the server will, which may depend on settings such as NO_BACKSLASH_ESCAPES.
     let sql = Box::pin(link.certain_sql(sql)).await?;
 
     // `what` is the statement's text, if that is one string literal. If the PREPARE itself cannot be read, it may have redefined
@@ -58,7 +65,7 @@ pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), E
     let has_branches =
         link.resource.undecided.view().peek(|view| view.has_other_branches(None)) == Some(true);
 
-    // A client that uses `session_track_transaction_info` would see the proxy's query.
+    // Without a branch of any transaction, no row is undecided.
     if !has_branches || link.state.is_tracked() {
         return Ok(());
     }
@@ -76,7 +83,8 @@ pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), E
     let query = format!("SELECT {} LIMIT 1", Vec::from_iter(columns).join(", "));
     let result = Box::pin(link.server.query_one(&query)).await?;
 
-    // A number has the character set `binary`. Only integers and plain strings are certain to mean the same as literals.
+    // A number has the character set `binary`. Only integers and plain strings are certain to mean the same as literals. The
+    // parameters are replaced from the last to the first, so that the offsets of the others stay valid.
     let mut filled = text.to_vec();
     for (index, parameter) in parameters.iter().enumerate().rev() {
         let (Some(value), Some(charset)) = (result.text(2 * index), result.text(2 * index + 1)) else {
@@ -102,14 +110,15 @@ pub(crate) fn invalidate_prepared(link: &mut Link, plan: &Plan, reach: &Reach) {
     }
 }
 
-/// The SQL that an EXECUTE runs, if it was prepared under the current schema and `sql_mode`.
+/// The SQL that an EXECUTE runs, if it was prepared under the current schema and `sql_mode`. Its text must also have the same
+/// tokens in every `sql_mode` (`same_in_any_mode`).
 pub(crate) fn executed_sql(link: &Link, plan: &Plan) -> Option<Sql> {
     let (then, text) = named_text(link, plan).filter(|(_, text)| same_in_any_mode(text))?;
-    // A statement keeps the schema and `sql_mode` that it was prepared under.
     link.settings.is_current(*then).then(|| link.read_sql(text.clone()))
 }
 
-/// The SQL that an EXECUTE runs, and the default schema that it was prepared in.
+/// Like `executed_sql`, but also for a statement of an earlier epoch whose settings are known. It returns the default schema that
+/// the statement was prepared in, too. `now` are the session's settings.
 pub(crate) fn executed_in<'a>(
     link: &'a Link,
     plan: &Plan,
@@ -126,7 +135,8 @@ pub(crate) fn named_or_own(link: &Link, sql: &Sql) -> Sql {
     named_text(link, &sql.plan).map_or_else(|| sql.clone(), |(_, text)| link.read_sql(text.clone()))
 }
 
-/// The context epoch and text of the statement that an EXECUTE names.
+/// The context epoch and text of the statement that an EXECUTE names. The text has the values of its variables, if
+/// `read_arguments` has read them.
 fn named_text<'a>(link: &'a Link, plan: &Plan) -> Option<&'a (u64, Bytes)> {
     let name = plan.executes()?;
     link.statements.with_values.as_ref().or_else(|| link.statements.named(&name))

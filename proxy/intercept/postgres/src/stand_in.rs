@@ -28,7 +28,8 @@ use atone_proxy_io::wire::postgres::{Bind, HEADER, messages, result_rows::result
 use atone_sql::postgres::{Class, Verb};
 
 /// Whether the client prepares this statement anew for each tag, and a stand-in can serve it. `name` is its name on the server.
-/// That must be empty, or one that the proxy has chosen for a statement that it shares (`link::shared`).
+/// That must be empty, or a name of the proxy, under which named statements share one if they differ only in their tags
+/// (`link::shared`).
 fn is_prepared_anew(link: &Link, statement: &Statement, name: &[u8]) -> bool {
     (is_own_name(name) || name.is_empty() && statement.has_removable_tag())
         && statement.has_fixed_types()
@@ -44,8 +45,8 @@ fn is_read_by_key(link: &Link, statement: &Statement, name: &[u8]) -> bool {
         && statement.plan.is_by_key(backend_of(&link.resource))
 }
 
-/// Whether the relay must leave this Parse to the session, since its batch is a plain read with a stand-in. `rest` has the bytes
-/// that have arrived after the Parse.
+/// Whether this Parse must be intercepted and not just relayed, since its batch is a plain read with a stand-in. `rest` has the
+/// bytes that have arrived after the Parse. They must begin with a Bind, an Execute of all rows, and a Sync.
 pub(crate) fn begins_read_by_key(link: &Link, parsed: &Parsed, rest: &[u8]) -> bool {
     let statement = &parsed.statement;
     if statement.carried().tags.is_empty() || *statement.class() != Class::Read || link.batch.has_begun() {
@@ -71,6 +72,8 @@ pub(crate) fn withhold_read(
     {
         return None;
     }
+
+    // An Execute of all rows must have arrived behind the Bind, and a Sync behind that.
     let execute = NextExecute::last_at_start_of(link.client.arrived())?;
 
     // A read gets no stand-in if the server's row counters must prove that it writes nothing. `has_counts_of`: the Bind has the
@@ -96,6 +99,8 @@ pub(crate) fn open_write(link: &mut Link, execution: &Execution, tables: Vec<Ver
     if !is_candidate || !is_prepared_anew(link, statement, &bind.statement) || !has_one_plan() {
         return;
     }
+
+    // A name in a cached statement may have come to mean a new object. Drop such statements, and close them after the lookup.
     link.drop_outdated_statements();
     let prepared = link.statements.own.reused(statement, Form::Unchanged(tables));
     link.close_stale_statements();
@@ -169,7 +174,8 @@ impl StandIn {
         link.drop_outdated_statements();
 
         // Take the stand-in from the session's cache, or name a new one. Then queue the Describe of the client's statement, the
-        // Parse of a new stand-in, and the Bind with the client's values.
+        // Parse of a new stand-in, and the Bind with the client's values. `before_use_of` first queues the client's own Parse, if
+        // the proxy has held that back. `wrapping_query` is the body with each result column in a record.
         let kept = link.statements.own.take(statement.body(), &statement.types, None);
         link.close_stale_statements();
         link.before_use_of(&bind.statement);
@@ -205,6 +211,7 @@ impl StandIn {
         txn: &mut Transaction,
         execution: &Execution,
     ) -> Result<(Option<Vec<u8>>, Fallback), Stop> {
+        // Buffer the stand-in's reply, and send the client's Sync with it.
         link.pipeline.hold_last();
         link.pipeline.sync();
         let ran = txn.run_pipeline(link).await?;
@@ -246,7 +253,8 @@ impl StandIn {
         Some(())
     }
 
-    /// Whether the description would change with the table. That of `SELECT true FROM t` would not.
+    /// Whether the description would change with the table, because a column in it has the table's OID. That of
+    /// `SELECT true FROM t` has none. A stand-in from the cache has passed this test before.
     fn names_its_table(&self) -> bool {
         !self.statement.is_new
             || result_columns(&self.statement.description[HEADER..])

@@ -8,16 +8,17 @@
 //! SELECT id, CASE WHEN id = 1 THEN CAST(10 AS SIGNED) ELSE due END AS due FROM bill WHERE NOT (id = 5)
 //! ```
 //!
-//! If a row was deleted, the query leaves out all changed rows, and adds their images by `UNION ALL`. Each value is in a `CASE`
-//! with its column there too. MariaDB pushes the read's conditions into each part of a union, and would compare a bare literal in
-//! the literal's own collation.
+//! A `CASE` cannot bring back a deleted row. So if there is one, the query leaves out all undecided rows, and adds their images
+//! by `UNION ALL`. There too, each value is in a `CASE` with its column, whose collation it then takes. That is needed because
+//! MariaDB pushes the read's conditions into each part of a union, and would compare a bare literal in the literal's own
+//! collation.
 //!
 //! Either form makes an expression of a column, and MySQL compares some expressions in another way than a column of the same
 //! type. So [`widest_use`] lists what a generated test has shown to be safe. `ColumnUse` grades what a read does with a column:
 //! it only returns it (`Returned`), also sorts by it (`Sorted`), or uses it in any other way (`Computed`).
 //!
-//! An `OldRow` is one undecided row. It has no `image` if it was inserted, and no `changed` columns if it was inserted or
-//! deleted.
+//! An `OldRow` is one undecided row. Its `image` is its committed version, which an inserted row lacks. `changed` has the columns
+//! that an update has changed, and is `None` if the row was inserted or deleted.
 //!
 //! A `ColumnKind` is a family of types: `Ordinal` is BIT, `Labels` is ENUM or SET, and `Name` is UUID, INET4 or INET6. Among the
 //! numbers, `Storage::Plain` is an integer and `Storage::Scaled` is a DECIMAL.
@@ -38,7 +39,7 @@ pub struct ReadColumn<'a> {
     pub full_type: &'a str,
     /// What the read does with it.
     pub used: ColumnUse,
-    /// It is text with a check for JSON. MariaDB's functions do not quote its values.
+    /// It is text with a check for valid JSON, which is MariaDB's JSON type. MariaDB's JSON functions do not quote its values.
     pub is_json_text: bool,
 }
 
@@ -213,7 +214,8 @@ fn prefilter(table: &Table, keys: &[&RowKey]) -> Option<String> {
     Some(format!("{} IN ({})", identifier(&table.columns[first].name), values.join(", ")))
 }
 
-/// The query for these `columns`. `None` if one of them would become an expression that is not listed as safe for its use.
+/// The query for these `columns`, with the undecided `rows` as they were. `None` if a key or value has no reliable literal, or if
+/// a column would become an expression that is not listed as safe for its use.
 /// A BIT column becomes a number.
 pub fn committed_rows(
     table: &Table,

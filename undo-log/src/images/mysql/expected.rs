@@ -16,8 +16,11 @@
 //! 2. `keys` turns each into lock keys. For a string it needs the collation weight from the server, which `image_query` asks for.
 //! 3. Unless `is_complete` says that those are all rows, `query` reads the keys of the rows that match.
 //!
-//! An *image* is a value or row in the exact form in which the proxy captures it. `splice` copies a part of the statement, with
-//! numbered markers in place of its `?`.
+//! An *image* is a value or row in the exact form in which the proxy captures it. `image_of` gives the SQL expressions for the
+//! image of a row. `splice` copies a part of the statement, with numbered markers in place of its `?`.
+//!
+//! A table has four kinds of keys: its row `key`, its other `uniques`, those that foreign keys of other tables reference
+//! (`referenced`), and its own foreign keys (`parents`).
 
 use super::column::MySqlColumn;
 use super::{
@@ -46,7 +49,7 @@ pub struct ExpectedRows {
     pub intent: Intent,
     /// The values that it gives for rows of its only table.
     given: Vec<GivenColumns>,
-    /// `INSERT … SELECT`: the key columns that it selects. [`Self::query`] then returns an image for each new row.
+    /// See `Self::selected`.
     selected: Option<GivenColumns>,
     /// No query is needed or possible: it is an INSERT that lists its rows, or one whose SELECT gives no whole key.
     needs_no_query: bool,
@@ -214,7 +217,8 @@ impl ExpectedRows {
         self.given.iter().map(|columns| columns.row(table, literals)).collect()
     }
 
-    /// `INSERT … SELECT`: the key columns that it selects. [`Self::query`] then returns an image for each new row.
+    /// For an `INSERT … SELECT` that selects a whole key: a row that shows which columns it selects. Its values are only the
+    /// names of the query's columns. [`Self::query`] returns the real image for each new row.
     pub fn selected(&self, table: &Table) -> Option<GivenRow<'_>> {
         self.selected.as_ref().map(|columns| columns.spelled(table, &[]))
     }
@@ -231,28 +235,35 @@ impl ExpectedRows {
         self.query.as_ref()
     }
 
-    /// The query for the image of a given row, if the proxy cannot convert all of its values. It reads no row.
+    /// The query by which the server computes the image of a given row. It reads no row. `None` if the proxy can convert all of
+    /// its values itself.
     pub fn image_query(&self, table: &Table, row: &GivenRow<'_>) -> Option<String> {
         if (0..row.values.len())
             .all(|column| row.values[column].is_none() || row.image(table, column).is_some())
         {
             return None;
         }
+
+        // The service account runs the query, so a client's literal is checked and written anew. `false`: no character set
+        // precedes it.
         Some(images_of_values(table, "(SELECT 1) one", |column| match row.image(table, column) {
             Some(image) => table.columns[column].kind.literal(&image),
             None => Some(restricted_literal(row.values[column].as_deref()?, false, self.mode)?.into_owned()),
         }))
     }
 
-    /// The keys of a given row. Without the result of [`Self::image_query`], only those whose values the proxy can convert.
+    /// The lock keys of a given row. `image` is the result of [`Self::image_query`]. Without it, the result has only the keys
+    /// whose values the proxy can convert.
     pub fn keys(&self, table: &Table, given: &GivenRow<'_>, image: Option<Vec<Option<Datum>>>) -> GivenKeys {
         let width = table.columns.len();
         let mut values = image
             .filter(|image| image.len() >= width)
             .unwrap_or_else(|| (0..width).map(|column| given.image(table, column)).collect());
 
-        // The image is followed by the collation weights of its strings, which the keys consume in order. `across` selects the
-        // encoding for a value that is compared across a foreign key.
+        // The image is followed by the collation weights of its strings. `canonical` builds the lock key for one key of the
+        // table, and consumes that key's weights. So it is called for every key in order, even for one that the row does not
+        // give. `across` selects the encoding for a value that is compared across a foreign key. `own` collects the keys in the
+        // row's own table.
         let weights = values.split_off(width);
         let (row, mut weights) = (Row(values), weights.iter());
         let mut value =
@@ -288,7 +299,8 @@ impl ExpectedRows {
     }
 }
 
-/// For an UPDATE or DELETE of one table: the query for all columns of the rows that it would match now.
+/// For an UPDATE or DELETE of one table: the query for all columns of the rows that it would match now. The proxy uses it to find
+/// the rows that a cascade would reach.
 pub fn matching_rows(sql: &str, mode: SqlMode, write: &Write, builtins: Builtins) -> Option<RestrictedQuery> {
     if write.verb == Verb::Insert || write.join.is_some() || write.with.is_some() {
         return None;
@@ -305,7 +317,8 @@ pub fn images_of_query(table: &Table, rows: &str) -> String {
     format!("SELECT {} FROM ({rows}) c", image.join(", "))
 }
 
-/// The query for the images of rows with these values, one for each row of `from`.
+/// The query for the images of rows with these values, one for each row of `from`. `value` gives the SQL for the column with an
+/// index, or `None` for NULL.
 fn images_of_values(table: &Table, from: &str, value: impl Fn(usize) -> Option<String>) -> String {
     // `IF(FALSE, t.column, value)` always yields the value, but with the column's type and collation.
     let spelled = |column: usize| {
@@ -371,7 +384,7 @@ impl GivenColumns {
         row
     }
 
-    /// The row with those of a run's values that complete a key.
+    /// Like `spelled`, but with only those of a run's values that complete a key.
     fn row<'a>(&'a self, table: &Table, literals: &'a [Literal]) -> GivenRow<'a> {
         let mut row = self.spelled(table, literals);
         for (column, value) in row.values.iter_mut().enumerate() {

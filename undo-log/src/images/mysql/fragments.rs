@@ -82,7 +82,8 @@ impl Fragments {
         self.holes.iter().map(|hole| hole.value)
     }
 
-    /// Like [`Self::fill`]. `literal` gets the index of a value, and whether a character set precedes its hole.
+    /// Like [`Self::fill`], but `literal` gives the text for each hole. It gets the index of a value, and whether a character set
+    /// precedes the hole. The result is `None` if it returns `None` for any hole.
     pub(super) fn fill_with<'a>(
         &self,
         literal: impl Fn(usize, bool) -> Option<Cow<'a, str>>,

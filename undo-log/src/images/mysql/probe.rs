@@ -8,8 +8,11 @@
 //! `with_values`).
 //!
 //! A *value* of a key is a list of SQL literals, one for each of its columns. A `Derived` is an index on generated columns or
-//! expressions. `ALL_ROWS` is a LIMIT that overrides the session's `sql_select_limit`. Among the `ColumnKind`s, `Ordinal` is BIT,
-//! and `Labels` is ENUM or SET.
+//! expressions. `ALL_ROWS` is a LIMIT that overrides the session's `sql_select_limit`.
+//!
+//! Among the `ColumnKind`s, `Ordinal` is BIT, and `Labels` is ENUM or SET. A kind has two ways to write SQL for an image.
+//! `expression_of` takes a value that has the column's type already. `computed` also converts it, if the kind's conversion is
+//! modelled. Among the numbers, `Storage::Plain` is an integer.
 
 use super::column::MySqlColumn;
 use super::column::cast_type;
@@ -74,7 +77,8 @@ fn number_of_label(value: &str, full_type: &str) -> Option<String> {
     if !labels.is_ascii() || labels.contains('\\') {
         return None;
     }
-    // Labels may differ only by case, so an exact match comes first. A number is a position, even if a label has its digits.
+    // Labels may differ only by case, so an exact match comes first, and then one by the collation (`similar`). A string that
+    // matches no label is left as it is. A number is a position, even if a label has its digits.
     let value = format!("(\n{value}\n)");
     let position = |text: String| format!("NULLIF(FIELD({text}, {labels}), 0)");
     let exact = position(format!("CAST({value} AS BINARY)"));
@@ -112,9 +116,10 @@ pub enum Place {
 }
 
 impl Place {
-    /// The place for a column that the statement omits, in the row whose last value ends here. A row without values
-    /// has none.
+    /// The place for a column that the statement omits, in the row whose last value ends at the offset `row_end`. A row without
+    /// values has none.
     pub fn of_omitted(write: &Write, column: &str, row_end: Option<usize>) -> Option<Self> {
+        // `span` is set if the rows follow VALUES, and `columns_end` if the statement has a column list.
         match (&write.rows.span, write.rows.columns_end) {
             // `INSERT … SET a = 1` gets another assignment.
             (None, _) => Some(Self::Added(row_end?, format!(", {} = ", identifier(column)))),
@@ -219,7 +224,8 @@ pub fn spelled_value(table: &Table, key: &Key, row: &Row) -> Option<Vec<String>>
     key.parts.iter().map(literal).collect()
 }
 
-/// The condition that a row conflicts with this value in an index that covers only the start of some columns.
+/// The condition that a row conflicts with this value in an index that covers only the start of some columns. With `name(3)`, the
+/// value `'lamps'` conflicts with `'lame'`.
 fn has_prefixes(table: &Table, key: &Key, value: &[String]) -> String {
     let has = |(part, literal): (&KeyPart, &String)| {
         let whole = condition_by(
@@ -267,8 +273,8 @@ fn has_computed_value(
         names.join(", "),
         name_of(table)
     );
-    // Add the generated columns that the index needs. Each part of the index is then compared between the table's row and the new
-    // one.
+    // Add the generated columns that the index needs (`index.from`). Each part of the index is an expression, which is then
+    // compared between the table's row and the new one.
     for (name, expression) in generated.iter().filter(|(name, _)| index.from.contains(&name.to_lowercase())) {
         row = format!("(SELECT v.*, {expression} AS {} FROM {row}) v", identifier(name));
     }

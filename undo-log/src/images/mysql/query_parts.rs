@@ -25,7 +25,7 @@ pub(super) fn name_of(table: &Table) -> String {
     name
 }
 
-/// Copies a part of the statement, each parameter replaced by its literal.
+/// Copies a part of the statement, and puts the literal from `params` in place of each `?`.
 pub(super) fn splice(sql: &str, part: Range<usize>, write: &Write, params: &[Literal]) -> String {
     splice_at(sql, part, &write.params, params)
 }
@@ -113,8 +113,11 @@ pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec
     sql
 }
 
-/// Pads or rounds a literal as the column does when it stores it, so that a comparison finds the stored value. `Moment::Day` is a
-/// DATE, `Scaled` and `Moment` have their number of fractional digits, and `Filled(n)` is BINARY(n).
+/// Pads or rounds a literal as the column does when it stores it, so that a comparison finds the stored value. For example,
+/// `1.005` for a DECIMAL with two fractional digits gets a CAST to that type.
+///
+/// `Storage::Scaled` is such a number, and `Moment` is a date or time. Both come with their number of fractional digits.
+/// `Moment::Day` is a DATE, and `Filled(n)` is BINARY(n).
 pub(super) fn filled(literal: &str, storage: Storage) -> Cow<'_, str> {
     let fraction = || {
         literal.rsplit_once('.').map_or(0, |(_, rest)| rest.bytes().take_while(u8::is_ascii_digit).count())

@@ -4,7 +4,8 @@
 //! reject most other rows cheaply. The scope around the rows (1, 'a') and (2, 'b') is `x IN (1, 2) AND y IN ('a', 'b')`, which
 //! also contains (1, 'b').
 //!
-//! A `qualifier` is empty, or a table's name or alias with its dot. `ColumnKind::Name` is UUID, INET4 or INET6.
+//! A `qualifier` is empty, or a table's name or alias with its dot. `ColumnKind::Name` is UUID, INET4 or INET6. A value of an
+//! image is *damaged* if it cannot be written as a literal of its column's type.
 
 use super::column::MySqlColumn;
 use super::{
@@ -31,8 +32,8 @@ pub(crate) fn is_row(table: &Table, qualifier: &str, row: &Row) -> Option<String
         // The plain equality lets the server use an index. The comparison of the images, below, makes the match exact.
         if let Some(value) = value.as_ref().filter(|_| is_searchable(&column.kind)) {
             conditions.push(format!("{name} = {}", column.kind.literal(value)?));
-            // Equal numbers have equal images. In a second condition MySQL would replace the column by the literal, which lacks
-            // the leading zeros of a ZEROFILL or YEAR column.
+            // Equal numbers have equal images, so the equality suffices. A comparison of the images would even be wrong: MySQL
+            // would replace the column in it by the literal, which lacks the leading zeros of a ZEROFILL or YEAR column.
             if column.kind == ColumnKind::Number {
                 continue;
             }

@@ -4,7 +4,10 @@
 //! The proxy removes those columns before the client gets the result.
 //!
 //! `KeyParts` lists the columns and index expressions of a table's keys. Where it is given, only those are returned in place of
-//! the whole row. A `Rewrite` is a list of edits to the statement's text.
+//! the whole row. `sent` gives the SQL expression for the record in either case.
+//!
+//! A `Rewrite` is a list of edits to the statement's text. With `ends_with_edit`, the semicolons and comments after the last edit
+//! are dropped. A table's `reference` is the alias or name that qualifies its columns in the statement.
 
 use super::index_values::{KeyParts, sent};
 use atone_sql::postgres::{Locking, Rewrite, Write, derived::Derived};
@@ -14,7 +17,8 @@ use atone_sql::postgres::{Locking, Rewrite, Write, derived::Derived};
 pub struct Columns {
     /// The server can return the old version of a row, as PostgreSQL 18 can.
     pub old_rows: bool,
-    /// The OID of the named table is followed by the statement's [`STAMP`] and by `atone.lock_wait`, each after a space.
+    /// The first extra column has more than the table's OID. The statement's [`STAMP`] and the session's timeout for global
+    /// locks, `atone.lock_wait`, follow it, each after a space.
     pub stamp: bool,
 }
 
@@ -88,8 +92,8 @@ pub fn rewrite_locking_read(
         columns.extend(values.map(|value| format!("{value} AS \"atone column\"")));
     }
 
-    // The columns go before FROM. A `bare` read has an empty select list. A derived table's own edits spell out the stars that
-    // would show its extra columns.
+    // The columns go before FROM. A `bare` read has an empty select list, and so needs no comma. A `*` over a derived table would
+    // show the extra columns inside that, so `derived.edits` replace it by the original columns.
     let comma = if read.bare { "" } else { ", " };
     edits.push((read.from..read.from, format!("{comma}{} ", columns.join(", "))));
     edits.extend(read.derived.iter().flat_map(|derived| derived.edits.iter().cloned()));

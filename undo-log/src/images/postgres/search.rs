@@ -1,16 +1,18 @@
-//! Finds all changes of a local transaction to a table, without seeing its statements. The transaction itself
-//! reports the rows that it created. The rows that it deleted are those that only other sessions still see.
-//!
-//! Sources: PostgreSQL manual 5.6 (system columns), 9.28.8 (transaction ids), 13.2.1 (read committed).
-//!
-//! The search has four queries: `own_rows` finds the created rows. `held` lists the rows that some transaction has deleted or
-//! locked, `not_seen` keeps those that this transaction no longer sees, and `rows_at` reads them. `net` then pairs the created
-//! rows with the deleted ones.
+//! Finds all changes of a local transaction to a table, without seeing its statements.
 //!
 //! The search relies on MVCC. A row version has its position in `ctid`, the transaction that created it in `xmin`, and the one
 //! that deleted or locked it in `xmax`. An UPDATE deletes one version and creates another. Until the local transaction commits,
-//! it sees only the new versions, and the service account sees only the old ones. The types `Captured` and `Canonical` are a row
-//! image with its lock keys, and one such key.
+//! it sees only the new versions, and the service account sees only the old ones. So the search has these steps:
+//!
+//! 1. The transaction reports the versions that it has created (`own_rows`).
+//! 2. The service account lists the versions that some transaction has deleted or locked (`held`).
+//! 3. The transaction says which of those it no longer sees (`not_seen`).
+//! 4. The service account reads those that it still sees itself (`rows_at`). They are the ones that this transaction has deleted.
+//! 5. `net` pairs the created versions with the deleted ones.
+//!
+//! The types `Captured` and `Canonical` are a row image with its lock keys, and one such key.
+//!
+//! Sources: PostgreSQL manual 5.6 (system columns), 9.28.8 (transaction ids), 13.2.1 (read committed).
 
 use super::layout::target;
 use atone_sql::table::{Canonical, Captured, Datum, Row, Table};
@@ -54,8 +56,9 @@ pub fn is_own_row(newest: u64) -> String {
     )
 }
 
-/// A condition: the array of transaction ids in `$1` has the current transaction, or one of its subtransactions. It also holds for a
-/// released subtransaction of another open transaction, whose id has no lock. `newest` is as for [`is_own_row`].
+/// A condition: the array of transaction ids in `$1` has the current transaction, or one of its subtransactions. An id counts if
+/// it is in progress and no other session holds its lock. So the condition also holds, wrongly, for a released subtransaction of
+/// another open transaction, whose id has no lock. `newest` is as for [`is_own_row`].
 pub fn has_own_transaction(newest: u64) -> String {
     format!(
         "EXISTS (SELECT FROM pg_catalog.unnest($1::pg_catalog.text::pg_catalog.xid[]) t (xmin) WHERE CASE WHEN t.xmin IN \
@@ -75,7 +78,8 @@ pub fn own_rows(table: &Table, condition: &str, newest: u64) -> String {
 }
 
 /// Run by the service account: the positions of at most `max_rows` rows that meet a condition on `t`, and have a non-zero `xmax`.
-/// Each comes with its `xmin`, because a position can be reused.
+/// Each comes with its `xmin`, because a position can be reused. The result is one row: the positions, their `xmin`, and their
+/// number.
 pub fn held(table: &Table, condition: &str, max_rows: usize) -> String {
     format!(
         "SELECT pg_catalog.array_agg(ctid)::text, pg_catalog.array_agg(xmin)::text, pg_catalog.count(*) FROM (SELECT ctid, xmin FROM {} t \
@@ -93,7 +97,8 @@ pub fn not_seen(table: &Table) -> String {
     )
 }
 
-/// Run by the service account: the rows still at these positions. This excludes rows that others deleted.
+/// Run by the service account: the rows still at these positions. That excludes rows whose deletion another transaction has
+/// committed meanwhile.
 pub fn rows_at(table: &Table) -> String {
     format!(
         "SELECT pg_catalog.record_send(t.*) FROM {HELD} JOIN {} t ON t.ctid = held.at AND t.xmin = held.by",
@@ -176,7 +181,7 @@ impl<'t> Lost<'t> {
         rest
     }
 
-    /// Whether both have the same GENERATED ALWAYS identity value, if there is such a column.
+    /// Whether both have the same GENERATED ALWAYS identity value, if there is such a column. `auto_increment` is its index.
     fn same_number(&self, one: &Captured, other: &Captured) -> bool {
         self.table.auto_increment.is_none_or(|always| one.row.0[always] == other.row.0[always])
     }

@@ -3,7 +3,8 @@
 //! An INSERT adds only the keys of its rows to the branch. The rows are read later: before another write may change them, or at
 //! the commit together with all other after images.
 //!
-//! An `Inserted` change of the branch has only keys. It is *resolved* once its rows have been read.
+//! An `Inserted` change of the branch has only keys. Once its rows have been read, it is *resolved*, and becomes
+//! `Change::Resolved`.
 
 use crate::plan::auto_increment::STEP_QUERY;
 use crate::{
@@ -27,7 +28,7 @@ pub(crate) async fn read_inserts(
 ) -> Result<AfterImages, CommitError> {
     let lookups = inserted_rows(branch, table)?;
 
-    // Neither the count of opened tables nor `auto_increment_increment` is read here. `read_after_images` does that.
+    // The two `false` switch off the checks `counts_opens` and `checks_step`, which `read_after_images` makes at the commit.
     read_and_resolve(server, branch, lookups, false, false).await
 }
 
@@ -36,10 +37,12 @@ struct Lookup {
     /// The index of the table in the branch.
     table: usize,
     queries: Vec<String>,
-    /// The INSERTs whose rows they read, each with the index of its change and its row count.
+    /// The INSERTs whose rows they read, each with the index of its change and its row count. It is empty for a lookup of rows
+    /// that have an image already.
     inserts: Vec<(usize, usize)>,
 }
 
+/// The definition of the branch's table with this index.
 fn description(branch: &Branch, table: usize) -> Result<&Table, CommitError> {
     branch.description(table).ok_or(CommitError::Malformed("an unknown table"))
 }
@@ -95,11 +98,12 @@ fn by_insert(
 
 /// Runs the lookups, several in one round trip, and returns all rows that they find. It also resolves the `Inserted` changes.
 ///
-/// With `counts_opens`, the branch also gets the server's count of opened tables, which shows the commit that no DDL has run.
+/// With `counts_opens`, the branch also gets the server's count of opened tables. DDL closes its table, so an unchanged count
+/// shows the commit that no DDL has run.
 ///
 /// With `checks_step`, the first round trip also reads `auto_increment_increment`, the distance between generated keys. It may
-/// have changed just before an INSERT began. If it differs from a value that was used to compute keys, the commit must confirm
-/// that the rows at those keys are new.
+/// have changed just before an INSERT began. The branch's `steps` are the values from which the proxy has computed such keys. If
+/// one differs, the commit must confirm that the rows at those keys are new (`has_unproven_keys`).
 async fn read_and_resolve(
     server: &mut ServerConnection,
     branch: &mut Branch,
@@ -175,6 +179,8 @@ pub(crate) async fn read_after_images(
                 want(*table, to);
             }
             Change::Resolved(table, rows) => rows.iter().for_each(|row| want(*table, row)),
+            // `inserted_rows` covers the first kind. Only PostgreSQL has the second, and a row that is only locked needs no
+            // image.
             Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => {}
         }
     }
@@ -242,6 +248,7 @@ pub(crate) async fn read(
     decode(table, server.query(queries).await?)
 }
 
+/// Turns the results of image queries into images with their lock keys. It fails if any query has failed.
 fn decode(table: &Table, results: Vec<QueryResult>) -> Result<Vec<Captured>, CommitError> {
     let mut found = Vec::new();
     for result in results {

@@ -43,7 +43,7 @@ const HINT: &str = "its condition matches other rows each time (select their key
 struct Matched {
     /// The rows of each target.
     rows: Vec<Vec<Captured>>,
-    /// The keys that an UPDATE gives them.
+    /// The new keys that an UPDATE gives them, as literals.
     new_keys: Vec<Vec<String>>,
     /// The statement runs restricted to these rows.
     restricted: bool,
@@ -71,7 +71,7 @@ pub(crate) async fn capture_matching(
     watch_with_children(link, branch, &mut watch, written.collect()).await?;
     read_before(link, &mut watch).await?;
 
-    // Run the statement, restricted to the matched rows if necessary, and compare. The `false` says that it generates no keys.
+    // Decide whether the statement must be restricted to the matched rows.
     let rewritten = restricted(job, targets, &matched.rows, &mut watch);
     matched.restricted = rewritten.is_some();
 
@@ -80,6 +80,9 @@ pub(crate) async fn capture_matching(
         let why = "the statement chooses its rows through a view, and cascades to some of them (select their keys first)";
         return Err(refused(&job.plan.entry.name, why));
     }
+
+    // Run it, and compare. The `false` says that it generates no keys. Its warnings are saved first, since the proxy's queries
+    // would overwrite them.
     let mut ran = send_write(link, job, rewritten, false).await?;
     ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
     let compared = compare_matching(link, branch, job, targets, watch, matched, &ran.ok).await;
@@ -109,8 +112,9 @@ async fn lock_matching(link: &mut Link, job: Job<'_>, targets: &[Target]) -> Res
     }
     let table = table_of(&plan.entry)?;
     let (rows, computed) = before_images(plan, table, found)?;
-    // Compute the new keys. One that is NULL or of another type is left out. Either the server rejects it, or the comparison with
-    // the server's count shows a missing row.
+    // Compute the new keys. `computed` has what the image query has evaluated for the expressions that the UPDATE assigns to key
+    // columns. A key that is NULL or of another type is left out. Either the server rejects it, or the comparison with the
+    // server's count shows a missing row.
     let wanted =
         |(row, computed): (&Captured, _)| plan.key_change.as_ref()?.wanted(table, &row.row, computed);
     let new_keys = rows.iter().zip(&computed).filter_map(wanted).collect();
@@ -166,7 +170,8 @@ async fn compare_matching(
     let not_found = || unverified(&job.plan.entry.name, HINT);
 
     // Find the rows after the statement: at their old keys, at the new keys that an UPDATE has assigned, and at the keys to which
-    // a cascade has moved children. The first table of `watch` is the first target.
+    // a cascade has moved children. The first table of `watch` is the first target. `add_late_rows` adds the rows at the new keys
+    // to it as after images.
     read_after(link, &mut watch).await?;
     let moved = images::read_keys(&mut link.server, table_of(&watch.0[0].entry)?, &matched.new_keys).await;
     add_late_rows(link, branch, &mut watch.0[0], moved?).await?;
@@ -177,7 +182,9 @@ async fn compare_matching(
         watch.0.into_iter().map(|table| table.difference(false)).collect();
     let differences = differences.ok_or_else(not_found)?;
 
-    // Count the matched rows that differ. The server's count leaves out the rows that only a cascade has changed.
+    // Count the matched rows that differ, which is what the server should have counted. `own` has their tables and keys. The
+    // server's count leaves out the rows that only a cascade has changed. For a DELETE, that is every row which is changed but
+    // not gone.
     let mut own = HashSet::new();
     for (target, rows) in targets.iter().zip(&matched.rows) {
         own.extend(rows.iter().map(|row| (&target.entry.name, &row.key.bytes)));

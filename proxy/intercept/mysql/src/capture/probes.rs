@@ -1,12 +1,14 @@
-//! Finds the existing rows that have the unique values of an INSERT's rows, and which of those values each has.
+//! Finds the existing rows that have the unique values of an INSERT's rows, and which of those values each has. Those are the
+//! rows that an upsert, REPLACE or INSERT IGNORE conflicts with.
 //!
-//! Where it can, the proxy matches them *by spelling*: it compares the literals with the row's image. That decides for integers. Equal
-//! strings may be spelled differently, so the remaining values go into a *probe*, a query in which the server compares them.
+//! Where it can, the proxy matches rows with values *by spelling*: it compares the literals with the row's image. The `Spelling`
+//! of a value says what that proves:
 //!
-//! The `Spelling` of a value says what a match by spelling proves. With `Decides`, as for an integer, a row has the value exactly
-//! if it is spelled alike. With `Suffices`, as for a string, the same spelling proves a match, but `'a'` may also equal `'A'`.
-//! With `SaysNothing`, only the server can compare. `GivenValues` is the plan that lists the table's unique `keys`. A key is
-//! *computed* if it is on generated columns or expressions.
+//! - With `Decides`, as for an integer, a row has the value exactly if it is spelled alike.
+//! - With `Suffices`, as for a string, the same spelling proves a match, but `'a'` may also equal `'A'`.
+//! - With `SaysNothing`, only the server can compare. That includes a *computed* key, one on generated columns or expressions.
+//!
+//! The values that remain open go into a *probe*, a query in which the server compares them.
 
 use super::write_error::{WriteError, altered, rows_of};
 use crate::{
@@ -31,7 +33,8 @@ const FEW_STRINGS: usize = 32;
 /// One unique value of one row of the INSERT: an index into `GivenValues::keys`, and one into `Probes::rows`.
 pub(crate) type UniqueValue = (usize, usize);
 
-/// An existing row, and the values that it has.
+/// An existing row, and the INSERT's unique values that it has (`lookups`). Each query covers one key, so a row that conflicts in
+/// two keys gives two hits.
 pub(crate) struct Hit {
     pub row: Captured,
     pub lookups: Vec<UniqueValue>,
@@ -42,7 +45,7 @@ pub(crate) struct Hit {
 pub(crate) enum ProbeConnection {
     /// The session, with this locking clause.
     Session(&'static str),
-    /// The service account, without locks.
+    /// The service account, without locks. `Visibility` says whether it sees uncommitted changes too.
     Service(Visibility),
 }
 
@@ -53,6 +56,7 @@ pub(crate) struct Probes<'a> {
     pub generated: &'a [(String, String)],
     /// The limits of what each column can store, by its name in lower case.
     pub limits: &'a BTreeMap<String, ColumnLimits>,
+    /// The INSERT's plan, which lists the table's unique `keys`.
     pub given: &'a GivenValues,
     /// For each row of the INSERT, the values that the server has evaluated for it, as literals.
     pub rows: Vec<RowLiterals>,
@@ -65,7 +69,8 @@ impl Probes<'_> {
         all.filter(|lookup| self.value(*lookup).is_some()).collect()
     }
 
-    /// The rows that give a unique value which a later row gives too.
+    /// The indexes of the INSERT's rows that give a unique value which a later row gives too. In a REPLACE, the later row
+    /// replaces them.
     pub(crate) fn repeated_later(&self) -> HashSet<usize> {
         let mut later = HashSet::new();
         self.all()
@@ -118,7 +123,7 @@ pub(crate) async fn find_by_values(
     };
     let lookups = Vec::from_iter(values.iter().filter_map(lookup));
 
-    // A small statement takes one round trip, so either all of its values are matched by spelling, or none.
+    // A small statement should take only one round trip, so either all of its values are matched by spelling, or none.
     let is_large = lookups.len() > FEW_STRINGS;
     let all_decide = lookups.iter().all(|lookup| lookup.spelling == Spelling::Decides);
     let by_spelling = |lookup: &&Lookup| all_decide || is_large && lookup.spelling != Spelling::SaysNothing;
@@ -159,7 +164,8 @@ async fn match_by_spelling(
             let value = probe::spelled_value(probes.table, key_of(batch), &row.row);
             match value.and_then(|value| by_literals.get(value.as_slice())) {
                 Some(lookups) => hits.push(Hit { row, lookups: lookups.clone() }),
-                // An integer has one spelling, so the column has changed its type.
+                // The server has matched the row with one of these integers, and an integer has only one spelling. So the
+                // column must have changed its type.
                 None if batch.iter().all(|lookup| lookup.spelling == Spelling::Decides) => {
                     return Err(altered());
                 }

@@ -24,6 +24,8 @@ pub(crate) async fn run_call(
     statement: &Statement,
 ) -> Result<(), End> {
     let settings = link.settings().await?;
+
+    // `runs_uncaptured`: the database's mode allows XA branches, and the error is one that an XA branch avoids.
     match check_call(link, statement, &settings).await.map_err(no_plan_error) {
         Ok(()) => relay_call(link, tx, statement).await,
         Err(why) if runs_uncaptured(&link.resource, &why) => run_in_xa(link, tx, statement).await,
@@ -58,9 +60,9 @@ pub(crate) async fn relay_call(
     tx: &mut Transaction,
     statement: &Statement,
 ) -> Result<(), End> {
-    // The local transaction may have to become an XA transaction later, which begins with a rollback and would lose those writes.
-    // So it becomes one now. `pinned` records that it has written, and cannot be begun again. `false` says that it has not
-    // written outside the global transaction.
+    // A later write may need an XA transaction. The proxy would begin that with a rollback, which would lose the writes to the
+    // excluded tables. So the transaction becomes an XA transaction now. `false` says that it has not written outside the global
+    // transaction. `pinned` records that it has written, and so must not be begun again.
     if link.resource.backend.mode().may_prepare() && !link.state.autocommits() {
         if let Err(stop) = start_xa(link, tx, false).await {
             return link.stop(stop).await;

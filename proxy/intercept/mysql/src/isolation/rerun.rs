@@ -1,25 +1,23 @@
-//! [`Rerun`]: whether a statement may run again. Two limits apply: the time that it spends on global locks, and the number of its
-//! runs.
+//! [`Rerun`]: whether a statement may run again.
 //!
-//! The session's driver runs a statement until a stage answers the client. A stage that has met a reason for another run asks
-//! here. If the answer is yes, it takes the run back and returns `Attempt::Repeat`. The reasons are:
+//! The session's driver runs a statement until a *stage*, which is a step of the statement's route, answers the client. A stage
+//! that has met a reason for another run asks here. If the answer is yes, it takes the run back and returns `Attempt::Repeat`.
 //!
-//! | Reason | Limit |
-//! |---|---|
-//! | The run has met a global lock that it had not reserved | The session's lock wait timeout, since the next run waits for the key |
-//! | A claim has taken a row that a global transaction holds, or a read of a queue has met a row lock | Half of its [`Repeats`]. Then it waits, as other statements do |
-//! | The run has missed rows, or has read rows that were undone | Its [`Repeats`] |
-//!
-//! InnoDB keeps row locks after ROLLBACK TO SAVEPOINT, so the statement must be the whole of its transaction: it
-//! autocommits, or is the first one. The proxy rolls back before the client has seen anything, waits for the key without
-//! row locks, and begins the transaction again. A statement with SKIP LOCKED does not wait: its next run skips the row.
+//! To *take a run back* is to roll back and begin the same transaction again, which a `Restart` does. InnoDB keeps row locks
+//! after ROLLBACK TO SAVEPOINT, so the statement must be the whole of its transaction: it autocommits, or is the first one. The
+//! proxy rolls back before the client has seen anything, waits for the key without row locks, and begins the transaction again. A
+//! statement with SKIP LOCKED does not wait: its next run skips the row.
 //!
 //! A *claim* is a statement by which a worker takes jobs from a table, with SKIP LOCKED or LIMIT. A *hold* is a short row lock of
 //! the service account on undecided rows, which makes SKIP LOCKED pass them (`super::skipping`).
 //!
-//! A *stage* is a step of the statement's route, such as the reservation or the check. To *take a run back* is to roll back and
-//! begin the same transaction again, which a `Restart` does. `Repeats` counts the further runs of one statement against a
-//! fixed budget.
+//! Each reason for another run has a limit. `Repeats` is a statement's fixed budget of further runs.
+//!
+//! | Reason | Limit |
+//! |---|---|
+//! | The run has met a global lock that it had not reserved | The lock wait timeout, since the next run waits for the key |
+//! | A claim has taken a row with a global lock, or a read of jobs has met a row lock | Half of its [`Repeats`]. Then it waits |
+//! | The run has missed rows, or has read rows that were undone | Its [`Repeats`] |
 
 use crate::{
     link::{End, Link, QueryResult, ROLLBACK},
@@ -173,8 +171,9 @@ enum Progress {
 /// What the runs of a read with SKIP LOCKED have found so far.
 #[derive(Default)]
 pub(super) struct HeldRows {
+    /// The service account's row locks on the undecided rows that the runs have met.
     pub hold: Option<Hold>,
-    /// The runs of a SKIP LOCKED read. Their progress bounds them, since each passes further rows.
+    /// The runs so far. Their progress bounds them, since each passes further rows.
     pub attempts: SkipAttempts,
 }
 
@@ -198,6 +197,7 @@ impl Rerun {
         self.retry = Retry::new(true);
     }
 
+    /// Whether [`Self::tailor`] has been called, so that a later run need not work the `Behavior` out again.
     pub(super) fn is_tailored(&self) -> bool {
         self.progress == Progress::Tailored
     }
@@ -225,7 +225,8 @@ impl Rerun {
         self.restart.as_ref()
     }
 
-    /// The last run cannot be taken back.
+    /// Rules out any further restart, as when the client has got a part of the reply, or a rollback would leave effects of the
+    /// run.
     pub(crate) fn stop(&mut self) {
         self.restart = None;
     }
@@ -235,7 +236,8 @@ impl Rerun {
         self.repeats.spend()
     }
 
-    /// Whether a run may still try to avoid a wait.
+    /// Whether a run may still try to avoid a wait, by skipping rows or by NOWAIT. Only the first half of the budget may go to
+    /// that.
     pub(crate) fn may_avoid_waits(&self) -> bool {
         self.repeats.may_avoid_waits()
     }
@@ -294,8 +296,9 @@ impl Rerun {
             return restart.run(link).await;
         }
 
-        // Otherwise the statement waits for the key without its row locks. `due` is `None` if the lock wait timeout has passed,
-        // if the error was no conflict, or if the holder's rollback is blocked.
+        // Otherwise the statement waits for the key without its row locks. `due` has that key, and the time at which the first
+        // run began. It is `None` if the lock wait timeout has passed, if the error was no conflict, or if the holder's rollback
+        // is blocked.
         let Some((key, begun)) = due else { return Ok(false) };
         Ok(restart.run(link).await? && Box::pin(await_keys(link, tx, key, begun)).await?)
     }
@@ -330,8 +333,8 @@ impl Rerun {
         Box::pin(await_keys(link, tx, keys, begun)).await
     }
 
-    /// Takes back a run whose result is invalid through no fault of the statement, and returns whether it runs again. Despite its
-    /// name, it serves three causes:
+    /// Takes back a run whose result is invalid through no fault of the statement, and returns whether it runs again. Missed rows
+    /// are only the first of three causes:
     ///
     /// * A change that has since been undone may have hidden rows from the statement, or decided whether it met a duplicate key
     ///   or a missing parent.

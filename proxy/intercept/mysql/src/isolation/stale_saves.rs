@@ -18,7 +18,8 @@ use atone_proxy_branch::stale_saves::check_save;
 use atone_proxy_isolation::{stale_rows::Reader, table_uses::TableUses};
 use atone_sql::mysql::analyze::TableName;
 
-/// Fails a write that may overwrite a commit which one of the session's reads has not seen.
+/// Fails a write that may overwrite a commit which one of the session's reads has not seen. If that change is still undecided,
+/// the write waits for it, and may go on after a rollback.
 pub(crate) async fn refuse_stale_save(
     link: &mut Link,
     tx: &Transaction,
@@ -45,10 +46,13 @@ pub(crate) async fn refuse_stale_save(
     WaitError::of_check(xid, checked)
 }
 
-/// The rows that a write may save, with its values. `None` if they may be of any table, as for a write through a view.
+/// The rows that a write may save, described by its tables and conditions, and the values in those conditions. `None` if the rows
+/// may be of any table, as for a write through a view.
 async fn saved_rows(link: &mut Link, write: &Statement) -> Result<Option<(TableUses, Literals)>, End> {
     let settings = link.settings().await?;
     let sql = link.frontend.plans.in_utf8(&write.sql, &settings);
+
+    // Under some character sets and SQL modes, the proxy cannot rely on the text or on its names.
     let is_readable = settings.unreadable.is_none() && !sql.plan.has_garbled_names();
     let Some(conditions) = sql.plan.conditions().filter(|_| is_readable) else { return Ok(None) };
 

@@ -20,6 +20,7 @@ use std::time::Instant;
 
 /// Whether the statement may end the transaction that it runs in.
 pub(crate) async fn commits_by_itself(link: &Link, sql: &Sql) -> bool {
+    // Read the text under the session's known or predicted settings, which costs no query.
     let settings = link.likely_settings();
     let sql = settings.as_ref().map_or_else(|| sql.clone(), |settings| link.sql_under(sql, settings));
 
@@ -34,7 +35,8 @@ pub(crate) async fn commits_by_itself(link: &Link, sql: &Sql) -> bool {
         return false;
     }
 
-    // Otherwise it depends on the words of the text, or of the one that an EXECUTE runs, and on the routines that it names.
+    // Otherwise it depends on the words of the text, or of the one that an EXECUTE runs, and on the procedures that it names. If
+    // its names cannot be read, a multi-statement or a CALL is assumed to commit.
     let plan = executed_sql(link, &sql.plan).unwrap_or(sql).plan;
     let schema = settings.as_ref().and_then(|settings| settings.lowercase_schema());
     let Some(names) = plan.names() else {
@@ -59,8 +61,8 @@ pub(crate) async fn run_fenced(
 
     // A procedure may PREPARE statements anew, so the proxy may have to forget the names that it knows.
     invalidate_prepared(link, statement.plan(), &reach);
-    // The statement needs no BEGIN and no later check. Any row that it leaves uncommitted keeps its row lock, so no global
-    // transaction can lock that row.
+    // The proxy needs neither a transaction of its own around the statement, nor a lock check after it. Any row that the
+    // statement leaves uncommitted keeps its row lock, so no global transaction can lock that row.
     let relayed = tx.relay(link, command).await;
     // The statement may have committed, and begun another transaction. So the transaction gives up its reservations, which are
     // its places in the queues for global locks. Rows that stay locked are still checked at the commit.
@@ -106,7 +108,8 @@ pub(crate) async fn raise_fence(link: &mut Link, reach: Reach) -> Result<Option<
     fenced.map(Some).map_err(|error| ClientError::local_write_check(&error))
 }
 
-/// Lifts the fence once the statement has ended, whatever the result of relaying it.
+/// Lifts the fence once the statement has ended, and returns `relayed`, the result of relaying it. `Err` there means that the
+/// session is ending.
 pub(crate) async fn lift_fence<T>(
     server: &mut ServerConnection,
     fence: Option<Fence>,
@@ -114,7 +117,8 @@ pub(crate) async fn lift_fence<T>(
 ) -> Result<T, End> {
     if let Some(fence) = fence {
         if relayed.is_err() {
-            // The statement keeps running without its client.
+            // The statement may keep running without its client, so the fence must stay until the server has closed the
+            // connection.
             server.packets.close_and_wait().await;
         }
         fence.lift().await;

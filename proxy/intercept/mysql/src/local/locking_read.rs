@@ -66,20 +66,22 @@ pub(crate) async fn lock_in_local(
         return Box::pin(lock_by_table(link, tx, statement, rerun)).await;
     }
 
-    // Find the keys that it locks. A read whose keys are unclear is checked by table. The `None` for `analyze_read` says that
-    // there is no xid.
+    // Under the session's real settings, the text may turn out to have no locking clause.
     let settings = link.settings().await?;
     if *link.frontend.plans.in_utf8(&statement.sql, &settings).plan.locks() == Locks::None {
         return tx.relay(link, command).await.map(|_| Attempt::Answered);
     }
+
+    // Find the keys that it locks. A read whose keys are unclear is checked by table. The `None` says that there is no xid.
     let read = match analyze_read(link, None, statement, &settings).await {
         Ok(read) => read,
         Err(NoRead::NoTable) => return tx.relay(link, command).await.map(|_| Attempt::Answered),
         Err(NoRead::Unclear) => return Box::pin(lock_by_table(link, tx, statement, rerun)).await,
     };
 
-    // Wait for its rows, and lock them. A read of a table that cannot be protected (`keyless`) is checked by table. So is a read
-    // that *drifts*: its rows depend on the clock or on a subquery, so a key query may find others.
+    // Wait for its rows, and lock them. After `Refused`, the client has got its error. A read of a table that cannot be protected
+    // (`keyless`) is checked by table. So is a read that *drifts*, unless it has SKIP LOCKED or LIMIT. Its rows depend on the
+    // clock or on a subquery, so a key query may find others.
     let reserved = reserve_read(link, tx, &read, &settings).await?;
     if reserved == Reserved::Refused {
         return Ok(Attempt::Answered);
@@ -95,6 +97,7 @@ pub(crate) async fn lock_in_local(
         }
         Ok(Locked::RunAgain) => return Ok(Attempt::Repeat),
         Err(LockFailure::End(end)) => return Err(end),
+        // The `None` says that the statement's warnings have not been fetched.
         Err(LockFailure::Server(error)) => report_failure(link, error, None, autocommit).await?,
         Err(LockFailure::Refused(failure)) => {
             let failure = if autocommit { failure } else { failure.for_whole_transaction() };
@@ -120,6 +123,7 @@ async fn return_rows(
     mut taken: LockedRows,
     autocommit: bool,
 ) -> Result<(), End> {
+    // Send all of the reply but its last packet, `end`. That waits for the checks below, so that an error can take its place.
     let SentRows { relayed, end, run } = send_locked_rows(link, read, &mut taken, autocommit).await?;
     let failed = relayed.failed();
     let warned = has_warnings(&end.payload, link.server.deprecates_eof());
@@ -149,14 +153,17 @@ async fn return_rows(
         }
     };
 
-    // If it may have returned other rows, it gets an entry like a write of unknown rows. The check then looks for undecided rows
-    // on which this session has a lock of that strength.
+    // If it may have returned other rows, the lock check gets the same entry as for a write of unknown rows in its tables. The
+    // check then looks for undecided rows on which this session has a lock of the strength `trace`.
     let trace = if read.plan.locking.exclusive { Trace::ExclusiveLocks } else { Trace::AnyLocks };
     let more = others.then(|| WriteEntry::Unknown(Reach::only(read.names()), trace));
     if autocommit {
         if !failed {
+            // Save the value for the client's FOUND_ROWS(), which the proxy's queries would change.
             link.server.found.client_found(relayed.rows);
         }
+
+        // Check, and commit the proxy's transaction. The empty vector says that no rows are still buffered.
         return finish_relayed(link, tx, more.as_slice(), Vec::new(), &end, failed).await;
     }
     end_read(link, tx, &relayed, more.as_slice(), &end).await

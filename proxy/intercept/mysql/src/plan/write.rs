@@ -10,7 +10,8 @@
 //!
 //! The condition of an UPDATE or DELETE is *stable* if it selects the same rows twice in a row: it has no LIMIT, subquery,
 //! variable or volatile function. Otherwise a direct write *runs on its captured keys*: the proxy replaces its condition by the
-//! keys that the image query has found. A *local* write, outside any global transaction, needs only its keys.
+//! keys that the image query has found. A *local* write is one outside any global transaction. It needs no images, only the keys
+//! of its rows, which are checked for global locks.
 //!
 //! A `Prediction` says how reliably the image query foretells the write (`super::reads`). It is `Locked` if the query's row locks
 //! keep its rows as they are. At worst it is `Stale`: the query may read a view, and so an old snapshot. Such a write keeps its
@@ -62,9 +63,9 @@ pub(crate) struct WritePlan {
 
 /// How the rows of a write are found.
 enum WrittenRows {
-    /// An INSERT gives their keys.
+    /// A direct INSERT gives their keys.
     Inserted(InsertedKeys),
-    /// An INSERT gives values by which they are looked up, before and after it.
+    /// An INSERT is captured by comparison. It gives values by which the rows are looked up, before and after it.
     Given(GivenPlan),
     /// A query with the condition of an UPDATE or DELETE finds them.
     Matched(MatchedRows),
@@ -75,7 +76,8 @@ struct MatchedRows {
     /// The query that locks and reads the rows.
     image: Fragments,
     prediction: Prediction,
-    /// The statements around the image query that keep the user variables as they are.
+    /// Two SET statements, which save the user variables that the image query assigns, and restore them after it. So a variable
+    /// advances only once, in the write.
     keep_variables: Option<[String; 2]>,
     /// The tables whose rows are compared before and after the write. `None`: the image query suffices.
     compared: Option<Arc<[Target]>>,
@@ -142,8 +144,8 @@ impl Planner<'_> {
                 write.verb == Verb::Update && (run.key_change.is_some() || protectable(entry)?.is_keyless());
             // An upsert or REPLACE may update or delete an existing row, besides inserting one.
             let overwrites = write.conflict != Conflict::Keep;
-            // With `mode = "auto"`, all writes to a table are XA branches if any must be. An XA write is checked by table, so it would
-            // wait for every AT write of that table, and fail when one is undone.
+            // With `mode = "auto"`, all writes to a table are XA branches if any must be, so every event counts. An XA write is
+            // checked by table. It would wait for every captured write of that table, and fail when one is undone.
             let may_prepare = self.scope == Scope::Global && resource.backend.mode().may_prepare();
             let mut firing = if overwrites || may_move_rows || may_prepare {
                 Firing::of_any_write()
@@ -236,12 +238,12 @@ impl<C: Catalog> Planner<'_, C> {
         let write = plan.write()?.clone();
         let is_local = variant == Variant::Local;
 
-        // A local write is planned only if its keys can be read in its own round trip. A system variable such as
-        // `@@warning_count` would see the effect of the proxy's queries.
+        // A write is *plain* if it has no join, no INSERT … SELECT (`rows.query`), no IGNORE and no upsert.
         let is_plain =
             write.join.is_none() && write.rows.query.is_none() && !write.ignore && !write.is_upsert();
 
-        // A local write that gets no plan is checked by table instead.
+        // A local write is planned only if its keys can be read in its own round trip. A system variable such as
+        // `@@warning_count` would see the effect of the proxy's queries. Without a plan, the write is checked by table instead.
         if is_local && (!is_plain || !write.stable || sql.contains("@@")) {
             return Err(unknown_keys());
         }
@@ -339,7 +341,8 @@ impl<C: Catalog> Planner<'_, C> {
         let mut prediction = Prediction::Locked;
         let mut keep_variables = None;
 
-        // Only a join, or a condition that is not stable and has a subquery, may read further rows.
+        // Only a join or a subquery in the condition may read further rows. `has_query` also holds for a subquery after SET, but
+        // only one in the condition makes the write unstable.
         if write.join.is_some() || write.has_query && !write.stable && !reads_snapshot {
             let query = Selection::of(&image, settings.mode);
             prediction = self.prediction(&query, level).await?;
@@ -451,8 +454,9 @@ impl WritePlan {
     fn fill(&self, run: &Run<'_>) -> Result<RunPlan, NoPlan> {
         let table = protectable(&self.entry)?;
 
-        // Start from a direct write, and fill in what its kind needs. `has_proven_values` will say that the form of the values
-        // proves that their literals find the rows which the write finds or stores.
+        // Start from a direct write, and fill in what its kind needs. The proxy's queries have literals in place of the client's
+        // parameters. The values are *proven* (`has_proven_values`) if their form shows that those literals find the very rows
+        // which the write finds or stores. Otherwise the capture needs further checks.
         let mut plan = RunPlan {
             entry: self.entry.clone(),
             write: self.write.clone(),
@@ -514,9 +518,10 @@ impl WritePlan {
                 plan.has_proven_values = !may_lack_century
                     && (plan.named.is_some() || run.values.compare_as_literals(&rows.image));
 
-                // If they may differ, the image query can be prepared with the client's own parameters, which costs a round trip.
-                // A write that runs on its captured keys needs that, since it cannot show that a literal has chosen other rows.
-                // Any other write shows it by its count, so the round trip is spent only on values that are known to differ.
+                // With unproven values, the image query can be prepared with the client's own parameters, which costs a round
+                // trip. A write that may run on its captured keys needs that, because it would not notice if a literal chose
+                // other rows. Any other write notices that by its row count. It spends the round trip only on values that are
+                // known to differ: a short year, or a time with a zone such as `+05:45` (`has_zone`).
                 let may_run_on_keys = !self.write.stable || rows.compared.is_some();
                 let may_differ = may_run_on_keys || may_lack_century || run.values.has_zone(&rows.image);
                 // The types of the other tables' columns are not known here, so any of them may be a year.

@@ -5,12 +5,17 @@
 //!
 //! # Terms
 //!
-//! * A `Reading` describes the read: its rows, whether it `calls` functions that may write, and whether it `repeats` harmlessly.
+//! * A `Reading` describes the read: whether it `calls` functions that may write, and whether it `repeats` harmlessly. Its `rows`
+//!   describe the tables, rows and columns that it reads (`rows.rows`), and have its values (`rows.literals`).
 //! * The *window* is the period in which the server takes the read's snapshot. Only changes that were undecided in it matter.
+//!   `undecided.mark()` gives the present moment, as the start of a window.
 //! * A `ReadVerdict` ends the wait for their writers. The result `Stands` if none was undone.
 //! * A transaction *hides* a change once one of its reads has been given the before image. Its later reads must not see that
 //!   change either, even if it has committed since and has left the *lock view*, the proxy's copy of the global locks.
 //! * `NoImages` is the reason why before images cannot answer a read (`super::before_images`).
+//! * `Attempt::Repeat` asks the driver for another run, and `Rerun` has the statement's budget of runs.
+//! * `fail_checked` sends an error in place of the reply, and rolls the transaction back unless the read was in autocommit.
+//!   Some errors name `SETTING`, the variable `@atone_isolation`.
 
 use super::{
     Session,
@@ -60,7 +65,7 @@ pub(crate) struct CheckedRead {
 /// What has been done about the views in a read.
 enum Views {
     NotLookedAt,
-    /// The read has no views, or they cannot be expanded.
+    /// The read stays as it is, because it has no views or they cannot be expanded.
     Kept,
     /// The same read with each view replaced by its query. The [`Reading`] has the rows of this form.
     Expanded(Arc<Statement>),
@@ -68,7 +73,7 @@ enum Views {
 
 /// The reply of one run.
 struct Reply {
-    /// The part that the client has not got.
+    /// The part that the client has not got, or `Overflow` if that did not fit into the buffer.
     held: Result<Vec<u8>, Overflow>,
     /// The start of a long reply, as the streaming filter has copied it. It is empty for a short reply, whose start is in `held`.
     start: Vec<u8>,
@@ -100,6 +105,7 @@ impl Reply {
 impl CheckedRead {
     /// Prepares the check of a read. `may_have_written` says that its transaction may have writes that `tx` has not recorded.
     pub(crate) fn of(link: &Link, tx: &Transaction, reading: Reading, may_have_written: bool) -> Self {
+        // `is_doubtful`: the proxy does not know whether the transaction still has the snapshot that `tx.snapshot` describes.
         let snapshot = match reading.level {
             _ if link.state.autocommits() => Snapshot::Autocommit,
             NamedLevel::ReadCommitted | NamedLevel::ReadUncommitted => Snapshot::PerStatement,
@@ -188,6 +194,8 @@ impl Session {
             return Ok(Attempt::Repeat);
         }
         let filter = filter.ok_or(End::Done)?;
+
+        // If the client has got some packets, `next_sequence` is the sequence id with which the reply or an error must continue.
         filter.next_sequence.into_iter().for_each(|sequence| link.state.reply_continues_at(sequence));
         let reply = Reply { held, has_begun: filter.next_sequence.is_some(), start: filter.start };
 
@@ -216,6 +224,7 @@ impl Session {
         let Err(no_images) = images else {
             // It waits only briefly, since before images can answer it.
             if !meets_hidden {
+                // An undo may need the session's row locks. So a session that has some stops waiting once a rollback is decided.
                 let locks = RowLocks::held_if(read.holds_rows);
                 match reading.rows.await_writers_briefly(link, reading.xid, window, locks).await? {
                     ReadVerdict::Stands if reply.held.is_ok() => return self.pass(read, reply).await,
@@ -228,7 +237,10 @@ impl Session {
             return Box::pin(self.answer_from_images(read, statement, &reply, window, rerun)).await;
         };
 
-        // Its views may be all that keeps images from answering it. Looking at them loses its warnings, so it then runs again.
+        // `OTHER_TABLES` says that the read may use a view or function, so its views may be all that keeps images from answering
+        // it. Expand them once, if an undecided change may concern the read. The proxy's queries for that overwrite the read's
+        // warnings, so it must then run again. That must be harmless: a *lasting effect* is a change to the session or to a
+        // sequence.
         if no_images == NoImages::OTHER_TABLES
             && matches!(read.views, Views::NotLookedAt)
             && reading.repeats
@@ -252,6 +264,7 @@ impl Session {
         let verdict = if meets_hidden {
             ReadVerdict::Undone(window.since)
         } else {
+            // A session with row locks still waits briefly for an undo, if its read can then run again in a new snapshot.
             let locks =
                 RowLocks::of_read(read.holds_rows, may_repeat && read.snapshot == Snapshot::PerStatement);
             check_read(link, reading, window, locks).await?
@@ -326,6 +339,9 @@ impl Session {
     }
 
     /// Prepares for another run, in a new snapshot. Returns false if the read cannot get one, or if `rerun` has no run left.
+    ///
+    /// A transaction that keeps its snapshot gets a new one only by a `restart`. That is not done once the proxy has made it an
+    /// XA transaction.
     async fn take_back(&mut self, read: &CheckedRead, rerun: &mut Rerun) -> Result<bool, End> {
         let Self { link, tx, .. } = self;
         let restart = read.restart.as_ref().filter(|_| link.server.xa().is_none());
@@ -335,6 +351,8 @@ impl Session {
             return Ok(false);
         }
         link.diagnostics.statement_discarded();
+
+        // The statement runs again, so the coordinator must get no report of its failure.
         tx.binding.write_log.retrying();
         rerun.start_over();
         if let Some(restart) = restart {
@@ -343,6 +361,8 @@ impl Session {
             if !restart.run(link).await? {
                 return Err(End::Done);
             }
+
+            // Make the new transaction take its snapshot at once, so that its window is only one round trip long.
             pin_new_snapshot(link, tx, &read.reading).await?;
         }
         Ok(true)

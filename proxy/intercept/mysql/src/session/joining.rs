@@ -4,15 +4,17 @@
 //! The *binding* is the link between a session and an xid. A tag, such as `/*atone_xid='XID'*/`, binds one local transaction. The
 //! write rules are `require_xid` and `exclude_tables`.
 //!
-//! A statement's `Role` says what it means for that binding. The roles are ordered, and the last two may write: `Other`, which is
-//! DDL and whatever else a global transaction refuses, and `Write`.
+//! A statement's `Role` says what it means for that binding. `Neutral` touches no protected row, and `Read` includes SET and
+//! locking reads. The roles are ordered, and `role >= Role::Other` means the two that may write. Those are `Write`, and `Other`,
+//! which is DDL and whatever else a global transaction refuses.
 //!
 //! A tag takes effect in two steps. A statement that only reads just records it, so that the session has *joined* the xid. The
 //! first statement that writes or locks *enters* the global transaction, and the session is then *bound*.
 //!
-//! A *gateway* is the proxy's HTTP listener, which runs requests in global transactions. A statement with a `gateway_trace`
-//! belongs to such a request. The session's `may_have_written` says that the open local transaction may have written outside a
-//! global one, and so cannot join any more.
+//! The session's `tags` hold what the running command carries. Its `xid` is the tag, or the error for an invalid one. Its
+//! `gateway_trace` is set if the statement belongs to a request that the *gateway*, the proxy's HTTP listener, runs in a global
+//! transaction. The session's `may_have_written` says that the open local transaction may have written outside a global one, and
+//! so cannot join any more.
 
 use super::{
     Session,
@@ -39,8 +41,9 @@ impl Session {
         let rules = &self.link.resource.rules;
 
         // Most statements have no tag and meet no rule, and end here. A statement is concerned if it has a tag or a gateway's
-        // trace, if its transaction was tagged before, if its table may be excluded, or if an xid may be required. So is any
-        // statement in an unbound transaction, because a write keeps that from joining later.
+        // trace, or if an earlier tag has joined its local transaction (`is_local`). It is concerned if it may use an excluded
+        // table or an id generator's table (`may_use_sequence_table`), or if an xid may be required. So is any statement in an
+        // unbound transaction, because a write keeps that from joining later.
         let concerned = self.tags.xid != Ok(None)
             || self.tags.gateway_trace.is_some()
             || self.tx.binding.is_local()
@@ -51,16 +54,15 @@ impl Session {
             return Ok(Role::Neutral);
         }
 
-        // Find the statement's role. One that uses only excluded tables needs no xid. A statement that is too large to analyse
-        // counts as a write.
+        // Find the statement's role. A statement that is too large to analyse counts as a write.
         let role = match statement.body {
             Body::Text | Body::Control(_) => plan.role(),
             Body::Oversized => Role::Write,
             Body::Missing => Role::Neutral,
         };
 
-        // The statement is excluded if it writes a table in `exclude_tables`. So is one that uses only a table from which an id
-        // generator takes its blocks, and a locking read of excluded tables alone.
+        // An excluded statement needs no xid. That is a write to a table in `exclude_tables`, a locking read of such tables
+        // alone, or a statement that uses only a table from which an id generator takes its blocks of ids.
         let is_excluded = role == Role::Write
             && writes_excluded_table(&mut self.link, &statement.sql).await?
             || (plan.may_use_sequence_table()
@@ -76,7 +78,8 @@ impl Session {
             Ok(tag) => tag,
         };
 
-        // Find out whether it writes. A read may do so through its functions.
+        // Find out whether it writes. A read may do so through its functions, which are looked up only if that could make the
+        // session enter a global transaction, or need an xid.
         let joins = tag.is_some() || self.tx.binding.joined().is_some();
         let unbound = !self.tx.binding.is_bound();
         let may_need_xid = self.link.resource.rules.may_require_xid() || self.tags.gateway_trace.is_some();
@@ -122,7 +125,8 @@ impl Session {
             && self.link.state.autocommits()
             && self.link.state.aborted().is_none()
         {
-            // An autocommit write that changes no row has no phase one, so its commit is noted here, without a branch.
+            // The `write_log` reports a session's committed writes to the coordinator. An autocommit write that changes no row
+            // has no phase one, so its commit is noted here, without a branch (`None`).
             self.tx.binding.write_log.note_commit(None);
         }
 
@@ -130,7 +134,8 @@ impl Session {
         // this session's if it has ended, or has written nothing after all.
         let writes = self.tx.branch.as_ref().is_some_and(Branch::has_writes);
         self.tx.binding.open_branch.after_statement(continues, writes, &mut self.link.client);
-        // A killed ROLLBACK leaves the branch open, and an aborted transaction lasts until the client ends it.
+        // The binding stays while there is a branch, as after a ROLLBACK that KILL has interrupted. It also stays in a
+        // transaction that was rolled back without the client's request (`aborted`), until the client ends that.
         if self.tx.branch.is_some() || self.link.state.aborted().is_some() {
             return;
         }
@@ -141,7 +146,8 @@ impl Session {
             self.tx.binding.end_local_transaction();
         }
         if !self.link.state.in_transaction() {
-            // Without autocommit, a pool may take this connection back without a COMMIT or ROLLBACK.
+            // Without autocommit, a pool may take this connection back without a COMMIT or ROLLBACK. Its next user must not
+            // inherit a recorded tag.
             self.tx.binding.forget_tag();
 
             // No transaction is open after DDL, so it has committed what was written.
@@ -156,7 +162,8 @@ impl Session {
     }
 }
 
-/// Whether the database is a replica, and serves this statement although it looks like a write.
+/// Whether the database is a read-only replica, and this statement need not count as a write there although it looks like one. An
+/// example is the CALL of a procedure that only reads.
 async fn stays_local_on_replica(link: &mut Link, statement: &Statement) -> Result<bool, End> {
     if !link.resource.backend.is_read_only() {
         return Ok(false);

@@ -11,8 +11,8 @@
 //! transaction. `Inspection` is a quick first pass for local statements: `None` if it only reads, `Calls` if it is a read that
 //! may call functions, and otherwise `Full`.
 //!
-//! A transaction is *aborted* if it was rolled back without the client's request. `Mentions` says what a text that contains
-//! `atone` wants of the proxy, such as a `Control`, which is a call of one of Atone's functions.
+//! `Mentions` says what a text that contains `atone` wants of the proxy, such as a `Control`, which is a call of one of Atone's
+//! functions. To *relay* a statement is to pass it to the server as it is.
 
 use super::command::{Body, Statement};
 use crate::{
@@ -50,7 +50,9 @@ pub(crate) struct RouteState<'a> {
     pub views_call: bool,
     /// The variable `autocommit` is on.
     pub autocommit: bool,
+    /// The client may send several statements in one text, a *multi-statement*.
     pub multi_statements: bool,
+    /// The session is under LOCK TABLES.
     pub tables_locked: bool,
     /// The local transaction has writes or savepoints.
     pub has_writes: bool,
@@ -99,9 +101,10 @@ pub(crate) enum Route {
     Unknown(Unsupported),
 
     // Only outside one:
-    /// The statement may commit the open transaction, which is checked first.
+    /// The statement may commit the open transaction, so the writes so far are first checked for global locks. `Commits` says
+    /// which kind of statement it is, and is `Perhaps` if only the reply will show whether it has committed.
     CheckAndCommit(Commits),
-    /// The statement may write in ways that the proxy does not analyse.
+    /// The statement may write in ways that the proxy does not analyse, so it is checked by table.
     Unparsed,
     /// The statement executes a statement that was too large to keep, and so may write any table.
     Oversized,
@@ -109,7 +112,8 @@ pub(crate) enum Route {
     Fenced,
     /// The statement is DDL. `Taken` names the tables whose undo records it may invalidate.
     Ddl(Taken),
-    /// No query can run after XA END, so keys are read before it.
+    /// The statement is the client's XA END. No query can run after it, so the keys of the written rows are read before it.
+    /// XA PREPARE or XA COMMIT then checks them for global locks.
     XaEnd,
     /// The catalog chooses between two routes. The second applies if the statement uses a function or view that writes or locks,
     /// and otherwise the first.
@@ -144,7 +148,8 @@ pub(crate) fn route(statement: &Statement, state: RouteState<'_>) -> Route {
     let executes = matches!(code, command::STMT_EXECUTE | command::STMT_BULK_EXECUTE);
     match (state.scope, code, &statement.body) {
         _ if state.is_excluded => RELAY,
-        // In a global transaction, a command is understood or refused.
+        // In a global transaction, a command is understood or refused. `Body` is what the proxy has of the command's SQL. A query
+        // lacks its text only if the query attributes before that text are malformed.
         (Scope::Global, command::QUERY, Body::Missing | Body::Oversized) => {
             refuse("a query with unreadable attributes")
         }
@@ -177,7 +182,7 @@ pub(crate) fn route(statement: &Statement, state: RouteState<'_>) -> Route {
         (Scope::Local, ..) if !state.checks_writes => RELAY,
         (Scope::Local, _, Body::Oversized) if executes => Route::Oversized,
         (Scope::Local, _, Body::Text) if executes || code == command::QUERY => {
-            // If the transaction has writes or table locks, a statement such as COMMIT gets `Full` too.
+            // If the transaction has writes or table locks, a statement such as COMMIT gets `Inspection::Full` too.
             match plan.inspection(state.has_writes || state.tables_locked) {
                 // Even a read without a call may reach a function through a view.
                 Inspection::None if state.views_call && plan.is_read() => Route::Read(Effect::None),
@@ -189,8 +194,8 @@ pub(crate) fn route(statement: &Statement, state: RouteState<'_>) -> Route {
                 }
                 // From here on, the text may be a multi-statement. One that the lexer may misread cannot be split.
                 Inspection::Full if state.unreadable.is_some() => Route::Unparsed,
-                // No part writes or ends the transaction, except through a function or view. The text is split only if it names
-                // one that writes or locks.
+                // No statement in the text writes or ends the transaction, except through a function or view. So the text is
+                // relayed whole, unless it uses a function or view that writes or locks.
                 Inspection::Full if plan.needs_no_split(state.has_writes, state.tables_locked) => {
                     Route::BySideEffect(Box::new([RELAY, in_local(statement, state, true)]))
                 }
@@ -247,6 +252,7 @@ fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
         Class::Read if locks_rows => Route::LockingRead,
         Class::Read => Route::Read(Effect::None),
         Class::Set if locks_rows => refuse("a SET with a locking read (FOR UPDATE, FOR SHARE)"),
+        // A SET is routed as a read, because its expressions may call functions.
         Class::Set => Route::Read(plan.effect()),
         Class::Empty => RELAY,
         // `Effect::Reading` says that the default schema may change, and with it the meaning of prepared statements.
@@ -274,7 +280,8 @@ fn call(statement: &Statement, control: &Control) -> Route {
     statement.sql.call(control).map_or_else(Route::Unknown, Route::Control)
 }
 
-/// After a rollback that the client did not request, every statement fails with `why` until the client ends the transaction.
+/// The route in an aborted transaction. Statements fail with `why` until the client ends the transaction, but the client may
+/// still ask for its xid. `call` gives the route of a call of one of Atone's functions.
 fn when_aborted(class: &Class, why: &ClientError, call: impl Fn(&Control) -> Route) -> Route {
     let ends = |route| Route::EndsAborted(Box::new(route));
     match class {
@@ -307,8 +314,8 @@ fn in_local(statement: &Statement, state: RouteState<'_>, may_split: bool) -> Ro
         return Route::Split(parts);
     }
 
-    // The text cannot be split. Statements behind a routine's definition may write and commit, so they need a fence. Any other
-    // text with several statements is checked by table.
+    // The text is one statement, or it cannot be split, as with a routine whose body has semicolons. Statements that follow such
+    // a definition may write and commit, so they need a fence. Any other text with several statements is checked by table.
     let defines = may_split && plan.defines_routine();
     if defines && state.multi_statements && !state.tables_locked && plan.has_more_statements() {
         return Route::Fenced;

@@ -66,6 +66,7 @@ struct LocalCommit<'a> {
     link: &'a mut Link,
     /// The advisory locks by which an XA branch shows which tables it has written (`transaction::marks`).
     marks: Marks,
+    /// The session's record of its writes, by which the coordinator tells whether a failed write was repeated.
     write_log: &'a WriteLog,
     /// The Execute message of the client's COMMIT. `None`: a Sync commits.
     commit: Option<&'a [u8]>,
@@ -87,6 +88,9 @@ pub(crate) async fn commit_branch(
     // Phase one is past its waits for row locks, so the deadlock monitor need not ask the database about this session.
     txn.binding.set_paused(true);
     let resource = link.resource.clone();
+
+    // The *identity* is a text that changes whenever the server may have lost commits, as in a failover. It shows phase one
+    // whether the session's server is still the primary.
     let primary = link.server.identity.clone();
     let session = link.server.id;
     let lock_wait = link.lock_wait();
@@ -104,6 +108,7 @@ pub(crate) async fn commit_branch(
         xid,
         lock_wait,
         session,
+        // The xid came only with a trace context, and not in a tag of its own.
         inherited: txn.binding.inherited,
         activity: txn.binding.activity(),
         write_log,
@@ -111,6 +116,9 @@ pub(crate) async fn commit_branch(
     let outcome = boxed(|| phase_one.commit_branch(branch)).await;
     let prepared_at = local.prepared_at;
     let mut reply = Vec::new();
+
+    // A global commit waits for each local transaction that has written and is still open. It need not wait for this one any
+    // more.
     txn.binding.open_branch.after_phase_one(&outcome, &mut link.client);
     txn.binding.set_paused(false);
 
@@ -121,6 +129,7 @@ pub(crate) async fn commit_branch(
         Ok(CommitOutcome::CommittedWithoutReply) if commit.is_some() => build::complete(&mut reply, "COMMIT"),
         Ok(CommitOutcome::CommittedWithoutReply) => {}
         Err(error) => {
+            // Record a lock conflict, so that an autocommit write can wait for that key and run again.
             txn.binding.retry.note(&error);
             let lost = error.ends_session();
             let by_database = matches!(error, CommitError::Database(_));
@@ -166,14 +175,17 @@ impl Local for LocalCommit<'_> {
             && branch.tables.iter().all(|entry| plain(entry) && !may_be_refused(entry))
     }
 
+    /// Reads the missing before images into the branch, and returns all after images.
     async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
         boxed(|| read_images(self.link, branch)).await
     }
 
+    /// The name of a table whose columns, triggers or foreign keys have changed since the branch first wrote it, if any.
     async fn changed_table(&mut self, branch: &Branch, _: Instant) -> Result<Option<String>, BackendError> {
         backend_of(&self.link.resource).changed(&branch.tables, &branch.specific.versions).await
     }
 
+    /// The session's connections, for a wait at the coordinator.
     fn waiter(&mut self) -> Waiter<'_> {
         self.link.waiter()
     }
@@ -214,6 +226,8 @@ impl Local for LocalCommit<'_> {
         Ok(())
     }
 
+    /// Inserts the undo record and commits. For an XA branch, `undo.prepare` has the name under which it is prepared instead.
+    /// `Err` means that the connection was lost.
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
         // Take the queued Parse and Bind of the client's COMMIT out of the pipeline, so that they can follow the undo record.
         let queued = self.link.pipeline.split();
@@ -254,7 +268,8 @@ impl Local for LocalCommit<'_> {
         };
 
         // After a Query in a pipeline, PostgreSQL 18 answers a Sync as if it had committed, although the next message may still
-        // roll everything back. `probe_commit` sends a harmless message to find out.
+        // roll everything back. `probe_commit` sends a harmless message to find out, and returns the failure if that has
+        // happened.
         let may_be_undone = undo.prepare.is_none() && self.commit.is_none() && link.batch.ends_in_query();
         if may_be_undone
             && matches!(attempt, CommitAttempt::Done(_) | CommitAttempt::Unconfirmed(_))

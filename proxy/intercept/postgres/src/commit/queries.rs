@@ -63,7 +63,8 @@ pub(crate) async fn query_one(
     Ok(query_all(link, &[(sql.to_owned(), params)], entries).await?.pop().unwrap_or_default())
 }
 
-/// Runs queries in one round trip.
+/// Runs queries in one round trip, and returns the rows of each. A failure aborts the client's transaction. Unless it is the kind
+/// of error that is passed on, it is reported as a failed search for the changes in the tables `entries`.
 pub(crate) async fn query_all(
     link: &mut Link,
     queries: &[(String, Vec<Param>)],
@@ -101,8 +102,8 @@ pub(crate) async fn check_readable(
     Err(CommitError::Unsearchable(entries.first().map_or_else(String::new, |e| e.name.clone()), why))
 }
 
-/// Decodes rows that a query returned as `record_send` in hexadecimal. A row that does not fit the catalog's layout means that
-/// the table has changed.
+/// Decodes rows whose first column is a whole table row in the server's binary format (`record_send`), in hexadecimal. The
+/// catalog's `layout` describes that format for the table. A row that does not fit it means that the table has changed.
 pub(crate) async fn decode_rows(
     backend: &Postgres,
     entry: &Entry,

@@ -6,9 +6,14 @@
 //! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). Their first reading in a
 //! transaction is the *baseline*, and a later reading shows what has been written since.
 //!
-//! Messages for the server are queued in `link.pipeline`, and `send` runs the queue. After an error the client's messages are
-//! skipped until its Sync. `link.skips()` is then true, and `link.proceed()?` stops. `frame` is always the Execute message of the
-//! client's statement, and `chain` says that it has `AND CHAIN`.
+//! Messages for the server are queued in `link.pipeline`, and `send` runs the queue. `send_last` may add the client's Sync, to
+//! save a round trip. `send_statements` runs it only if it executes a statement. After an error the client's messages are skipped
+//! until its Sync. `link.skips()` is then true, and `link.proceed()?` stops.
+//!
+//! An *open branch* is a local transaction that has written under an xid or is about to, so that a global commit waits for it.
+//! `complete` ends that wait, and `roll_back` reports that its writes are lost.
+//!
+//! `frame` is always the Execute message of the client's statement, and `chain` says that it has `AND CHAIN`.
 
 use crate::{
     commit::{Committed, FailedCommit, commit_action, commit_writes, fire_deferred, queue_proof},
@@ -54,12 +59,12 @@ pub(crate) async fn run_commit(
     // the *proof* instead, a query that fails if it has written and that goes out with the `COMMIT`.
     count_what_is_deferred(link, txn).await;
     if !queue_proof(link, txn) {
-        // `true` fires them even if the catalog shows none.
+        // `true` fires the deferred triggers even if the catalog shows none.
         fire_deferred(link, txn, true).await;
 
         // Both arms compare the row counters with the captured rows. `check_before` leaves the Parse and Bind of the `COMMIT`
-        // queued if there is nothing to compare. That suits a local transaction, and a branch in the mode AT, which is never
-        // prepared.
+        // queued if there is nothing to compare. That suits a transaction that cannot become an XA branch: a local one, or any
+        // with `mode = "at"`.
         match txn.checks_local_writes(link) || !link.resource.backend.mode().may_prepare() {
             true => check_before(link, txn).await?,
             // An XA branch does not run the client's `COMMIT`, so its Parse and Bind must not stay queued.
@@ -70,6 +75,8 @@ pub(crate) async fn run_commit(
     // Commit, through phase one or the lock check if the transaction has written.
     if !link.skips() {
         txn.add_large_objects_to_branch();
+
+        // A message that the transaction has published counts as a change too.
         let has_changes = txn.binding.open_branch.has_published
             || txn.writes.branch.as_ref().is_some_and(Branch::has_writes);
 
@@ -82,7 +89,8 @@ pub(crate) async fn run_commit(
             None => commit_unwritten(link, txn, frame, chain).await?,
         }
     }
-    // After an earlier error the COMMIT was skipped. A refusal by the counters must still end the transaction.
+    // After an earlier error the COMMIT was skipped. If that error was the proxy's refusal of this commit, as after the check of
+    // the row counters, the transaction must still end.
     if link.recovery.commit_skipped() { end_refused(link, txn).await } else { Ok(()) }
 }
 
@@ -133,7 +141,8 @@ async fn commit_written(
                 link.query_with_sync(&format!("BEGIN ISOLATION LEVEL {level}")).await?;
             }
             link.block.ended(chain);
-            // This commit stands even if later statements of the same message fail.
+            // This commit stands even if later statements of the same batch fail. So if any follow, the client gets its reply at
+            // once.
             if link.batch.sync_follows() { Ok(()) } else { Ok(link.flush_reply().await?) }
         }
         Committed::No(FailedCommit { response, lost, .. }) => {
@@ -169,6 +178,8 @@ pub(crate) async fn run_rollback(
     }
     link.proceed()?;
     txn.discard(link);
+
+    // Forget the meanings of table names that held only under this transaction's settings.
     txn.targets.reverted();
     link.pipeline.pass(frame, Expected::Execute);
 
@@ -187,7 +198,8 @@ async fn has_only_read(link: &mut Link, txn: &mut Transaction) -> Result<bool, E
     let open = &txn.binding.open_branch;
     let has_rows = txn.writes.branch.as_ref().is_some_and(Branch::has_writes);
 
-    // The server is asked only if the branch counts as written, has no captured write, and can still run a query.
+    // The server is asked only if the branch counts as written, has no captured write, and can still run a query. The query's
+    // rows are for the proxy alone, and arrive in `held`.
     if !open.has_written || has_rows || !link.can_run() {
         return Ok(false);
     }
@@ -222,8 +234,8 @@ pub(crate) async fn run_savepoint(
     Ok(())
 }
 
-/// Runs a `SAVEPOINT` whose name the proxy cannot parse. A later `ROLLBACK TO` may undo any of the rows so far, so their tables
-/// are checked whole.
+/// Runs a `SAVEPOINT` whose name the proxy cannot parse. The proxy then cannot tell which of the rows so far a later
+/// `ROLLBACK TO` undoes. So their tables count as `uncaptured`, and are checked whole.
 pub(crate) async fn run_unnamed_savepoint(
     link: &mut Link,
     txn: &mut Transaction,

@@ -1,7 +1,8 @@
 //! The syntax check of a multi-statement Query.
 //!
-//! The server parses the whole text before it runs any of it. The proxy runs the statements one by one, so it has the server
-//! check them first. As the body of a CREATE FUNCTION that is never executed, they are parsed without looking up a name, taking a
+//! The server parses the whole text before it runs any of it, so a syntax error in the last statement keeps the first from
+//! running. The proxy runs the statements one by one, so it has the server check them first. It sends a Parse of a CREATE
+//! FUNCTION that has them as its body, and never executes that. The server then parses them without looking up a name, taking a
 //! snapshot or needing a privilege.
 //!
 //! If that fails, a second Parse sends the client's own text, so that the error has the right position. A Parse takes only one
@@ -44,6 +45,8 @@ pub(crate) async fn check_syntax(link: &mut Link, query: &Query) -> Result<bool,
     link.pipeline.sync();
     let mut messages = Vec::new();
     let mut ran = link.pipeline.run(&mut link.server, &mut link.client, &mut messages).await?;
+
+    // Record the settings in the replies, and which Parse and Close messages have succeeded.
     link.observe(&mut ran);
 
     // The syntax is right if the Parse has succeeded, or has failed only after parsing.

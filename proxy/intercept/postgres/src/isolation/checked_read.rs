@@ -18,7 +18,10 @@
 //!
 //! * A `Moment`, or *mark*, is a point in the order in which this proxy has learned of registrations and undos. An undo after the
 //!   mark of a snapshot may have removed rows that the snapshot still shows.
-//! * `TableUses` describes the rows and columns that a statement reads.
+//! * `TableUses` describes the rows and columns that a statement reads. `RowsRead` is the check of those rows.
+//! * `reads_as()` is the global transaction whose undecided changes the session may see, which is its own.
+//! * A row is *stale* for a reader that has been given its before image. Reading it again ends that state, so such a reader's
+//!   rows must be looked at even if the tables are quiet.
 //! * The *row counters* are the server's counts of changed rows for each table. `expects_counts` says that they are in use.
 //! * The proxy resolves table names from a cache, and *may be mistaken* if another schema has a changed table of the same name.
 //!   It then has the server confirm the names.
@@ -66,7 +69,8 @@ use atone_proxy_isolation::{
 use atone_sql::postgres::{Class, Counted};
 use std::{sync::Arc, time::Duration};
 
-/// Like [`READING`], but its first column always makes the pipeline buffer the reply.
+/// The gate of a `Holders` read. It returns the same settings as [`READING`], the ordinary gate. But its first column is always
+/// `read_committed`, which makes the pipeline buffer the reply. The real `atone.isolation` comes last.
 pub(crate) const LOCKING: &str = "SELECT 'read_committed', \
     pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation'), \
     pg_catalog.current_setting('atone.isolation', true)";
@@ -82,7 +86,7 @@ pub(crate) struct CheckedRead {
     may_repeat: bool,
     /// The state of the transaction before the read.
     place: Place,
-    /// A query for the settings precedes the read.
+    /// A gate precedes the read.
     has_gate: bool,
     /// The rows that it reads, if they have been looked up.
     uses: Option<Arc<TableUses>>,
@@ -110,8 +114,9 @@ enum Checked {
 }
 
 impl CheckedRead {
-    /// Queues what precedes the Execute of a read. `None`: the read needs no check, and `link.open` has not been called for it
-    /// yet.
+    /// Queues what precedes the Execute of a read: its gate if it needs one, and by `link.open` its Parse, Bind and Describe as
+    /// far as the server lacks them. `None`: the read needs no check. Nothing is queued then, so the caller must call
+    /// `link.open`.
     pub(crate) async fn begin(
         link: &mut Link,
         txn: &mut Transaction,
@@ -141,6 +146,8 @@ impl CheckedRead {
         if kind == ReadCheckKind::Writers && !has_unchecked_rows {
             return Ok(None);
         }
+
+        // The routine may open a cursor, so a later FETCH in this block must be checked.
         if has_later_snapshots && link.block.is_open() && !statement.starts_with(&["EXECUTE"]) {
             link.portals.routine_has_read();
         }
@@ -192,7 +199,8 @@ impl CheckedRead {
         }))
     }
 
-    /// Like [`Self::begin`], for a portal that only the server knows.
+    /// Like [`Self::begin`], for a portal that only the server knows. `begin` takes its defaults from here, and has the gate
+    /// queued here.
     pub(crate) fn of_cursor(link: &mut Link, reads: &Reads, kind: ReadCheckKind) -> Self {
         let read = Self {
             execution: None,
@@ -244,6 +252,8 @@ impl CheckedRead {
             let settings = held.query_results.first().and_then(|rows| rows.first());
             let setting = settings
                 .and_then(|row| text_at(row, if self.kind == ReadCheckKind::Holders { 3 } else { 0 }));
+
+            // Record the session's `atone.isolation`. If it is unset, the database's configured level applies.
             txn.reads.isolation_read(link.resource.rules.isolation, setting)?;
         }
 
@@ -257,7 +267,8 @@ impl CheckedRead {
         let checked = if held.overflow.is_none() && self.is_clear(link, txn).await {
             Checked::Stands
         } else {
-            // The proxy's further queries need another Sync.
+            // The proxy's further queries need another Sync, so `None` notes that the client's must still be sent. If a Sync has
+            // gone with a read outside a transaction, it has ended the read's implicit transaction.
             link.batch.sync_answered(None);
             let has_ended = is_synced && self.place == Place::Idle;
             if has_ended && expects_counts(link, txn) {
@@ -269,6 +280,7 @@ impl CheckedRead {
         };
         let (mark, repeats) = match checked {
             Checked::Stands => {
+                // Move the buffered reply into the client's. `complete` is the offset of the last CommandComplete in each.
                 link.reply.complete =
                     held.complete.map(|at| link.reply.bytes.len() + at).or(link.reply.complete);
                 link.reply.bytes.extend(held.frames);
@@ -277,6 +289,8 @@ impl CheckedRead {
             Checked::Replaced => return Ok(RunVerdict::Passed),
             Checked::Undone { mark, repeats } => (mark, repeats),
         };
+
+        // The read must run again. If it cannot, the client gets an error that names the setting `atone.isolation` (`ISOLATION`).
         if !(self.may_repeat && repeats && budget.spend_on_undone_read()) {
             return Err(ClientError::undone(ISOLATION, repeats).into());
         }
@@ -349,6 +363,8 @@ impl CheckedRead {
         if syncs {
             link.batch.sync_answered(ran.ready);
         }
+
+        // An error that the read has raised while it ran may be due to an undecided row, so it is checked too.
         let error = ran.error.as_ref().filter(|_| ran.held.has_failed).map(|error| error.message.clone());
         let held = record_results(link, txn, ran).await?.held;
         if let Some(error) = error {
@@ -413,8 +429,7 @@ impl CheckedRead {
         let statement = &execution.statement;
         let reader = Reader { connection: link.server.id, xid: txn.binding.reads_as() };
 
-        // A row is *stale* for a reader that has been given its before image. Reading it again ends that state, so such a
-        // reader's rows must be looked at even if the tables are quiet.
+        // Quiet tables suffice, unless the reader has stale rows.
         if !link.resource.undecided.stale_rows().has_any(reader)
             && was_quiet(link, txn, statement, since).await
         {
@@ -433,6 +448,8 @@ impl CheckedRead {
     pub(crate) fn queue_again(&self, link: &mut Link) {
         // Only a read whose portal the proxy knows gets that verdict.
         let Some(execution) = &self.execution else { return };
+
+        // Bind the portal anew. A simple Query expects a RowDescription, which `Withhold` forwards only once there is a result.
         link.portals.reread(&execution.bind.portal, self.since);
         link.rebind(&execution.bind);
         if execution.is_simple() && execution.statement.runs_before_describing() {
@@ -454,9 +471,9 @@ impl CheckedRead {
             && let Some(named) = rows_named_by(link, txn, execution).await?
             && touched.locked.contains(&named.table.name)
         {
-            // The read names its rows in this table, so wait only for their keys. If the table is `self_contained`, any other
-            // locked table was locked by an earlier statement, and needs no wait. Otherwise those may inherit from this one, and
-            // are awaited as whole tables.
+            // The read names its rows in this table, so wait only for their keys. A `self_contained` table leads to no other. Any
+            // other locked table was then locked by an earlier statement, and needs no wait. Otherwise those may inherit from
+            // this one, and are awaited as whole tables.
             touched
                 .locked
                 .retain(|table| *table != named.table.name && !named.table.as_postgres().self_contained);
@@ -515,8 +532,8 @@ impl CheckedRead {
             .ok_or_else(|| ClientError::internal("an internal query of the proxy returned no result"))?;
         let is_isolated = txn.reads.isolation() == Isolation::ReadCommitted;
 
-        // `fit` is an error for a session on another database, which has no undecided rows of this resource. It is one for a
-        // replication connection too.
+        // `fit` is an error if the session may not enter global transactions: it is on another database than the protected one,
+        // or is a replication connection. A plain read of such a session passes. Any other checked read fails.
         if is_isolated
             && link.settings.fit.is_err()
             && held.overflow.is_none()
@@ -587,7 +604,8 @@ impl CheckedRead {
         // mark if a writer was undone.
         tracing::debug!(reason = no_images.0, "a read cannot use before images");
         match check.await_writers(link, txn).await {
-            // All writers have committed, so the buffered reply is right.
+            // All writers have committed, so the buffered reply is right. If it was too large and the read cannot run again,
+            // `fits` gives the error.
             Ok(None) if held.overflow.is_none() || !(is_fresh && can_run_again) => Ok(fits()?),
             // A writer was undone, or the result was too large to buffer, in which case it streams in the next run. That run
             // needs a new snapshot.
@@ -641,6 +659,9 @@ impl CheckedRead {
     }
 
     /// Restarts a transaction that has only run the read, so that the next run has a new snapshot. Returns whether it has.
+    ///
+    /// A Sync ends an implicit transaction. A block is left to the free function of the same name, which begins it again if it
+    /// can.
     async fn renew_snapshot(&self, link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
         let only_reads =
             self.execution.as_ref().is_some_and(|execution| *execution.statement.class() == Class::Read);
@@ -663,6 +684,7 @@ impl CheckedRead {
         is_fresh: bool,
         has_effects: bool,
     ) -> Result<&'e Execution, NoImages> {
+        // A `limit` of 0 says that the Execute asks for all rows.
         let execution = execution.filter(|execution| execution.limit == 0 && self.may_repeat);
         let execution = execution.ok_or(NoImages("it uses a cursor, or its driver limits its rows"))?;
         let statement = &execution.statement;

@@ -1,6 +1,6 @@
-//! Hidden side effects: statements that write or lock through a view, policy, operator or function are
-//! treated as if they said so. This is looked up before each execution, because a view may have changed since
-//! the statement was prepared.
+//! Finds a statement's *hidden side effects*: writes and row locks that come from a view, policy, operator or function. The
+//! statement is then treated as if its text had them. They are looked up before each execution, because a view may have changed
+//! since the statement was prepared.
 //!
 //! For example, `SELECT * FROM v` locks rows if the view has `FOR UPDATE`, and writes if it calls a function that does. `Hidden`
 //! has those two flags. To *resolve* them is to look them up in the service account's catalog and to store them in the statement
@@ -18,7 +18,8 @@ use crate::{
 use atone_sql::postgres::{Class, Counted, Hidden};
 use std::sync::Arc;
 
-/// Whether a message that looks like a plain read must be intercepted anyway.
+/// Whether a client's message that looks like a plain read must be intercepted anyway. `about` has its statements, and `body` its
+/// bytes.
 pub(crate) fn may_have_side_effects(link: &Link, txn: &Transaction, about: &Subject, body: &[u8]) -> bool {
     // In a *wide* encoding, such as SJIS, a multibyte character may contain ASCII bytes. A text with such characters is
     // intercepted too.
@@ -39,7 +40,8 @@ pub(crate) fn resolve_query_side_effects(link: &mut Link, txn: &Transaction, sta
     }
 }
 
-/// Resolves the side effects of a statement that is being bound. `statement` is the one with this name, if the protocol has prepared it.
+/// Resolves the side effects of the prepared statement `name`, for a Bind. `statement` is that statement if a Parse message has
+/// prepared it. It is `None` if the SQL command PREPARE has, or if the name is unknown.
 pub(crate) fn resolve_bound_side_effects(
     link: &mut Link,
     txn: &Transaction,
@@ -52,7 +54,8 @@ pub(crate) fn resolve_bound_side_effects(
     resolve_execute_side_effects(link, txn, statement, defines);
 }
 
-/// Resolves them again when a statement first runs. Its functions may be newer than the proxy's copy of the catalog.
+/// Refreshes the proxy's copy of the catalog when a statement first runs under that copy, and resolves the side effects again.
+/// The copy may be a second old, and so lack a function or trigger that was not created through a proxy.
 pub(crate) async fn confirm_side_effects(link: &mut Link, txn: &Transaction, statement: &Statement) {
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
@@ -69,7 +72,8 @@ pub(crate) async fn confirm_side_effects(link: &mut Link, txn: &Transaction, sta
 /// If `statement` is an `EXECUTE`, resolves the side effects of the prepared statement that it runs.
 fn resolve_execute_side_effects(link: &mut Link, txn: &Transaction, statement: &Statement, defines: bool) {
     if let Class::Counted(Counted::Execute(name)) = statement.class() {
-        // The arguments may write too. They take one parenthesis, so a second one may be a function call.
+        // The arguments may write too. One pair of parentheses encloses them, so a second one may be a function call. `defines`
+        // is left out for the arguments, because it is applied to the prepared statement.
         let may_call = txn.checks_local_writes(link) && statement.plan.traits.has_second_parenthesis;
         let arguments_write = may_call || hidden_in(link, txn, statement, false).writes;
         resolve_side_effects(link, txn, name.as_bytes(), defines, arguments_write);

@@ -16,7 +16,7 @@ use atone_sql::{condition::TableUse, postgres::Class};
 ///
 /// 0. Whether the transaction has an id, and so has written.
 /// 1. The `relkind`, which is `v` for a view.
-/// 2. The name in lock keys.
+/// 2. The name as lock keys have it, `schema.table`. A partition has that of its partitioned table.
 /// 3. Whether rows were locked.
 /// 4. The OID, if it is a *plain* table: a read of it reaches no other table.
 /// 5. Whether it may have been written.
@@ -62,6 +62,7 @@ pub(super) async fn is_plain_read(link: &Link, statement: &Statement) -> bool {
 }
 
 impl Touched {
+    /// Parses the rows of [`TOUCHED`]. `None` if there is none.
     pub(crate) fn read(rows: &[Row]) -> Option<Self> {
         let first = rows.first()?;
         let mut touched = Self { has_written: first.first()?.is_some(), ..Self::default() };
@@ -80,15 +81,18 @@ impl Touched {
     }
 
     /// The rows that the statement has read. Where its conditions cannot be used, or `statement` is `None`, all rows of all
-    /// locked tables count (`whole`). That may be too much, because the locks also show the tables of earlier statements, and
-    /// those that it writes.
+    /// accessed tables count (`whole`). That may be too much, because the session's table locks also show the tables of earlier
+    /// statements, and those that it writes.
     pub(crate) async fn table_uses(&self, link: &Link, statement: Option<&Statement>) -> TableUses {
-        // The server sends the names in the session's encoding, in which lock keys do not have them.
+        // The server sends the names in the session's encoding, but lock keys have them in UTF-8. If they may differ, every table
+        // counts.
         if !link.uses_utf8() && !self.tables.iter().all(|table| table.is_ascii()) {
             return TableUses::whole(&Reach::Everything);
         }
         let whole = || TableUses::whole(&Reach::only(self.tables.iter().cloned().collect()));
         let Some(statement) = statement.filter(|statement| statement.is_utf8()) else { return whole() };
+
+        // The conditions describe all that it reads only if it calls no function that may read further tables.
         let is_plain_read = is_plain_read(link, statement).await;
         let reads_only_named_tables = match statement.class() {
             Class::Write(_) | Class::Locking(Some(_)) => !statement.calls(),
@@ -98,8 +102,9 @@ impl Touched {
             return whole();
         };
 
-        // Match each `place`, where the text names a table, with a locked relation. A name without one may belong to a `WITH`
-        // query. If it is ambiguous, or is no plain table, the conditions cannot be used, and all accessed tables count whole.
+        // Match each `place`, where the text names a table, with an accessed relation. The target of a write is left out. A name
+        // without a relation may belong to a `WITH` query. If a name is ambiguous, or is no plain table, the conditions cannot be
+        // used, and all accessed tables count whole.
         let mut uses = Vec::new();
         for place in conditions.uses().filter(|place| place.is_only_read()) {
             match self.named_by(&place)[..] {

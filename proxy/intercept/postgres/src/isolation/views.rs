@@ -16,8 +16,11 @@ use atone_proxy_isolation::{before_images::MAX_VIEW_DEPTH, table_uses::TableUses
 use atone_sql::condition::edited;
 use std::sync::Arc;
 
-/// Returns the query of the view with this name, if it may be expanded. Its names are spelled for the session's `search_path`, and its
-/// constants are exact only under these settings.
+/// Returns the query of the view with this name, if it may be expanded. Its names are spelled for the session's `search_path`.
+///
+/// The query's constants are exact only with `extra_float_digits` above 0 and the ISO `DateStyle`, so the session must have
+/// those. Each relation that the view uses must be an ordinary table or a view, have no row security, and be readable by the
+/// session.
 const DEFINITION: &str = "SELECT pg_catalog.pg_get_viewdef(v.oid) FROM pg_catalog.pg_class v \
     WHERE v.oid = pg_catalog.to_regclass($1) AND v.relkind = 'v' \
     AND pg_catalog.current_setting('extra_float_digits')::pg_catalog.int4 > 0 \
@@ -38,6 +41,9 @@ pub(super) async fn expand_views(
 ) -> Result<Option<(Execution, Arc<TableUses>)>, Stop> {
     let mut read = read.clone();
     let mut is_expanded = false;
+
+    // A view's query may name further views, so expand one level at a time. In the end the text must name all tables that it
+    // reads.
     for _ in 0..MAX_VIEW_DEPTH {
         let Some(statement) = expand_once(link, txn, &read.statement).await? else { break };
         read.statement = Arc::new(statement);

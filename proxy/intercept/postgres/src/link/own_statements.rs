@@ -9,7 +9,8 @@ use atone_proxy_database::Version;
 use atone_sql::postgres::Rewrite;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The most statements of each kind that stay prepared.
+/// The most statements in each of the caches `queries`, `reused` and `kept`. `named` has at most one for each statement of the
+/// client.
 const CAPACITY: usize = 100;
 
 /// One of the proxy's queries.
@@ -33,12 +34,12 @@ pub(crate) struct Prepared {
 pub(crate) enum Form {
     /// With the extra columns, for this version of its table.
     Rewritten(Version),
-    /// As it is, for these versions of all tables that its name can mean.
+    /// Without extra columns. It is valid for these versions of all tables that the table name in its text can mean.
     Unchanged(Vec<Version>),
 }
 
-/// A statement whose result the caller awaits before it goes on, such as a side query. The caller takes it out of the cache for
-/// each use, and puts it back only after a success.
+/// A statement whose result the caller awaits before it goes on: a query of the proxy, or one that runs in place of a client's
+/// read. The caller takes it out of the cache for each use, and puts it back only after a success.
 pub(crate) struct Kept {
     pub name: Arc<str>,
     /// The caller must queue its Parse.
@@ -48,6 +49,7 @@ pub(crate) struct Kept {
     /// The body of that statement, or the text of the proxy's query.
     text: String,
     types: Vec<u32>,
+    /// The definition of the table for which it was prepared, if it depends on one.
     version: Option<Version>,
 }
 
@@ -96,6 +98,8 @@ impl OwnStatements {
             // The probes sort last, and only their number has no bound.
             self.stale.extend(self.queries.pop_last().map(|(_, name)| name));
         }
+
+        // `own_name` gives a name such as `atone 7`. Those of this cache are like `atone counts 7`.
         let prepared = self.begin(own_name().replace(' ', " counts "));
         self.queries.insert(query, prepared.name.clone());
         prepared
@@ -157,6 +161,7 @@ impl OwnStatements {
         }
     }
 
+    /// Returns a statement to the cache after it has run successfully, as the most recently used one.
     pub(crate) fn put_back(&mut self, statement: Kept) {
         if self.kept.len() >= CAPACITY {
             self.stale.push(self.kept.remove(0).name);

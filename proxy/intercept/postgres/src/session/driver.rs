@@ -6,15 +6,16 @@
 //!
 //! | Statement | It runs again if | Its check |
 //! |---|---|---|
-//! | A SKIP LOCKED read, or a read that polls an empty queue | It has locked a row with a global lock | [`RepeatableRead`] |
+//! | A SKIP LOCKED read, or one that polls an empty job table | It has locked a row with a global lock | [`RepeatableRead`] |
 //! | A read at `read_committed` | A row that it has read was undone | [`CheckedRead`] |
 //! | A claim, which writes rows that it has chosen with SKIP LOCKED | It has taken an undecided job | [`Claim`] |
 //!
 //! [`Session::run_until_passed`] is the one loop for all of them, and one [`Budget`] bounds it. A claim may also have one of the
-//! other two checks, which then comes first. In the table, the queue is an application's table of jobs. A read *polls* it if the
-//! read has a LIMIT, and no row matched when the proxy reserved its rows.
+//! other two checks, which then comes first. A read *polls* an empty job table if it has a LIMIT, and no row matched when the
+//! proxy reserved its rows. `RepeatableRead` is a read that can be repeated, and has nothing to do with the isolation level.
 //!
-//! Two repetitions begin only after the client's next message, and so come back to this module from outside. A local write whose table
+//! Two repetitions begin only after the client's next message, and so come back to this module from outside. The proxy *predicts*
+//! which table a name means from its last use, and confirms that with a query that goes with the write. A local write whose table
 //! was mispredicted has not run, and is queued once more. An autocommit write whose commit has met a lock is replayed by `sync`.
 
 use super::Session;
@@ -46,7 +47,8 @@ pub(super) enum Check<'a> {
 }
 
 impl Check<'_> {
-    /// The statement will not run again under this check.
+    /// Ends the check, because the statement will not run again under it. The service account releases any rows that it has
+    /// locked for it.
     async fn end(&mut self) {
         if let Self::LockedRows(read) = std::mem::take(self) {
             Box::pin(read.end()).await;
@@ -78,18 +80,25 @@ impl Session {
             turn = self.txn.lock_check(link).take_turn().await;
         }
 
-        // Note the statement in the session's state. `None` is given in place of the xid of a tag.
+        // Note the statement in the write log, which reports failed writes to the coordinator. `None` passes no tag, so the log
+        // takes the xid that the session has joined.
         self.txn.statement_begun(statement, None);
-        // A further Execute of a portal only fetches more rows.
+        // A further Execute of a portal only fetches more rows. A new statement may take its block's snapshot, whose moment is
+        // noted. That depends on its `block_role`, which says whether it is a BEGIN, sets the isolation level, or is something
+        // else.
         let is_new = link.portals.unfetched(&execution.bind.portal).is_none();
         let role = if is_new { statement.plan.traits.block_role } else { BlockRole::Other };
         link.block.statement_received(role);
         self.txn.note_snapshot(link, role);
+
+        // Note whether the session may from here on keep a snapshot, or hold session-level advisory locks. The parameters count
+        // too, since one may name an isolation level.
         if statement.plan.traits.may_set_level || statement.plan.traits.takes_advisory_locks {
             let values = Vec::from_iter(execution.bind.values.iter().flatten().flatten().copied());
             self.txn.reads.statement_sent(statement, &values);
         }
         if !execution.is_simple() {
+            // The argument says whether the Execute reaches the server. The proxy answers a control statement itself.
             link.execute_received(!matches!(statement.class(), Class::Control(_)));
         }
 
@@ -134,7 +143,8 @@ impl Session {
             Box::pin(own_writes::check_read(link, txn, execution)).await?;
         }
 
-        // At `read_committed` a write first waits for the rows that it will read.
+        // At `read_committed` a write first waits for the rows that it will read, its *sources*. They are checked again after it
+        // has run.
         let mut sources: Option<Sources> = None;
         if is_new && reads.is_enabled() {
             sources = boxed(|| await_sources(link, txn, reads, execution)).await?;
@@ -176,10 +186,12 @@ impl Session {
         }
         if takes_locks {
             let Self { link, txn, reads, .. } = self;
+
+            // `may_have_set`: the session may have changed its `atone.isolation`.
             Box::pin(await_advisory_locks(link, txn, &earlier_locks, reads.may_have_set())).await?;
         }
 
-        // After a misprediction the write has been run anew, and was checked then.
+        // Run the queue, and check the sources. After a misprediction the write has been run anew, and was checked then.
         if let Some(sources) = sources
             && !Box::pin(self.confirm_prediction()).await?
         {
@@ -267,10 +279,8 @@ impl Session {
     }
 
     /// Runs the queue. If a write's table was mispredicted, it queues the write again and returns true.
-    ///
-    /// The proxy *predicts* which table a name means from its last use, and sends a query that confirms it together with the
-    /// write.
     pub(super) async fn confirm_prediction(&mut self) -> Result<bool, End> {
+        // Queue the release of the savepoint by which a mispredicted write is taken back.
         release_prediction(&mut self.link, &self.txn);
         send(&mut self.link, &mut self.txn).await?;
         self.retry_if_mispredicted(false).await

@@ -6,7 +6,7 @@
 //! those markers.
 //!
 //! A *control statement* is a call of an `atone` function, or a SET of the xid. *Hidden* side effects are writes or row locks
-//! that come from a view or function, and that the text does not show.
+//! that come from a view or function, and that the text does not show. The *body* is the text without the comments around it.
 //!
 //! A statement's `Class` is its effect on transactions. `Locking(None)` is a locking read whose rows cannot be identified.
 //! `Counted` may write rows that its text does not show, and only the *row counters*, the server's counts of changed rows for
@@ -57,7 +57,8 @@ impl Syntax {
         }
     }
 
-    /// The text with the bytes masked that would mislead the lexer.
+    /// The text as the lexer needs it. In an encoding such as SJIS, the second byte of a character may look like a backslash, so
+    /// such bytes get their high bit set. The length stays the same.
     pub(super) fn legible(self, raw: &[u8]) -> Cow<'_, [u8]> {
         self.wide.map_or(Cow::Borrowed(raw), |wide| Cow::Owned(wide.masked(raw)))
     }
@@ -142,7 +143,8 @@ impl Statement {
             control = Some(Box::new(Class::Control(call)));
         }
 
-        // The plan knows where an assignment to `atone.xid` has its value.
+        // Add what the text carries outside its comments: whether it names `atone`, and its assignments to `atone.xid`. The plan
+        // knows where such an assignment has its value, whose secret is masked too.
         carried.names_atone |= plan.names_atone;
         carried.settings.extend(plan.xid_settings.iter().filter_map(|setting| setting.with_values(values)));
         if !carried.settings.is_empty() {
@@ -201,8 +203,9 @@ impl Statement {
         !memchr::memchr2_iter(b'\'', b'$', body).all(is_parameter)
     }
 
-    /// Whether a statement that was prepared earlier for the same body may mean the same, and the body is likely to come again.
-    /// That needs parameters, and excludes a string, which may be `'now'`, and a planner hint, which is not part of the body.
+    /// Whether the proxy may keep one prepared statement for all statements with this body. The body must have parameters, which
+    /// make it likely to come again. It must have no string, because `'now'` would keep the time of the first Parse. A planner
+    /// hint before the body rules reuse out too, since statements with the same body may have different hints.
     pub(crate) fn has_reusable_body(&self) -> bool {
         const MAX_LENGTH: usize = 4 << 10;
         self.parameter_count() > 0
@@ -231,7 +234,8 @@ impl Statement {
         self.lexed.comments.iter().find_map(|comment| carrier::traceparent(&text[comment.source.clone()]))
     }
 
-    /// Whether [`Self::without_tag`] leaves no tag behind.
+    /// Whether the statement has a tag, and [`Self::without_tag`] would leave none behind. A tag inside the body cannot be
+    /// removed.
     pub(crate) fn has_removable_tag(&self) -> bool {
         let body = &self.lexed.body;
 
@@ -264,6 +268,9 @@ impl Statement {
     }
 
     /// The statement's text for operators: without comments, and with `?` for each literal.
+    ///
+    /// The plan's text has a marker for every value, so each is turned back into what the client wrote. For example, the plan of
+    /// `a = 5 AND b = $1` has `a = $1 AND b = $2`, and the result is `a = ? AND b = $1`.
     pub(crate) fn redacted(&self) -> String {
         let mut rest = self.plan.redacted();
         let mut text = String::with_capacity(rest.len());
@@ -328,6 +335,7 @@ impl Statement {
             Class::Read | Class::Counted(Counted::Plain) | Class::Locking(_) | Class::Unsupported(_) => {
                 self.plan.traits.returns_table_rows
             }
+            // An EXECUTE counts, because the prepared statement that it runs may be a query.
             class => matches!(class, Class::Counted(Counted::Execute(_))),
         }
     }
@@ -342,7 +350,7 @@ impl Statement {
         matches!(self.plan.class, Class::Unsupported(_)) && self.starts_with(&["PREPARE"])
     }
 
-    /// Whether the statement begins or ends a block, or needs one.
+    /// Whether the statement begins or ends a transaction block, or works only inside one, as SAVEPOINT does.
     pub(crate) fn controls_block(&self) -> bool {
         matches!(
             self.plan.class,
@@ -377,6 +385,7 @@ impl Statement {
 
     /// Records what the views and functions that it uses may do in its next execution.
     pub(crate) fn hides(&self, hidden: Hidden) {
+        // These commands start no query of their own, whatever names they contain.
         let runs_query = || !self.starts_with(&["SHOW", "FETCH", "MOVE", "CLOSE"]);
         self.hides_write.store(hidden.writes && runs_query(), Relaxed);
         self.hides_lock.store(hidden.locks && runs_query() && !self.starts_with(&["EXPLAIN"]), Relaxed);

@@ -18,6 +18,10 @@
 //!
 //! An insert creates a *row version*, a delete removes one, and an update does both. The commit's search uses their numbers to
 //! tell when it has found all changes (`commit::evidence`).
+//!
+//! The *queue* is the session's pipeline, whose messages have no reply yet. Most queries here also return `track_counts`, without
+//! which the server counts nothing, and the session's timeout for global locks, `atone.lock_wait`, which saves a query of its
+//! own.
 
 use super::counted_writes::RowVersions;
 use crate::catalog::FIRST_USER_OID;
@@ -229,7 +233,7 @@ pub(crate) struct Counters {
     baseline: Option<Counts>,
     /// The tables that the baseline covers.
     tables: CountedTables,
-    /// The baseline was not queried, so the counts may include earlier transactions.
+    /// The baseline is an assumed zero (`begin_without_baseline`), so the counts may include earlier transactions.
     old: bool,
     /// Rows captured since the baseline, by table.
     captured: BTreeMap<u32, Captured>,
@@ -287,7 +291,7 @@ impl Counters {
         std::mem::take(&mut self.requested)
     }
 
-    /// Resets for the next transaction.
+    /// Resets for the next transaction. Baseline queries that are still in the queue stay, since their replies will come.
     pub(crate) fn forget(&mut self) {
         *self = Self { requested: std::mem::take(&mut self.requested), ..Self::default() };
     }
@@ -300,12 +304,13 @@ impl Counters {
         self.within = true;
     }
 
-    /// Whether a new baseline is needed before the commit.
+    /// Whether `forget_within` has dropped the baseline, and no new one has been read. The commit may need one, to see the writes
+    /// of deferred triggers.
     pub(crate) fn are_missing(&self) -> bool {
         self.within && self.baseline.is_none()
     }
 
-    /// Records a statement whose writes only the counters can reveal.
+    /// Records a statement whose writes only the counters can reveal, such as a `CALL`.
     pub(crate) fn rely(&mut self) {
         self.relied_on = true;
     }
@@ -315,12 +320,12 @@ impl Counters {
         self.relied_on
     }
 
-    /// A statement has been queued whose changes to system catalogs need no undo.
+    /// A statement has been queued whose changes to system catalogs need no undo, such as the creation of a temporary table.
     pub(crate) fn expect_catalog_changes(&mut self) {
         self.ignores_catalogs = true;
     }
 
-    /// Counts the rows that a write has returned.
+    /// Counts the rows that a write has returned. `table` is the OID of their table.
     pub(crate) fn captured(&mut self, table: u32, rows: u64, write: &Write) {
         // An INSERT with assignments is an upsert, which may update a row and so remove its old version.
         let may_replace_rows = write.verb != Verb::Insert || !write.assigned.is_empty();
@@ -339,9 +344,11 @@ impl Counters {
         std::mem::take(&mut self.versions)
     }
 
-    /// Call it when a new baseline has been read. The `counted` tables keep an older baseline, so their captured rows must still
-    /// be compared. For all other tables the new baseline includes those rows, so they are dropped from `captured`, and only
-    /// added to `versions`. `CountedTables::default()` has no table, and so drops all.
+    /// Keeps the captured rows of the tables `counted`, and moves those of all others into `versions`.
+    ///
+    /// Call it when a new baseline has been read. That baseline includes the captured rows, so they must not be compared again.
+    /// The exception is `counted`, the tables that keep an older baseline. `CountedTables::default()` has no table, and so keeps
+    /// none.
     pub(crate) fn keep_captured_of(&mut self, counted: &CountedTables) {
         self.captured.retain(|oid, captured| {
             if !counted.contains(*oid) {
@@ -364,7 +371,7 @@ impl Counters {
         Some(counts)
     }
 
-    /// Parses the result of [`BASELINE`].
+    /// Parses the result of [`BASELINE`], which has no table names. `None` if `track_counts` is off.
     pub(crate) fn read_baseline(rows: &[Row]) -> Option<Counts> {
         let text = |at| text_at(rows.first()?, at);
         if text(1)? != "on" {
@@ -383,7 +390,7 @@ impl Counters {
         rows.iter().any(|row| row.get(4).is_some_and(Option::is_some))
     }
 
-    /// Sets the baseline of those of these `tables` that have none yet.
+    /// Stores the reply of a baseline query for `tables`. A table that has a baseline already keeps that one.
     pub(crate) fn begin(&mut self, tables: CountedTables, mut counts: Counts) {
         let counted_before = std::mem::replace(&mut self.tables, tables);
         counts.retain(|oid, _| !counted_before.contains(*oid));

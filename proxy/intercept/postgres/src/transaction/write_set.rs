@@ -75,7 +75,8 @@ pub(crate) struct PendingCheck {
     pub rows: MissedRows,
 }
 
-/// The rows that a statement may have missed. `results::missed_rows` has the checks.
+/// The rows that a statement may have *missed*: it has skipped or not seen them because of an undecided change.
+/// `results::missed_rows` has the checks.
 ///
 /// `Named` and `Unconfirmed` are not about missed rows. They are here because they too are handled after the statement has run
 /// and before the client gets its result.
@@ -140,9 +141,10 @@ impl WriteSet {
         self.branch.get_or_insert_with(|| Branch::new(ids::branch()))
     }
 
-    /// Remembers the values of a statement that may change rows without returning them.
+    /// Remembers the values of a statement that may change rows without returning them, as hints for the search (`mentioned`).
     pub(crate) fn note_values(&mut self, execution: &Execution) {
-        // The markers of a statement without a template are its parameters.
+        // A *marker* is a `$n` in the statement's template, for a literal or a parameter. Without a template, only the parameters
+        // have one.
         for marker in 0..execution.statement.values().lexed.values.len().max(execution.bind.values.len()) {
             if let Some(argument) = execution.argument(marker) {
                 self.mentioned.add_argument(&argument);
@@ -154,7 +156,8 @@ impl WriteSet {
         }
     }
 
-    /// Gives a branch that is about to commit what a search of its tables needs.
+    /// Gives a branch that is about to commit what a search of its tables needs. The mentioned values show where to look first.
+    /// The numbers of row versions show when all changes have been found.
     pub(crate) fn add_evidence_to(&mut self, branch: &mut Branch) {
         if may_need_search(branch) {
             branch.specific.mentioned = std::mem::take(&mut self.mentioned);
@@ -200,8 +203,8 @@ impl WriteSet {
         )))
     }
 
-    /// The keys that the branch has locked since the last call, and whether its earlier keys are still reserved. If they are not,
-    /// the result has all keys of the branch. `None` if there is no branch.
+    /// The lock keys that the branch has gained since the last call, which the caller must reserve. The flag says whether its
+    /// earlier keys are still reserved. If they are not, the result has all keys of the branch. `None` if there is no branch.
     pub(crate) fn newly_locked(&mut self) -> Option<(Locks, bool)> {
         let known = self.reserved.take();
         let branch = self.branch.as_ref()?;

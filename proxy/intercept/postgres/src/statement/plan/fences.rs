@@ -3,8 +3,8 @@
 //! A *fence* keeps global transactions out of whole tables. A statement needs one if a lock check at its commit would come too
 //! late or miss tables, as with a procedure that commits or `DROP SCHEMA … CASCADE`.
 //!
-//! `starts_with(text, "A B")` and `says("A B")` accept any one of the words. A text is lexed with `standard_conforming_strings`
-//! on (`true`), or else off.
+//! `starts_with(text, "A B")` and `says("A B")` accept any one of the words. The last argument of `split` and `tokens` is
+//! `standard_conforming_strings`. The session's value is not known here, so they try `true` first, and `false` if that fails.
 
 use crate::statement::first_word::starts_with;
 use atone_proxy_database::Follow;
@@ -20,7 +20,8 @@ pub(crate) enum Need {
     /// A fence on the tables that its names lead to: those that running it may write (`Writes`), those that have a named index or
     /// type (`Parts`), or those in a named schema (`Schemas`).
     Fence(Follow),
-    /// A fence for a function that a FunctionCall message calls, whether or not it commits.
+    /// A fence for a function that the protocol's FunctionCall message calls, whether or not it commits. Such a message has no
+    /// SQL, so `ddl::fences` asks for this itself.
     Call,
     /// A fence for a cursor WITH HOLD, if its query is known to write. That query runs inside the COMMIT.
     Cursor,
@@ -59,7 +60,7 @@ fn within_block(sql: &[u8]) -> Vec<Need> {
     places(sql, b"ALTER").filter_map(altering).collect()
 }
 
-/// What one statement needs, by its first words.
+/// What one statement needs, by its first words. DDL on a schema, index, type or domain affects tables that it does not name.
 fn need(sql: &[u8]) -> Option<Need> {
     let all = tokens(sql, true).or_else(|_| tokens(sql, false)).ok()?;
     let word = |at: usize| all.get(at).map(|token| token.text(sql).to_ascii_uppercase()).unwrap_or_default();
@@ -83,8 +84,9 @@ fn need(sql: &[u8]) -> Option<Need> {
     })
 }
 
-/// The text in which the proxy looks for the names that lead to a fence's tables. The string arguments of a CALL are left out:
-/// `CALL note('rollback')` becomes `CALL note ( )`.
+/// The text in which the proxy looks for the names that lead to a fence's tables. The string arguments of a CALL are only data,
+/// and are left out: `CALL note('rollback')` becomes `CALL note ( )`. A text with a backslash stays whole, because the end of its
+/// strings depends on the session's settings.
 pub(crate) fn naming(text: &[u8]) -> String {
     let calls = starts_with(text, "CALL") && !text.contains(&b'\\');
     let Some(all) = tokens(text, true).ok().filter(|_| calls) else {
