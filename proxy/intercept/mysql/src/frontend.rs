@@ -46,11 +46,13 @@ impl Frontend {
             Ok(Err(error)) => tracing::debug!(resource, %error, "client handshake failed"),
             Err(_) => tracing::debug!(resource, "client handshake timed out"),
         }
-        // The server blocks the proxy's host after `max_connect_errors` aborted handshakes. A probe authenticates, which resets the count.
+        // The server blocks the proxy's host after `max_connect_errors` aborted handshakes. So the service account is asked to
+        // probe the server. It authenticates for that, which resets the count.
         backend.request_probe();
         None
     }
 
+    /// Counts the connection against the listener's limits, and waits until the client may open a server connection.
     async fn admit(&self, origin: Origin) -> Result<Ticket, Full> {
         let mut ticket = self.route.admission.arrive(origin.address)?;
         ticket.start_handshake().await?;
@@ -58,7 +60,8 @@ impl Frontend {
     }
 }
 
-/// Sends an error in place of the greeting.
+/// Sends an error in place of the greeting, and closes the connection. The result is always `None`, so that a caller can return
+/// it.
 async fn send_refusal<T>(mut client: Packets, error: &[u8]) -> Option<T> {
     let _ = client.send(error, 0).await;
     client.close().await;

@@ -4,7 +4,8 @@
 //! A string's *weight* is its `WEIGHT_STRING`. Two strings have the same weight if their collation considers them equal.
 //!
 //! A `Derived` describes such a key. `links()` says that it belongs to a foreign key, and is no unique index. Each of its `parts`
-//! is one column or expression. A part has a `prefix` if the index covers only its beginning.
+//! is one column or expression. A part without a `kind` is an expression, whose type only the server knows. A part has a `prefix`
+//! if the index covers only its beginning.
 
 use super::column::MySqlColumn;
 use super::key_parts::push_part;
@@ -20,6 +21,7 @@ pub(super) fn weight(name: &str, prefix: Option<u32>) -> String {
 
 /// The expressions to select: each part in comparable form, then all parts as display text.
 pub(super) fn expressions(index: &Derived) -> Vec<String> {
+    // `unpadded` drops the spaces that PAD_CHAR_TO_FULL_LENGTH adds to a CHAR. `expression_of` reads a value as exact bytes.
     let compared = |part: &DerivedPart| {
         let value = part.value.clone();
         match (&part.kind, part.prefix) {
@@ -35,7 +37,7 @@ pub(super) fn expressions(index: &Derived) -> Vec<String> {
         }
     };
 
-    // A part without a `kind` is an expression, whose type only the server knows.
+    // The display text is in UTF-8. A binary column is shown in hexadecimal, and the bytes of a binary expression as Latin-1.
     let shown = |part: &DerivedPart| match &part.kind {
         Some(ColumnKind::Binary) => format!("HEX({})", part.value),
         Some(_) => part.value.clone(),

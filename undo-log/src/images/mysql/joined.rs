@@ -40,6 +40,7 @@ pub fn keys_of_join(
     targets: &[(&Source, &Table)],
     by_table: bool,
 ) -> String {
+    // `expression_of` wraps a column so that the server returns its exact bytes.
     let mut list = Vec::new();
     for (source, table) in targets {
         for column in identifying(table).into_iter().map(|at| &table.columns[at]) {
@@ -79,7 +80,8 @@ pub fn join_on_rows(
     targets: &[(&Source, &Table, &[Captured])],
 ) -> Option<String> {
     let part = |part| splice(sql, part, write, params);
-    // Keep the statement's own condition, which ends at `end`, and add one condition for each target.
+    // Keep the statement's own condition, and add one for each target. Its own ends at `end`, the offset of ORDER BY or LIMIT if
+    // it has either.
     let tail = write.tail.clone().unwrap_or(sql.len()..sql.len());
     let end = write.order.as_ref().map(|order| order.start).or(write.limit).unwrap_or(tail.end);
     let mut conditions = Vec::from_iter((end > tail.start).then(|| part(tail.start + "WHERE".len()..end)));

@@ -5,8 +5,9 @@
 //! no warning: a short VARCHAR rounds a double, and a UUID column changes the case. The forms in this module are those for which
 //! both agree, provided that the INSERT gives no warning. The image of any other value must be read from the table.
 //!
-//! The table lists the forms that count as proof. In the code, `Storage` says how a column pads or rounds, and the kinds
-//! `Ordinal`, `Labels` and `Name` are BIT, ENUM or SET, and UUID or INET.
+//! The table lists the forms that count as proof. In the code, the kind `Ordinal` is BIT, `Labels` is ENUM or SET, and `Name` is
+//! UUID or INET. `Storage` says how a column pads or rounds. For a number, `Plain` is an integer and `Scaled` a DECIMAL. `Moment`
+//! is a date or time. `Scaled` and `Moment` end with their number of fractional digits.
 //!
 //! | column | value |
 //! |---|---|

@@ -11,6 +11,10 @@
 //! A `RestrictedQuery` is client SQL that was checked and rewritten so that the service account may run it. A `Derived` that is
 //! `Locked::WithRow` is a unique index on generated columns or expressions. A *marker* holds the place of one of the statement's
 //! values, so that one query serves all runs of the statement.
+//!
+//! `Write` is the analysed statement. An UPDATE has its columns in `assigned`, their new `values`, and its WHERE, ORDER BY and
+//! LIMIT in `tail`. An INSERT has its column list and its rows or query in `rows`. Without a list, the table's `insert_order`
+//! applies. `splice` copies a part of the statement, here with markers for its values.
 
 use super::derived;
 use super::{
@@ -135,7 +139,7 @@ fn is_incomplete(table: &Table, key: &Key, write: &Write) -> bool {
         && values.iter().any(|value| value.is_none_or(|value| value.kind == ValueKind::Expression))
 }
 
-/// The last of these values that is given to a column.
+/// The value that a column gets, where `names` has the column of each of the `values`. If it is assigned twice, the last counts.
 fn value_for<'v>(table: &Table, column: usize, names: &[String], values: &'v [Value]) -> Option<&'v Value> {
     values.get(names.iter().rposition(|name| table.column(name) == Some(column))?)
 }

@@ -95,7 +95,8 @@ impl Nesting {
 
 /// A numeric without trailing zeros and display scale, so that 1.0 and 1.00 are one key.
 pub(super) fn numeric(value: &[u8]) -> Vec<u8> {
-    // The format is the count of digits, the weight, the sign and the scale, and then the digits. Each takes two bytes.
+    // The format is the count of digits, the weight, the sign and the scale, and then the digits. Each takes two bytes. A digit
+    // is in base 10000, and the weight is the power of that base for the first digit.
     let short = |at: usize| value.get(at..at + 2).map(|b| u16::from_be_bytes([b[0], b[1]]));
     let (Some(count), Some(weight), Some(sign)) = (short(0), short(2), short(4)) else {
         return value.to_vec();
@@ -112,7 +113,7 @@ pub(super) fn numeric(value: &[u8]) -> Vec<u8> {
     canonical
 }
 
-/// A float with a single zero and a single NaN.
+/// A `float4` or `float8` as key bytes. The server considers -0 equal to 0, and all NaNs equal, so each of the two gets one form.
 pub(super) fn float(value: &[u8]) -> Vec<u8> {
     let number = match value {
         [a, b, c, d] => f64::from(f32::from_be_bytes([*a, *b, *c, *d])),

@@ -1,7 +1,7 @@
 //! The non-column values of unique indexes: expressions, and whether a row is in a partial index.
 //!
-//! Only the server can compute them. A write returns them next to its key columns. For complete rows they are
-//! queried separately.
+//! A row's lock keys depend on these values, and only the server can compute them. A write that returns only its keys returns
+//! them next to its key columns. For a whole row they are queried separately.
 //!
 //! Source: PostgreSQL manual, 11.7 (indexes on expressions) and 11.8 (partial indexes).
 //!
@@ -71,6 +71,7 @@ impl IndexValues {
     ) -> Self {
         let (mut values, mut used) = (Self::default(), BTreeSet::new());
         for (name, sql) in expressions {
+            // `true` lexes it with `standard_conforming_strings` on.
             let Ok(list) = token_list(&sql, true) else { continue };
             let words = list.cursor();
             let tokens = words.tokens();
@@ -152,7 +153,8 @@ impl IndexValues {
         self
     }
 
-    /// Finds the inputs' places among the table's current `columns`. The result has no expressions if one of the inputs is gone.
+    /// Finds the inputs' places among the table's current `columns`. That keeps an older set of expressions usable when the new
+    /// one cannot be read. The result has no expressions if one of the inputs is gone.
     pub fn moved(&self, columns: &[String]) -> Self {
         let input = |input: &Input| {
             let place = columns.iter().position(|name| *name == input.name)?;
@@ -182,7 +184,8 @@ impl IndexValues {
         self.expressions.iter().map(|expression| expression.name.as_str())
     }
 
-    /// The expressions for a RETURNING clause, given the row's alias.
+    /// The expressions for a RETURNING clause, given the row's alias. They name their columns without a table, so each gets a
+    /// subquery that has only this row.
     fn of(&self, row: &str) -> impl Iterator<Item = String> {
         self.expressions
             .iter()
@@ -196,7 +199,7 @@ impl IndexValues {
     }
 
     /// The query that evaluates the expressions for this many `rows`, and returns one binary record for each, in order. Its
-    /// parameters are the inputs of each row in turn.
+    /// parameters are the inputs of each row in turn. The column `atone at` numbers the rows, to keep their order.
     pub fn query(&self, rows: usize) -> String {
         let mut number = 0;
         let mut row = |at: usize| {
@@ -262,7 +265,8 @@ impl KeyParts<'_> {
     }
 }
 
-/// The expression for a row in binary format, whole or only its key parts.
+/// The expression that gives the row with this alias as a binary record in hexadecimal. With `keys`, the record has only those
+/// parts.
 pub(super) fn sent(row: &str, keys: Option<&KeyParts<'_>>) -> String {
     let what = keys.map_or_else(|| format!("{row}.*"), |keys| keys.of(row));
     format!("pg_catalog.encode(pg_catalog.record_send({what}), 'hex')")

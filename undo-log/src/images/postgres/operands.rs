@@ -55,8 +55,9 @@ const TEXT_OIDS: [u32; 2] = [25, 1043];
 /// The declared types that leave the choice to the server: none, and `unknown`.
 const INFERRED_OIDS: [u32; 2] = [0, 705];
 
-/// Converts an operand to the bytes that a row image would have for the same value. `kind` is the column's type. `None` unless it
-/// is a constant of the column's own kind.
+/// Converts an operand to the bytes that a row image would have for the same value. `kind` is the column's type. `None` unless
+/// the operand is a constant in that type's family. For an `int4` column, `$1::int8` with the text `7` gives the bytes `00 00 00
+/// 07`.
 pub fn operand_value(kind: &ColumnKind, operand: &str, arguments: Arguments<'_, '_>) -> Option<Datum> {
     let (name, family) = family_of(kind)?;
     let bare = without_casts(operand, family, "");
@@ -106,7 +107,7 @@ fn family_of(kind: &ColumnKind) -> Option<(&str, &'static Family)> {
     Some((name, FAMILIES.iter().find(|family| family.names.contains(&member))?))
 }
 
-/// An argument in the binary format of the type with this name.
+/// Converts an argument to the binary format of the column's type, which has this `name` and belongs to this `family`.
 fn converted(name: &str, family: &Family, mut argument: Argument<'_>) -> Option<Datum> {
     // A parameter of another type, such as `character`, would choose another operator. The binary form of a text is the text.
     if TEXT_OIDS.contains(&argument.kind) {

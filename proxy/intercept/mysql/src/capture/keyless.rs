@@ -52,6 +52,8 @@ impl Baseline {
         if let Some(images) = proved {
             return Ok(Self::Proved(images));
         }
+
+        // Empty `rows` prove that the INSERT has none only if some column was evaluated.
         if probes.rows.is_empty() && !probes.given.columns.is_empty() {
             return Ok(Self::NoRows);
         }
@@ -134,6 +136,7 @@ fn with_own_changes(mut rows: Vec<Captured>, branch: &Branch, table: &Table) -> 
     let mut deleted = Vec::new();
     for change in branch.changes.iter().filter(|change| branch.tables[change.table()].name == name) {
         match change {
+            // `Resolved` has the images of inserted rows.
             Change::Resolved(_, added) => rows.extend_from_slice(added),
             Change::Deleted(_, row) => deleted.push(row.clone()),
             // Without a key, every write is recorded as deleted and added rows.

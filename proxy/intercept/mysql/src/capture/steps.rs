@@ -2,6 +2,9 @@
 //!
 //! A `Job` is the planned write. Its *image query* locks and reads the rows that an UPDATE or DELETE matches. The *step* is
 //! `auto_increment_increment`, the distance between generated keys.
+//!
+//! A `WriteError` is `Refused` if the write has had no effect, and `Aborted` if the whole local transaction must roll back.
+//! `Failed` is the server's error for the write itself, and `Server` its error for one of the proxy's queries.
 
 use super::{
     job::{Job, Ran},
@@ -126,7 +129,8 @@ pub(crate) fn refuse_too_large(
 }
 
 /// Refuses to overwrite a value that the undo could not restore exactly. That concerns only JSON, whose text does not tell a
-/// decimal from a double, for example. The server compares each doubtful value with its text. `written` selects the columns.
+/// decimal from a double, for example. The server compares each doubtful value with its text, and returns 1 if they are equal.
+/// `written` says whether the write changes the column with a given index.
 pub(crate) async fn refuse_inexact(
     server: &mut ServerConnection,
     table: &Table,

@@ -58,6 +58,8 @@ pub(crate) async fn read_in_global(
     if !locks && link.reads_as(&statement.command, &settings) {
         planner.accept_routines(&link.resource.rules);
     }
+
+    // Check the functions that the read may call. `&[]` says that it calls no procedures.
     let allowed = planner.check_calls(statement.plan().names(), &[]).await;
     match allowed.map_err(no_plan_error) {
         Ok(Calls::MayWriteExcluded) => Box::pin(relay_call(link, tx, statement)).await?,
@@ -153,7 +155,8 @@ async fn read_unprotected(
     }
 }
 
-/// Adds the locked rows to the branch, and gives the client its reply. In autocommit, phase one comes first.
+/// Adds the `taken` rows, which are locked and checked, to the branch, and gives the client its reply. In autocommit, phase one
+/// comes first.
 async fn return_rows(
     link: &mut Link,
     tx: &mut Transaction,
@@ -174,7 +177,9 @@ async fn return_rows(
         taken.image.take().into_iter().for_each(|image| keep_image(branch, table, image));
     }
 
-    // Run the read. In autocommit its rows are buffered, because phase one may still fail.
+    // Run the read, unless it has locked the rows itself and `taken` has its reply. All of the reply is sent but `end`, its last
+    // packet. In autocommit the rows are buffered in `held` instead, because phase one may still fail. Only the memory budget
+    // limits that buffer.
     if autocommit {
         link.client.hold_up_to(usize::MAX);
     }
@@ -187,10 +192,10 @@ async fn return_rows(
     if relayed.outcome.error.is_none()
         && !matches!(found_others(link, read, &relayed, &taken, run).await?, OtherRows::None)
     {
-        // Choose the error. The key query has literals where the client's read has parameters, and the server may convert the two
-        // differently. That must be the cause if the read misses rows, since no other session can have changed the locked ones.
-        // The exception is a read whose rows may change by themselves: with the time or a subquery (`drifts`), with SKIP LOCKED,
-        // or with LIMIT.
+        // Choose the error, which names one of the read's tables (`first`). The key query has literals where the client's read
+        // has parameters, and the server may convert the two differently. That must be the cause if the read misses rows, since
+        // no other session can have changed the locked ones. The exception is a read whose rows may change by themselves: with
+        // the time or a subquery (`drifts`), with SKIP LOCKED, or with LIMIT.
         let parameters = link.params_of(&read.statement.command).unwrap_or_default();
         let locking = &read.plan.locking;
         let is_converted = !(locking.drifts || locking.skips || locking.limit.is_some())

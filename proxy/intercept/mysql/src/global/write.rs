@@ -60,6 +60,9 @@ pub(crate) async fn write_in_global(
     // Run it. Most writes are checked for global locks only by phase one. Some are checked at once, such as a write with SKIP
     // LOCKED by which a worker takes jobs (`super::claim`). `run_and_check` returns `None` if the write must run again.
     let is_checked_at_once = is_checked_at_once(link, job, tx.has_written(), rerun).await?;
+
+    // `place` says whether the write autocommits, opens the transaction's branch or extends it. The branch is taken out of `tx`
+    // for the run, or newly made.
     let place = Place::of(autocommit, tx);
     let mut branch = tx.take_branch();
     let ran = if is_checked_at_once {
@@ -84,6 +87,8 @@ pub(crate) async fn write_in_global(
             if let Ok(Ran { ok, .. }) = &ran {
                 link.state.server_replied(ok.status);
             }
+
+            // If the write may run again, `after_autocommit_miss` rolls it back and waits for the hidden row.
             if may_repeat && Box::pin(rerun.after_autocommit_miss(link, tx, &error)).await? {
                 return Ok(Attempt::Repeat);
             }
@@ -111,6 +116,9 @@ pub(crate) async fn write_in_global(
         }
         return Box::pin(run_uncaptured(link, tx, statement)).await.map(|()| Attempt::Answered);
     }
+
+    // The image query copies the client's expressions, so a syntax error shows there first. The client must get the error for its
+    // own text instead.
     if let Err(stopped) = &mut result {
         Box::pin(restate_syntax_error(link, statement, stopped)).await?;
     }
@@ -155,7 +163,7 @@ async fn check_before_phase_one(
     }
 
     // The after images are kept in the branch, so that they are read only once. With `true`, the branch also gets the server's
-    // count of opened tables.
+    // count of opened tables, which is a cheap test that no DDL has run.
     let after = match branch.specific.last_statement.after.take() {
         Some(after) => after,
         None => read_after_images(&mut link.server, branch, true).await?,

@@ -6,7 +6,8 @@
 //!   were queried and no statement can have changed them since. Otherwise they may be *predicted* from a cache, and must be
 //!   confirmed.
 //! * *Long data* is a parameter value that the client sends ahead of an execution, with COM_STMT_SEND_LONG_DATA.
-//! * A session is *tracked* if the client uses `session_track_transaction_info`, and so would see the proxy's own queries.
+//! * A session is *tracked* if the client uses `session_track_transaction_info`. The server then reports what the transaction has
+//!   done, which would reveal the proxy's own queries. `server.tracked` corrects those reports.
 //! * A statement's *diagnostics* are its warnings, `ROW_COUNT()` and `FOUND_ROWS()`. The proxy's own queries overwrite them on
 //!   the server, so the proxy saves the client's. `server.found` has the saved `FOUND_ROWS()`.
 //! * The server's *identity* is a text that tells it from other servers, such as its replicas.
@@ -105,6 +106,7 @@ impl Link {
         status: u16,
         write_log: Arc<WriteLog>,
     ) -> Self {
+        // The hook reports failed writes to the coordinator before the client gets any further bytes.
         client.set_hook(write_log.clone());
         let schema = answer.schema.map(|schema| String::from_utf8_lossy(&schema).into_owned());
         Self {
@@ -135,6 +137,9 @@ impl Link {
             return Ok(());
         }
         self.client.fill_to(NAMED).await?;
+
+        // MySQL converts a parameter to the type that it had in an earlier execution. So `separate_types` prepares the shared
+        // statement again if this handle brings other types.
         if !super::parameter_types::separate_types(self, length).await? {
             // The shared statement could not be prepared again. So the command keeps its handle, which the server rejects as an
             // unknown id.
@@ -146,6 +151,8 @@ impl Link {
             return Ok(());
         };
         self.client.replace(packet::HEADER + 1, &id.to_le_bytes());
+
+        // The server's statement may still have the long data of another handle, which a reset drops.
         if let Some(id) = needs_reset {
             self.server.run(&Command::new([&[command::STMT_RESET], &id.to_le_bytes()[..]].concat())).await?;
         }
@@ -164,6 +171,9 @@ impl Link {
             (frames.clone(), frames.slice(packet::HEADER..), 1)
         };
         self.state.command_received(sequence);
+
+        // On MariaDB the statement id -1 means the last prepared statement. `numbered` puts that statement's real id in its
+        // place.
         let command = Command { frames, payload, is_substitute: false };
         Ok(if self.mysql.is_mariadb() { self.statements.numbered(command) } else { command })
     }
@@ -220,6 +230,8 @@ impl Link {
         // These commands do nothing in the transaction.
         let idle = [command::PING, command::STMT_PREPARE, command::STMT_CLOSE, command::STMT_RESET];
         if !idle.contains(&command.code()) && command.code() != command::STMT_SEND_LONG_DATA {
+            // `session_text` is the statement's text if it may change the session's state, as SET and BEGIN do, and is empty
+            // otherwise.
             let in_transaction = self.state.in_transaction();
             self.settings.isolation.note(plan.session_text(), in_transaction);
             self.transaction_start.command_received(plan.session_text(), in_transaction);
@@ -230,6 +242,8 @@ impl Link {
     pub(crate) async fn close_statement(&mut self, command: &Command) -> Result<(), End> {
         self.close_extended(command).await?;
         self.statements.note(&command.payload);
+
+        // If the client closes a handle whose statement has other handles, the statement stays open on the server.
         if names_no_statement(&command.payload) {
             return Ok(());
         }
@@ -252,6 +266,8 @@ impl Link {
         self.client.reply_sent();
         self.server.command_answered();
         self.statement_lock_wait = None;
+
+        // The proxy's queries during a lock wait may have overwritten the statement's diagnostics, after saving a copy.
         if let Some(overwritten) = self.server.take_overwritten_diagnostics() {
             self.diagnostics.overwritten_by_wait(overwritten);
         }
@@ -306,7 +322,7 @@ impl Link {
         Ok(())
     }
 
-    /// The offset of the SQL text in a COM_QUERY.
+    /// The offset of the SQL text in a COM_QUERY, which follows any query attributes.
     pub(crate) fn text_at(&self, command: &Command) -> Option<usize> {
         params::query_text(&command.payload, self.server.has_attributes())
     }
@@ -346,7 +362,8 @@ impl Link {
         !command.is_query() && self.statements.sent_ahead(&command.payload)
     }
 
-    /// Whether the command's text means what it would under `now`. A prepared statement keeps its earlier settings.
+    /// Whether the command's text means what it would under `now`. A prepared statement keeps the meaning that it had under the
+    /// settings of its preparation, which `then` identifies.
     pub(crate) fn reads_as(&self, command: &Command, now: &Settings) -> bool {
         let prepared =
             || self.statements.sql(&command.payload).zip(self.statements.reading(&command.payload));
@@ -360,6 +377,9 @@ impl Link {
             return Ok(known.clone());
         }
         let identity = self.server.identity().is_none().then(|| self.resource.backend.identity());
+
+        // The queries are for the settings, for the identity if it is not known yet, and for the session's default isolation
+        // level.
         let mut queries = Vec::from_iter([SETTINGS_QUERY].into_iter().chain(identity).map(one_row));
         queries.push(level_query(self.mysql.is_mariadb()).to_owned());
         let mut results = self.server.query(&queries).await?;
@@ -472,7 +492,7 @@ impl Link {
         Waiter { backend: &self.resource.backend, client: &mut self.client, server: &mut self.server }
     }
 
-    /// Checks for global locks. Those of `xid` do not count.
+    /// Returns the session's checker for global locks. It ignores the locks of `xid`.
     pub(crate) fn lock_check(&mut self, xid: Option<Xid>) -> LockCheck<'_> {
         self.resource.lock_check(xid, self.server.id(), &mut self.client, &mut self.server, &mut self.turn)
     }
@@ -557,7 +577,8 @@ impl Link {
         }
     }
 
-    /// Saves the diagnostics of an autocommit statement that has run in a transaction of the proxy.
+    /// Saves the diagnostics of an autocommit statement that has run in a transaction of the proxy. `outside` clears the status
+    /// flags in them that would show that transaction.
     pub(crate) fn autocommit_left(&mut self, diagnostics: Diagnostics) {
         self.diagnostics.statement_left(Some(diagnostics.outside(self.server.capabilities())));
     }
@@ -567,7 +588,8 @@ impl Link {
     pub(crate) async fn is_open_after(&mut self, code: u16) -> Result<bool, End> {
         let QueryResult::Ok(mut ok, payload) = self.server.ping().await? else { return Err(End::Done) };
 
-        // The server reports a change of the transaction's state only once, and this report has gone to the proxy.
+        // The server reports a change of the transaction's state only once, and this report has gone to the proxy. So the proxy
+        // must add it to the client's next reply.
         if changes::transaction(&payload, &ok).is_some() {
             self.server.tracked.report_swallowed();
         }

@@ -4,8 +4,9 @@
 //! For example, a client sends an autocommit UPDATE and then SHOW WARNINGS. The proxy's COMMIT in between would have cleared the
 //! warnings. So the proxy fetches them before that COMMIT, and `super::diagnostics_reply` answers the client from the copy.
 //!
-//! `Diagnostics` is the copy for one statement, and `DiagnosticsArea` keeps it from one command to the next.
-//! `PendingDiagnostics` puts the fetch off, so that it can share a round trip with the proxy's next queries.
+//! `Diagnostics` is the copy for one statement, and `DiagnosticsArea` keeps it from one command to the next. `PendingDiagnostics`
+//! puts the fetch off, so that it can share a round trip with the proxy's next queries. While a command runs, the connection
+//! keeps the saved FOUND_ROWS() in `server.found`.
 
 use super::{
     relay::buffer_reply,
@@ -21,7 +22,7 @@ use std::io;
 /// The value of ROW_COUNT() after an error or a result set.
 pub(crate) const NO_ROWS: i64 = -1;
 
-/// The queries that return a statement's warnings and errors.
+/// The queries that return a statement's warnings and errors. The first two are the *lists*, and the last two their *counts*.
 const DIAGNOSTICS: [&str; 4] =
     ["SHOW WARNINGS", "SHOW ERRORS", "SHOW COUNT(*) WARNINGS", "SHOW COUNT(*) ERRORS"];
 
@@ -61,7 +62,8 @@ impl Diagnostics {
 pub(crate) struct DiagnosticsArea {
     /// What the client's last statement left. `None`: the server still has it.
     saved: Option<Diagnostics>,
-    /// What remains if the proxy refuses the current command.
+    /// What the statement before the current command left. It applies again if the proxy refuses the current command, because the
+    /// server then runs nothing.
     on_refusal: Option<Diagnostics>,
 }
 
@@ -214,8 +216,7 @@ impl Diagnostics {
         // On MySQL, `COUNTED` has reset the counts, which then include only its deprecation warning for FOUND_ROWS().
         let deprecate_eof = server.deprecates_eof();
 
-        // So the number of listed rows replaces a lower count. The first two replies are the lists, and the last two their
-        // counts.
+        // So the number of listed rows replaces a lower count.
         for at in 0..if found { 2 } else { 0 } {
             let listed = rows_in(&results[at], deprecate_eof);
             let count = count_in(&results[at + 2], deprecate_eof);

@@ -3,6 +3,9 @@
 //!
 //! There are two ways to save round trips. *Pipelined* queries are separate commands that are sent together, and each runs even
 //! if an earlier one fails. A *multi-statement* is one command, which stops at its first error.
+//!
+//! The rows of a result are kept in memory, within `max_rows`, `IMAGE_BYTES` and the memory budget. A larger result is read to
+//! its end and dropped, and gives `QueryResult::TooMany`.
 
 use super::{
     command::Command,
@@ -37,7 +40,8 @@ const PACKET_LIMIT: usize = 1 << 30;
 const IMAGE_BYTES: usize = 256 << 20;
 /// A result of at most this size is never refused for the memory budget. The proxy's queries for settings and the like must not fail.
 const SMALL_RESULT: usize = 16 << 10;
-/// A packet of this size is a row. It is charged by its header, before it is read.
+/// A packet of at least this size can only be a row. Its header gives its length, so it is charged to the memory budget before it
+/// is read.
 const LARGE_ROW: usize = 1 << 20;
 /// The memory of a value in a result, besides its bytes.
 const BYTES_PER_VALUE: usize = 32;
@@ -74,7 +78,8 @@ pub(crate) struct ServerConnection {
     pub tracked: StateTracker,
     /// Replaces the error of a statement that the proxy has interrupted as a deadlock victim.
     pub interrupts: Interrupts,
-    /// What the session's waits need to know, and the diagnostics that they have overwritten.
+    /// The state for the session's lock waits: the running statement with its timeouts, and the warnings and counts that the
+    /// proxy's queries during a wait have overwritten.
     pub(super) waits: Waits,
     /// The capabilities that client and server agreed on.
     capabilities: u32,
@@ -83,7 +88,7 @@ pub(crate) struct ServerConnection {
     /// Whether multi-statements are on, for the client and for the proxy.
     multi_option: MultiOption,
     xa: Option<OpenXa>,
-    /// The most rows in one result.
+    /// The most rows in one result, which is the setting `max_rows`.
     row_limit: usize,
     /// The size of the results that the proxy has read for the client's running command.
     result_bytes: usize,
@@ -267,10 +272,11 @@ impl ServerConnection {
         self.run(&Command::new(vec![command::PING])).await
     }
 
-    /// Ends the period in which the statement may be interrupted.
+    /// Ends the period in which the proxy's deadlock monitor may interrupt the statement with KILL QUERY. That period is called
+    /// the *gate*.
     pub(crate) async fn close_gate(&mut self) -> io::Result<()> {
         if self.interrupts.close_gate().await {
-            // A ping absorbs the interrupt, so that it cannot hit the next statement.
+            // A KILL QUERY was sent, but has not hit the statement. A ping absorbs it, so that it cannot hit the next one.
             self.packets.send(&[command::PING], 0).await?;
             self.packets.packet(PACKET_LIMIT).await?;
         }
@@ -404,7 +410,7 @@ impl ServerConnection {
         self.packets.write(&command.frames).await
     }
 
-    /// Pipelines a command between these frames.
+    /// Sends a command in one write with the frames of other commands `before` and `behind` it. The caller reads all replies.
     pub(crate) async fn send_between(
         &mut self,
         before: &[u8],
@@ -536,7 +542,8 @@ pub(crate) fn fit_in_pipeline<Q: AsRef<str>>(queries: &[Q]) -> bool {
     queries.iter().map(|query| query.as_ref().len()).sum::<usize>() <= PIPELINE_LIMIT
 }
 
-/// The query that shows whether a temporary table shadows this one.
+/// The query that shows whether a temporary table shadows this one. The definition in its result then starts with `CREATE
+/// TEMPORARY`.
 pub(crate) fn show_create(schema: &str, table: &str) -> String {
     format!("SHOW CREATE TABLE {}.{}", identifier(schema), identifier(table))
 }

@@ -24,7 +24,7 @@ pub(crate) async fn report_failure(
     autocommit: bool,
 ) -> Result<(), End> {
     if error.code == TOO_LARGE {
-        // The server has closed the connection.
+        // The command has exceeded `max_allowed_packet`, so the server has closed the connection.
         link.send_reply(&error.payload).await?;
         return Err(End::Done);
     }

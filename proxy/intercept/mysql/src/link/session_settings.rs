@@ -1,4 +1,5 @@
-//! Tracks when a session's [`Settings`] may have changed, so that they are queried only then.
+//! Tracks when a session's [`Settings`] may have changed, so that they are queried only then. They are the session variables that
+//! decide how a statement is lexed and captured, such as `sql_mode`, the character sets and the default schema.
 //!
 //! Each statement has an [`Effect`], judged by its first word. It is noted before the statement runs, and invalidates the
 //! settings when the next command arrives.
@@ -64,6 +65,7 @@ pub(crate) struct SessionSettings {
     pub(super) lock_wait: Option<Duration>,
     /// The tables that no temporary table shadows, as far as the server has shown that.
     real_tables: BTreeSet<String>,
+    /// The server's isolation level for the session and for its transaction.
     pub(super) isolation: LevelTracker,
     skipped_foreign_keys: bool,
     /// What the running statement may change. It applies from the next statement on.
@@ -105,12 +107,14 @@ impl SessionSettings {
         self.current.as_ref()
     }
 
-    /// A statement may have set one of Atone's variables, which is then queried again with the settings.
+    /// Discards the settings, because a statement may have set one of Atone's variables, such as `@atone_isolation`. The variable
+    /// is queried again when the settings are.
     pub(crate) fn own_variable_set(&mut self) {
         self.current = None;
     }
 
-    /// Whether `foreign_key_checks` has been off at some time.
+    /// Whether `foreign_key_checks` has been off at some time. The session's writes may then have left rows without their
+    /// parents.
     pub(crate) fn skipped_foreign_keys(&self) -> bool {
         self.skipped_foreign_keys
     }
@@ -219,6 +223,8 @@ impl SessionSettings {
         let settings = Arc::new(settings);
         self.skipped_foreign_keys |= !settings.foreign_key_checks;
         (self.lock_wait, self.current) = (settings.lock_wait, Some(settings.clone()));
+
+        // Give the cache the result of the statements in `since`, for later predictions.
         self.since.end(&settings, cache);
 
         // The schema is certain again, unless the running statement may still change it.
@@ -233,7 +239,8 @@ impl SessionSettings {
         settings
     }
 
-    /// The cache's prediction, while the settings are unknown.
+    /// The cache's prediction, while the settings are unknown. Settings under which the proxy cannot capture rows (`unreadable`),
+    /// such as `sql_mode = ORACLE`, are never predicted.
     pub(super) fn predicted(&self, cache: &SettingsCache) -> Option<Arc<Settings>> {
         if self.current.is_some() {
             return None;

@@ -11,6 +11,8 @@
 //!
 //! `Taken` names the objects whose undo records the statement would invalidate: some tables, a whole schema, or one table with an
 //! `Extension`, a change that may turn out to be additive.
+//!
+//! `OPTIONAL_WAIT` limits the waits that only reduce the risk of a conflict. When such a wait ends, the statement goes on anyway.
 
 use super::check::check_so_far;
 use crate::{
@@ -175,7 +177,8 @@ pub(crate) async fn run_ddl(
     }
     let relayed = tx.relay(link, command).await.map(drop);
     if relayed.is_err() {
-        // The statement keeps running without its client.
+        // The session has broken, but the statement may still be running. The server closes its side once the statement has
+        // ended, so this wait keeps the fence up until then.
         link.server.packets.close_and_wait().await;
     }
     queued.end().await;
@@ -203,6 +206,8 @@ async fn access_denial(link: &mut Link, affected: &Affected) -> Result<Option<Cl
 /// optional: the statement runs after `OPTIONAL_WAIT` at the latest.
 pub(crate) async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, plan: &Plan) -> Result<(), End> {
     let affected = Affected::of(link, write_locked(plan.text(), plan.mode())).await?;
+
+    // The transaction keeps the place in the queue, so that the tables stay closed to global transactions.
     tx.table_lock =
         (!affected.tables.is_empty()).then(|| Box::new(affected.queue(&link.resource, link.server.id())));
     if let Some(queued) = &tx.table_lock
@@ -231,7 +236,8 @@ async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -
     let Some(schema) = name.schema.clone().or(link.settings().await?.schema.clone()) else {
         return Ok(false);
     };
-    // If the catalog fails, the DDL counts as not additive, and so waits for the global locks.
+    // `read_table` bypasses the cache. If the catalog fails, the DDL counts as not additive, and so waits for the global locks.
+    // `created` below is the table's SHOW CREATE TABLE, which has the old column types.
     let Ok(Some(entry)) = link.mysql.read_table(&schema, &name.name).await else { return Ok(false) };
     Ok(entry.table.as_ref().is_ok_and(|table| {
         !table.is_keyless()

@@ -16,6 +16,9 @@
 //!   text, or takes a *hold*: the service account locks them for a short time.
 //!
 //! A `Behavior` also says whether the statement claims rows or skips duplicates.
+//!
+//! `Rerun` says whether a run can be taken back, and `Attempt::Repeat` asks the caller for the next run. `hold_up_to` and `held`
+//! have nothing to do with a hold on rows: they concern the buffered reply.
 
 use super::{
     check::{LockVerdict, check_so_far, check_statement},
@@ -73,7 +76,8 @@ pub(crate) async fn run_unparsed(
         return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered);
     }
 
-    // No check can come before a commit inside the statement, so it runs behind a fence.
+    // No check can come before a commit inside the statement, so it runs behind a fence, which keeps global transactions out of
+    // its tables.
     if !link.state.tables_locked() && commits_by_itself(link, &statement.sql).await {
         return Box::pin(run_fenced(link, tx, statement)).await.map(|()| Attempt::Answered);
     }
@@ -92,7 +96,7 @@ pub(crate) async fn run_unparsed(
     run_reaching(link, tx, reach, predicted.as_deref(), statement, is_write, rerun).await
 }
 
-/// Executes a prepared statement that was too large to keep.
+/// Executes a prepared statement whose text was too large for the proxy to keep. It may write any table.
 pub(crate) async fn run_oversized(
     link: &mut Link,
     tx: &mut Transaction,
@@ -118,7 +122,8 @@ pub(crate) async fn is_locking_read(link: &mut Link, sql: &Sql) -> Result<bool, 
     Ok(plan.may_lock() && !plan.is_surely_free() || side_effect(link, &sql).await? == SideEffect::Locks)
 }
 
-/// Whether a statement has SKIP LOCKED, itself or in what it reaches.
+/// Whether a statement has SKIP LOCKED, itself or in what it reaches. Its parameters and its own searches do not matter for that,
+/// so both are left out.
 pub(crate) async fn skips_locked(link: &Link, sql: &Sql) -> bool {
     Box::pin(Behavior::of(
         link,
@@ -145,8 +150,8 @@ async fn run_reaching(
     let command = &statement.command;
     let plan = statement.plan();
 
-    // Anything but a single read or write may set savepoints or prepare statements where the proxy cannot see it. So forget what
-    // is known of those.
+    // Anything but a single read or write, or the EXECUTE of one (`stays_within`), may set savepoints or prepare statements where
+    // the proxy cannot see it. So forget what is known of those.
     let executes = plan.starts_with(&["EXECUTE"]);
     let unclear = plan.may_be_multi_statement() || !stays_within(link, plan);
     if unclear {
@@ -188,6 +193,8 @@ async fn run_reaching(
     // LOAD DATA requests a file midway, so its reply cannot be buffered.
     let is_checked_at_once = (behavior.is_claim || Box::pin(returns_locked_rows(link, &statement.sql)).await)
         && !may_load(plan.text());
+
+    // Tell `rerun` how a run can be taken back. The last argument says that the local transaction has written before.
     behavior.set_up(rerun, link, command, !tx.writes.is_clear()).await?;
     let mut run = Run { statement, reach, predicted, behavior, is_checked_at_once, searched: Vec::new() };
     if !run.behavior.searches.is_empty() && (run.reach != Reach::Everything || may_search_anywhere(plan)) {
@@ -200,9 +207,9 @@ async fn run_reaching(
         tx.miss_check.take().map(|(check, literals)| WriteEntry::Searched(Box::new(check), literals)),
     );
 
-    // With SKIP LOCKED, keep it from the undecided rows. A write that changes all rows that it locks can exclude them in its
-    // text. That is done only under settings that are certain, and only if the client does not use
-    // `session_track_transaction_info` (`is_tracked`).
+    // With SKIP LOCKED, keep it from the undecided rows. `None` says that it has no xid, so it skips those of all global
+    // transactions. A write that changes all rows that it locks can exclude them in its text. That is done only under settings
+    // that are certain, and only if the client does not use `session_track_transaction_info` (`is_tracked`).
     let skipped = Box::pin(Skipped::of(link, None, &run.reach, rerun)).await;
     let mut rewritten = None;
     if is_write && run.behavior.writes_what_it_locks && !skipped.is_empty() && !link.state.is_tracked() {
@@ -277,6 +284,10 @@ impl Run<'_> {
         {
             return vec![WriteEntry::anything(other)];
         }
+
+        // The keys are unknown, so the entry names the tables. Its `trace` says whether the check counts only the rows that the
+        // transaction has changed, or also those that it has locked. If the statement may have skipped a duplicate, the unique
+        // values that were reserved for it (`expected`) are checked too.
         let mut entries = vec![WriteEntry::Unknown(self.reach.clone(), self.behavior.trace(end))];
         entries.extend_from_slice(&self.searched);
         if self.behavior.may_have_skipped(end) {
@@ -317,7 +328,8 @@ impl Run<'_> {
         // because a procedure may have written before the error.
         let mut entries = self.entries(link, tx, first).await;
 
-        // The error number is 0 if there is none. A claim that was a deadlock victim, perhaps of an undo, runs again.
+        // The error number is 0 if there is none. A claim that was a deadlock victim, perhaps of an undo, runs again if
+        // `after_miss` can take it back.
         let error = if let [0xff, low, high, ..] = first { u16::from_le_bytes([*low, *high]) } else { 0 };
         if error == DEADLOCK && self.behavior.is_claim && rerun.after_miss(link).await? {
             return Ok(Attempt::Repeat);
@@ -337,6 +349,8 @@ impl Run<'_> {
         // written.
         if self.is_checked_at_once && !REVEALS_NOTHING.contains(&error) && failure.is_none() {
             let ok = OkPacket::read(first).filter(|_| first.first() == Some(&0));
+
+            // The check's queries would overwrite the statement's warnings and ROW_COUNT(), so `left` saves them for the client.
             let mut left = PendingDiagnostics::Unfetched(ok.map_or(NO_ROWS, |ok| ok.affected.cast_signed()));
             match check_statement(link, tx, &entries, &mut left, rerun).await? {
                 LockVerdict::Passed => {
@@ -417,6 +431,9 @@ impl Run<'_> {
         // such as a failed conversion, which is checked like a result.
         let is_unconcerned =
             failed && one && !more && !end.payload.get(SQLSTATE).is_some_and(may_depend_on_rows);
+
+        // `has_autocommitted` says that the proxy's BEGIN was killed, so the statement has committed by itself, and a check would
+        // come too late.
         let written = if has_autocommitted || is_unconcerned {
             Vec::new()
         } else {

@@ -44,7 +44,8 @@ use std::{ops::Range, sync::Arc, time::Duration};
 
 /// The plans of one database.
 pub(crate) struct Plans {
-    /// The key is `Settings::plan_context`, or `None` for a session whose settings are not known.
+    /// Plans are cached by their template and their *context*: all settings that a plan depends on, as one string
+    /// (`Settings::plan_context`). The context is `None` for a session whose settings are not known.
     cache: Arc<PlanCache<Option<Arc<str>>, Plan>>,
     /// What a command without SQL has.
     empty: Sql,
@@ -125,7 +126,8 @@ impl Plans {
     /// other bytes become hexadecimal literals, if that keeps their meaning. The server still gets the client's own text.
     pub(crate) fn in_utf8(&self, sql: &Sql, settings: &Settings) -> Sql {
         let text = sql.text();
-        // With conversion, literals pass through the connection's character set before the column's.
+        // If the server `converts` the client's strings to the connection's character set, their bytes change. A hexadecimal
+        // literal would then mean something else.
         if !text.is_ascii()
             && std::str::from_utf8(text).is_err()
             && !settings.converts()
@@ -181,7 +183,8 @@ impl Plans {
 }
 
 impl LexedText {
-    /// The offset at which the plan's text begins, if that is no template.
+    /// The offset in the text at which the plan's text begins. A plan without a template begins after any SET STATEMENT options.
+    /// In all other cases this is 0.
     fn start_of_plan(&self) -> usize {
         if self.options.is_some() && self.lexed.template.is_none() { self.lexed.body.start } else { 0 }
     }
@@ -210,7 +213,8 @@ impl Sql {
         &self.lexed.text
     }
 
-    /// The bytes of the text from its first token to its last, without a semicolon at the end.
+    /// The bytes of the text from its first token to its last, with any SET STATEMENT options, but without a semicolon at the
+    /// end.
     pub(crate) fn body(&self) -> Range<usize> {
         let LexedText { lexed, options, .. } = &*self.lexed;
         options.as_ref().map_or(lexed.body.start, |options| options.start)..lexed.body.end
@@ -224,7 +228,7 @@ impl Sql {
         }
     }
 
-    /// The value that it gives to `sql_select_limit` for its own run.
+    /// The value that its SET STATEMENT options give to `sql_select_limit`.
     pub(crate) fn select_limit(&self) -> Option<&str> {
         self.lexed.options.as_ref()?.select_limit.as_deref()
     }
@@ -242,7 +246,7 @@ impl Sql {
         max_execution_time_in(self.text())
     }
 
-    /// The bytes of the text that correspond to these of its plan's text.
+    /// Converts a byte range in the plan's text, which is usually the template, to the range in the statement's own text.
     pub(crate) fn source_of(&self, range: Range<usize>) -> Range<usize> {
         let start = self.lexed.start_of_plan();
         self.lexed.lexed.source_of(range.start + start..range.end + start)
@@ -273,7 +277,8 @@ impl Sql {
         carried
     }
 
-    /// Its text with the secrets of these tags masked, if its comments have any.
+    /// Its text with the secret part of each of these xids overwritten, because the server shows statements in its logs. `None`
+    /// if its comments have no such secret.
     pub(crate) fn masked_text(&self, tags: &[String]) -> Option<Vec<u8>> {
         let LexedText { text, lexed, .. } = &*self.lexed;
         let secrets = secret::in_comments(text, lexed, tags);

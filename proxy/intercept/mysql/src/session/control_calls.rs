@@ -65,18 +65,22 @@ impl ControlSession for Session {
         &mut self.tx.binding
     }
 
+    /// The account that the client has authenticated as.
     async fn account(&mut self) -> Result<String, End> {
         Ok(self.link.settings().await?.account.clone())
     }
 
+    /// Whether the open local transaction has a branch of a global transaction.
     fn has_written(&self) -> bool {
         self.tx.branch.is_some()
     }
 
+    /// Whether the next statement belongs to the same local transaction as this one.
     fn in_local_transaction(&self) -> bool {
         !self.link.state.autocommits()
     }
 
+    /// Fails if the open local transaction may have written outside a global transaction. It can then no longer join one.
     async fn check_unwritten(&mut self) -> Result<(), Stop> {
         // An ERR packet has no status flags, and the error may have ended the transaction.
         if let Some(code) = self.link.state.error_handled() {
@@ -97,6 +101,9 @@ impl ControlSession for Session {
         }
         self.tx.writes.clear();
         let account = self.link.settings().await?.account.clone();
+
+        // Only the primary takes global transactions. The `identity` is a text that tells this server from others, such as its
+        // replicas.
         let identity = self.link.server.identity().cloned().unwrap_or_default();
         atone_proxy_branch::control::confirm_primary(&mut self.tx.binding, &identity).await?;
         Ok(self.link.mysql.allow_undo(&account).await.map_err(|error| ClientError::backend(&error))?)
@@ -135,6 +142,8 @@ impl ControlSession for Session {
         }
     }
 
+    /// Rolls back the open local transaction before the session rolls back its own global one. Its row locks would block the
+    /// undo.
     async fn discard_writes(&mut self) -> Result<(), End> {
         self.tx.roll_back(&mut self.link).await
     }
@@ -158,7 +167,8 @@ fn value(control: &Control, at: usize, params: &[Param]) -> Result<Value, Client
         },
     };
     match bytes {
-        // Drivers send bytes as strings, and texts as blobs. The outbox stores any UTF-8 exactly.
+        // Drivers send bytes as strings, and texts as blobs. So the content decides, and not the parameter's type. An argument
+        // that `takes_bytes` still becomes text if it is UTF-8, which the outbox stores exactly.
         Some(bytes) if takes_bytes && str::from_utf8(&bytes).is_err() => Ok(Value::Bytes(bytes)),
         bytes => Value::text(control.function, bytes),
     }

@@ -38,8 +38,8 @@ impl Session {
             let query = command.with_text(text, &text[part.clone()]);
             let sql = self.link.sql_of(&query);
 
-            // Each reply is held, so that its flags and sequence ids can be rewritten. Only that of a read may be refused for the
-            // memory budget.
+            // Each reply is held, so that its flags and sequence ids can be rewritten. A read's reply becomes an error if the
+            // memory budget has no room for it (`hold_up_to`). Any other reply is held whatever its size.
             if sql.as_ref().is_some_and(|sql| sql.plan.is_read()) {
                 self.link.client.hold_up_to(usize::MAX);
             } else {

@@ -4,8 +4,9 @@
 //! uncertain, it covers all tables.
 //!
 //! The result is a `Reading`: the rows that the statement reads, and whether it can run again. In `Reading::new(xid, rows, calls,
-//! repeats)`, `calls` says that it calls functions which may write, and `repeats` that it can run again harmlessly. *The
-//! variable* below is `@atone_isolation`, by which a session chooses its level.
+//! repeats)`, `calls` says that it calls functions which may write, and `repeats` that it can run again harmlessly. Of its other
+//! fields, `writes` says that the statement is a write, and `waits_first` that it waits for the undecided writers before it runs.
+//! *The variable* below is `@atone_isolation`, by which a session chooses its level.
 //!
 //! A statement's `ReadKind` says what it does with the rows that it reads:
 //!
@@ -15,7 +16,8 @@
 //! * `Executes` is an `EXECUTE`, and `Other` returns no table rows.
 //!
 //! `RowsRead` describes the rows, as conditions on tables or as whole tables. A write's *sources* are the other rows that it
-//! reads.
+//! reads. A statement's *reach* is the tables that its names lead to, also through stored code. Settings are `unreadable` if the
+//! proxy cannot capture rows under them, as with `sql_mode = ORACLE`.
 
 use super::halt::Halt;
 use crate::{
@@ -44,7 +46,7 @@ use std::sync::Arc;
 /// Until a session mentions the variable, it has the database's default level, and no query is needed. After that, `known` caches
 /// the variable's value, and `named` makes the session query it again.
 pub(crate) struct Reads {
-    /// The session has mentioned the variable, or `read_committed` is the default.
+    /// The session may want checked reads: it has mentioned the variable, or `read_committed` is the default.
     enabled: bool,
     /// The session has mentioned the variable.
     mentioned: bool,
@@ -69,12 +71,12 @@ impl Reads {
         self.enabled
     }
 
-    /// A query arrives. In a multi-statement, reads may follow the SET.
+    /// Turns the checks on when a multi-statement arrives that mentions the variable, because reads may follow its SET.
     pub(crate) fn note_arrival(&mut self, plan: &Plan) {
         self.enabled |= plan.may_be_multi_statement() && plan.may_name_isolation();
     }
 
-    /// A statement is about to run, or to be prepared.
+    /// Notes whether a statement that is about to run, or to be prepared, mentions the variable.
     pub(crate) fn note_mention(&mut self, plan: &Plan) {
         if plan.may_name_isolation() {
             self.enabled = true;
@@ -90,9 +92,9 @@ impl Reads {
         }
     }
 
-    /// Remembers the moment before a transaction's first statement, in `mark`. The transaction's snapshot is later than that, so
-    /// only a branch that is undone after the mark can be in it. Every session needs the mark, because it may turn
-    /// `read_committed` on within the transaction.
+    /// Remembers the moment before a transaction's first statement, in `mark`. The transaction takes its snapshot later. So the
+    /// snapshot can show a change that has since been undone only if the undo came after the mark. Every session needs the mark,
+    /// because it may turn `read_committed` on within the transaction.
     pub(crate) async fn note_mark(&self, link: &Link, mark: &mut Moment) {
         // In an open transaction (`true`), the statement is the first if it directly follows the BEGIN. `await_mark` makes a
         // proxy that has just started wait for its first leader.
@@ -223,7 +225,8 @@ pub(crate) async fn plan_check(
             // The server will reject the multi-statement.
             Some(parts) if parts.ranges.len() > 1 => return Ok(None),
             Some(_) => {}
-            // The text cannot be split. A routine's definition reads nothing, and one statement needs no split.
+            // The text cannot be split. A routine's definition reads nothing, and one statement, followed only by comments and a
+            // semicolon (`ends_plainly`), needs no split.
             None if plan.defines_routine() => return Ok(None),
             None if plan.ends_plainly() => {}
             None => return unknown(),
@@ -261,7 +264,8 @@ pub(crate) async fn plan_check(
         ReadKind::Other | ReadKind::Read | ReadKind::Locks | ReadKind::Keeps | ReadKind::Copies => {}
     }
 
-    // Find the rows that it reads. Only a query of plain tables has no stored code to follow.
+    // Find the rows that it reads. `named` has them for a query of plain tables. Any other statement is followed through its
+    // views, routines and triggers, unless it is a write that has neither those nor sources.
     let is_query = matches!(kind, ReadKind::Read | ReadKind::Locks | ReadKind::Keeps);
     let named = if is_query { boxed(|| RowsRead::of(link, &settings, statement)).await? } else { None };
     let rows = match named {
@@ -353,7 +357,8 @@ async fn writes_without_reading(link: &mut Link, statement: &Statement) -> Resul
         return Ok(false);
     }
     let plan = link.certain_sql(&statement.sql).await?.plan;
-    // A wrong prediction of the schema would hide the trigger or procedure that reads.
+    // Predicted settings serve only if their default schema is certain. A wrong schema would hide the trigger or procedure that
+    // reads. `objects` are the statement's names that may be tables, views or routines.
     let settings = link.settings.current().cloned().or_else(|| link.predicted_in_known_schema());
     let Some(settings) = settings.filter(|settings| settings.unreadable.is_none()) else { return Ok(false) };
     let Some(objects) = plan.objects().filter(|_| is_candidate(&plan)) else { return Ok(false) };

@@ -19,7 +19,8 @@ use crate::{
 };
 use atone_sql::mysql::analyze::{Class, split};
 
-/// Starts or ends the XA transaction before a statement. `written`: the transaction has local writes.
+/// Starts or ends the XA transaction before a statement. `written` says that the transaction may have written outside a global
+/// transaction. `Halt::Split` asks the caller to run the parts of a multi-statement one by one.
 pub(crate) async fn follow_xa(
     link: &mut Link,
     tx: &mut Transaction,
@@ -107,7 +108,8 @@ async fn start_or_end_xa(
         | Class::Use => (false, false),
     };
 
-    // A branch that has writes commits through phase one, which ends its XA transaction. Only one without is committed here.
+    // `start_xa` does nothing without an xid, or if the transaction cannot become an XA transaction. A branch that has writes
+    // commits through phase one, which ends its XA transaction. Only one without is committed here.
     if starts && !link.state.autocommits() {
         start_xa(link, tx, written).await
     } else if commits && tx.branch.as_ref().is_none_or(|branch| branch.is_empty()) {
@@ -126,13 +128,16 @@ async fn commit_xa(link: &mut Link, tx: &mut Transaction) -> Result<(), Stop> {
         return Err(failure.into());
     }
 
-    // These are `XA END` and `XA COMMIT … ONE PHASE`.
+    // These are `XA END` and `XA COMMIT … ONE PHASE`. The first `false` asks for a commit and not for `XA PREPARE`. The second
+    // says whether the server is MariaDB, which matters only for a prepare.
     let end = link.server.xa().map(|xa| xa.end(false, false)).unwrap_or_default();
     let results = link
         .server
         .query_pipelined(&Vec::from_iter(end.split_terminator("; ")))
         .await
         .map_err(End::Broken)?;
+
+    // If either has failed, this rolls the transaction back.
     own_results(link, tx, results).await?;
     link.server.xa_ended();
     Ok(())

@@ -29,7 +29,8 @@ pub(crate) fn withhold_bind(
     // one, a write is captured only if the session's writes are checked for global locks.
     let is_captured = match statement.class() {
         Class::Write(_) | Class::Locking(Some(_)) if txn.binding.is_bound() => true,
-        // Until the session has looked its table up, a local write may have to be taken back and run again.
+        // The Bind of a local write is withheld only once the session has looked its table up. Until then, the write may have to
+        // be taken back and run again.
         Class::Write(_) => {
             // `Some(true)` says that the name is known to be a plain table, whose rows RETURNING can capture.
             txn.checks_local_writes(link) && txn.targets.get(&statement.tables()[0]) == Some(true)

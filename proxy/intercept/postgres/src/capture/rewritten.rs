@@ -106,6 +106,8 @@ impl<'a> Rewritten<'a> {
             Class::Write(write) => (Kind::Write, if write.returning { execution.limit } else { 0 }),
             _ => return Err(no_rows_to_capture()),
         };
+
+        // Outside a global transaction, the link keeps only so many of the returned keys. `None` sets no such limit.
         let max_rows = match kind {
             Kind::Write => link.resource.max_rows.min(LOCAL_ROWS),
             Kind::LockingRead { .. } => link.resource.max_rows,
@@ -130,7 +132,8 @@ impl<'a> Rewritten<'a> {
         let statement = &execution.statement;
         let mut entries = Vec::with_capacity(statement.tables().len());
         for name in statement.tables() {
-            // Without an entry, the statement returns whole rows in place of their keys.
+            // `number` is the OID that the name last meant in this session. Without a catalog entry, the statement returns whole
+            // rows in place of their keys.
             let entry = entry_of(&link.resource, txn.targets.number(name)).await.ok().flatten();
 
             // The keys may include index expressions, which are returned only if any role may evaluate them.
@@ -182,8 +185,9 @@ impl<'a> Rewritten<'a> {
         Ok(Self { execution, rewrite, lifetime, entries: Vec::new(), limit, kind, predicted, counted })
     }
 
-    /// Queues its messages, after the savepoint of `rewind` if there is one. `rerun` says that a locking read will run again if
-    /// it meets a global lock, or gives the reason why it cannot. It is stored in [`Running`].
+    /// Queues its messages. `rewind` is the way to take the statement back, and may put a savepoint before them. `rerun` says
+    /// that a locking read will run again if it meets a global lock, or gives the reason why it cannot. It is stored in
+    /// [`Running`].
     pub(crate) fn queue(
         &self,
         link: &mut Link,
@@ -206,7 +210,7 @@ impl<'a> Rewritten<'a> {
         }
         rewind.inspect(|rewind| rewind.mark(&mut link.pipeline));
 
-        // Parse, bind and execute it.
+        // Parse, bind and execute it. `write` is the index that the statement gets in `running` below, by which its rows find it.
         let prepared = self.parse(link);
         let portal = self.bind(link, &prepared.name);
         let capture =
@@ -291,6 +295,7 @@ impl<'a> Rewritten<'a> {
             }
         }
         if prepared.is_new {
+            // A reused statement leaves out the comments around the text, and with them the tag.
             let sql = match self.lifetime {
                 Lifetime::Reused(_) => self.rewrite.apply_to_body(statement.values()),
                 Lifetime::Query | Lifetime::Execution | Lifetime::Named => {
@@ -323,7 +328,8 @@ impl<'a> Rewritten<'a> {
         Prepared { name: QUERY.into(), is_new: true }
     }
 
-    /// Queues its Bind, with the client's parameters. Returns the name of the portal.
+    /// Queues its Bind, with the client's parameters. Returns the name of the portal. That is the unnamed one if the client's
+    /// Bind was withheld, or in a simple Query. Otherwise the client's portal exists too, so the proxy's gets a name of its own.
     fn bind(&self, link: &mut Link, statement: &str) -> String {
         let delivery = link.portals.take_delivery(&self.execution.bind.portal);
         let (portal, action) = match delivery {
@@ -359,8 +365,8 @@ fn lifetime_of(execution: &Execution, predicted: Option<&Entry>) -> Lifetime {
     }
 
     // A *one-off* statement is not likely to be executed again: it is unnamed, has a tag in its text, or is shared. A shared
-    // statement has one of the proxy's names, and is closed with its last handle. The rewritten form of a one-off is kept by its
-    // text instead.
+    // statement serves several of the client's statements that differ only in their tags (`link::shared`). It has one of the
+    // proxy's names, and is closed with the last of them. The rewritten form of a one-off is kept by its text instead.
     let is_one_off = name.is_empty() || is_own_name(name) || !execution.statement.carried().tags.is_empty();
     match predicted {
         Some(table) if is_one_off && is_reusable(execution, table) => {
@@ -387,7 +393,8 @@ async fn counted_for_local(
     let [Some(entry)] = entries else { return Some(CountedTables::All) };
     let Some(layout) = &entry.as_postgres().layout else { return Some(CountedTables::All) };
 
-    // The knock-on is the set of tables that the table's triggers and cascades can write.
+    // The knock-on is the set of tables that the table's triggers and cascades can write. A `self_contained` table has no
+    // triggers, cascades or user functions.
     let knock_on = if entry.as_postgres().self_contained {
         KnockOn::Nothing
     } else if txn.targets.has_ddl() {
@@ -399,8 +406,10 @@ async fn counted_for_local(
     };
     match knock_on {
         KnockOn::Nothing => {
-            // The queries for the counters also read `atone.lock_wait`. And only a counted transaction has its deferred triggers fired
-            // early, which keeps their notices before the command tag.
+            // The write changes no other rows, but its table is still counted in two cases. One is a session that has set
+            // `atone.lock_wait`, because the queries for the counters also read that. The other is a table that may have deferred
+            // triggers. The proxy fires those early only in a counted transaction, which keeps their notices before the command
+            // tag.
             let is_counted = txn.targets.sets_lock_wait()
                 || !entry.as_postgres().self_contained && may_defer(resource).await;
             is_counted.then(|| CountedTables::Some([layout.oid].into()))

@@ -86,7 +86,8 @@ pub(crate) async fn created_large_objects(
 
     // A write that starts within a page overwrites that page, also in a new object. The service account sees only the pages of
     // the objects that existed before. `removers` gives the ids of the open or aborted transactions that have replaced one of
-    // those pages. This transaction must not be among them.
+    // those pages. This transaction must not be among them. `has_own_transaction` is the SQL condition that it is, so the query
+    // returns no row in that case.
     if writes.has_overwritten_page {
         let pages = ["pg_catalog.pg_largeobject t WHERE true".to_owned()];
         let removers = backend_of(&resource).removers(&pages).await.map_err(CommitError::Backend)?;

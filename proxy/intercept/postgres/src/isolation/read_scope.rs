@@ -55,11 +55,12 @@ pub(crate) fn may_read_tables(link: &Link, statement: &Statement) -> bool {
 /// Whether the catalog can tell which tables a statement reads. If not, it may read any.
 async fn is_known(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     let is_legible = statement.is_utf8() && (link.uses_utf8() || statement.text.is_ascii());
-    // The service account cannot see what the open transaction has created.
+    // The service account cannot see what the open transaction has created. `confirm_code` makes sure that the cached catalog has
+    // all views and functions that existed when the statement was first sent.
     is_legible && !txn.targets.has_ddl() && statement.plan.confirm_code(backend_of(&link.resource)).await
 }
 
-/// The names that its tables may have in lock keys, in lower case and without their schemas.
+/// The names that a statement's tables may have in lock keys, in lower case and without their schemas.
 pub(super) async fn table_names(link: &Link, txn: &Transaction, statement: &Statement) -> Vec<String> {
     if !is_known(link, txn, statement).await {
         return any_table().to_vec();
@@ -70,14 +71,15 @@ pub(super) async fn table_names(link: &Link, txn: &Transaction, statement: &Stat
     if backend.partition_names().has_any(names) { any_table().to_vec() } else { names.clone() }
 }
 
-/// Whether no undecided change seems to concern a statement, by the names of its tables alone.
+/// Whether a statement seems quiet in the proxy's copy of the global locks. The copy may be behind, so this is only advice.
 pub(super) async fn seems_quiet(
     link: &Link,
     txn: &Transaction,
     statement: &Statement,
     since: Moment,
 ) -> bool {
-    // `reads_as` is the session's own global transaction, whose undecided changes its reads may see.
+    // `reads_as` is the session's own global transaction, whose undecided changes its reads may see. The test for all tables
+    // comes first, because it needs no lookup of names.
     let (undecided, xid) = (&link.resource.undecided, txn.binding.reads_as());
     undecided.seems_quiet(since, xid, any_table())
         || undecided.seems_quiet(since, xid, &table_names(link, txn, statement).await)
@@ -91,7 +93,8 @@ pub(super) async fn was_quiet(link: &Link, txn: &Transaction, statement: &Statem
             .await
 }
 
-/// The rows that a query reads. `None` if only the session's table locks can tell.
+/// The rows that a query reads. `None` if it may read any table. Only the table locks that its run takes can then tell which
+/// tables it has read.
 pub(super) async fn uses_of_query(
     link: &mut Link,
     txn: &mut Transaction,
@@ -116,7 +119,9 @@ pub(super) async fn uses_of_query(
     // If a query names all its tables itself, its conditions apply to them, and it can be rewritten to use before images.
     let reads = statement.plan.reads(backend);
 
-    // `has_later_snapshots`: a routine reads rows for it, perhaps in a later snapshot than the query's.
+    // `conditions` has each `place` where the query names a table, with its condition there. `has_later_snapshots` says that a
+    // routine reads rows for the query, perhaps in a later snapshot. `is_plain_read` says that it calls no function which may
+    // read tables.
     if let Some(conditions) = statement.plan.conditions()
         && reads.names.iter().all(|name| statement.plan.table_names().contains(name))
         && !reads.has_later_snapshots
@@ -138,9 +143,12 @@ pub(super) async fn uses_of_query(
             entries.push(entry);
         }
         if are_all_known {
+            // `on_tables` applies the plan's conditions to these catalog entries.
             return Ok(Some(link.plans.on_tables(&statement.plan, &entries).read_rows().clone()));
         }
     }
+
+    // Otherwise `rows_read` follows the query through its views and routines.
     Ok(Some(Arc::new(rows_read(link, txn, execution).await?)))
 }
 

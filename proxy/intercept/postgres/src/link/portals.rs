@@ -1,7 +1,7 @@
 //! The client's portals and cursors. They end with the local transaction.
 //!
-//! The portal of a captured statement is bound but never executed. The proxy runs its own, with extra columns, and keeps here what
-//! the client has not fetched yet.
+//! The client's portal for a captured statement is never executed. The proxy runs a portal of its own, with extra columns, and
+//! keeps here what the client has not fetched yet.
 //!
 //! A *portal* is a statement with its parameters, which a Bind creates. A *captured* statement is a write or locking read whose
 //! rows the proxy records. A *checked read* has its reply buffered until no undecided change concerns it.
@@ -105,7 +105,8 @@ pub(crate) struct Portals {
 }
 
 impl Portals {
-    /// Records a Bind. A portal whose statement is unknown stays unknown too.
+    /// Records a Bind, which replaces any portal of the same name. If the proxy does not know the `statement`, it keeps no record
+    /// of the portal. `since` is the moment before the Bind.
     pub(crate) fn bound(
         &mut self,
         bind: Bind,
@@ -145,7 +146,7 @@ impl Portals {
         self.portals.get(name).map(|portal| &*portal.statement)
     }
 
-    /// What an Execute of this portal runs.
+    /// What an Execute of this portal runs. `message` is that Execute, and `limit` its row limit, or 0 for all rows.
     pub(crate) fn execution(&self, name: &[u8], limit: usize, message: &Bytes) -> Option<Execution> {
         let Portal { statement, bind, .. } = self.portals.get(name)?;
         Some(Execution {
@@ -158,6 +159,7 @@ impl Portals {
 
     /// Whether a portal or cursor may still write or lock, or has buffered rows. Its next Execute must be intercepted.
     pub(crate) fn need_interception(&self) -> bool {
+        // A `Counted` statement may write rows that its text does not show.
         let is_open = |portal: &Portal| match &portal.unfetched {
             Some(rest) => !rest.is_empty(),
             None => {
@@ -195,6 +197,7 @@ impl Portals {
         }
     }
 
+    /// The proxy's portal that runs in place of this one, while it has more rows.
     pub(crate) fn own(&self, name: &[u8]) -> Option<OwnPortal> {
         self.portals.get(name)?.own.clone()
     }
@@ -215,7 +218,7 @@ impl Portals {
         self.portals.get_mut(name).map(|portal| (portal.since, !std::mem::replace(&mut portal.is_read, true)))
     }
 
-    /// Records that a portal's checked read is repeated, with a snapshot from after this mark.
+    /// Records that a portal's checked read is repeated, with a snapshot from after the moment `since`.
     pub(crate) fn reread(&mut self, name: &[u8], since: Moment) {
         if let Some(portal) = self.portals.get_mut(name) {
             portal.since = since;

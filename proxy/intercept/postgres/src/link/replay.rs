@@ -1,7 +1,9 @@
-//! Keeps the messages of an implicit transaction that is one write, so that it can run again after a lock conflict.
+//! Keeps the messages of an implicit transaction that is one write or locking read, so that it can run again after a lock
+//! conflict.
 //!
-//! The session passes each message to `message_received`. If the commit fails on a conflict, `batch_failed` returns them, and
-//! `repeat` queues them as if the client had sent them again. A *batch* is the messages up to a Sync, or one simple Query.
+//! The session passes each message to `message_received`. If the commit fails on a global lock, `batch_failed` returns the kept
+//! messages, and `repeat` queues them as if the client had sent them again. A *batch* is the messages up to a Sync, or one simple
+//! Query.
 
 use crate::{catalog::backend_of, statement::Statement};
 use atone_proxy_branch::resource::Resource;
@@ -17,7 +19,7 @@ const MAX_MESSAGES: usize = 6;
 pub(crate) struct Replay {
     /// The messages of the current batch. `None` if they cannot be repeated.
     seen: Option<Vec<Message>>,
-    /// The messages' statement can run again.
+    /// `statement_received` has seen the batch's statement, and has found that it can run again.
     repeatable: bool,
     /// Messages to handle before the client's next.
     queued: VecDeque<Message>,
@@ -35,7 +37,7 @@ fn is_repeatable(statement: &Statement, resource: &Resource) -> bool {
         // `waits`: the read has neither `NOWAIT` nor `SKIP LOCKED`.
         Class::Locking(Some(locking)) => locking.waits && !statement.calls(),
         // These are reads whose locked rows cannot be identified, and statements that may write rows which their text does not
-        // show.
+        // show. They are repeated if they lock rows in a nested read (`locks_within`), or in a view or function.
         Class::Locking(None) | Class::Counted(Counted::Plain) => {
             statement.locks_within() || statement.locks_in_routine() || claims()
         }
@@ -53,6 +55,7 @@ impl Replay {
         !self.queued.is_empty()
     }
 
+    /// The next message of the batch that is being repeated.
     pub(crate) fn next_message(&mut self) -> Option<Message> {
         self.queued.pop_front()
     }

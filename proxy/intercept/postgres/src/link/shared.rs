@@ -1,7 +1,7 @@
 //! Named statements that differ only in their tags. They share one statement on the server, under a name of the proxy.
 //!
-//! A driver that caches statements by their text prepares each anew for every global transaction. Its names become
-//! *handles*, which keep only the tag.
+//! A driver that caches statements by their text prepares each anew for every global transaction. The name that the client gives
+//! to such a statement becomes a *handle*: it stands for a shared statement on the server, together with a tag.
 //!
 //! The same text does not always give the same statement. The server infers the types of its parameters and columns from the tables
 //! that its names mean at that moment, and they never change afterwards. So the server parses and describes every new handle's text.
@@ -129,8 +129,8 @@ impl Handles {
     }
 
     /// At the end of a batch, which is the client's messages up to a Sync, moves each new handle to the statement with the same
-    /// identity. Returns the names of the statements to close. One that `has_portal` must stay, since the proxy may bind it
-    /// again, so its handle waits for a later batch.
+    /// identity. Returns the names of the statements to close. A statement that `has_portal`, which means that the client has
+    /// bound it, must stay, since the proxy may bind it again, so its handle waits for a later batch.
     pub(crate) fn merge(&mut self, has_portal: impl Fn(&[u8]) -> bool) -> Vec<Arc<str>> {
         self.undescribed.clear();
         let mut closed = Vec::new();
@@ -169,7 +169,7 @@ impl Handles {
         closed
     }
 
-    /// A new table, function or type may hide one that a statement names.
+    /// Marks all statements as outdated after DDL. A new table, function or type may hide one that a statement names.
     pub(crate) fn names_changed(&mut self) {
         self.statements.values_mut().for_each(|shared| shared.is_outdated = true);
     }

@@ -33,12 +33,13 @@ pub(crate) enum SplitError {
 
 /// The statements of a simple Query.
 pub(crate) struct Query {
-    /// The settings under which it was read.
+    /// The `standard_conforming_strings` and `client_encoding` under which it was read.
     pub syntax: Syntax,
-    /// There is always one. A text that is empty or cannot be split counts as one.
+    /// There is always at least one. A text that is empty or cannot be split counts as one.
     pub statements: Vec<Arc<Statement>>,
-    /// Set if there are several.
+    /// Set if there are several statements.
     whole: Option<Box<Whole>>,
+    /// Why the text was left whole, if it could not be split.
     error: Option<SplitError>,
 }
 
@@ -56,7 +57,8 @@ impl Query {
     /// Reads the text of a Query. One pass of the lexer finds its tags, where its statements end and, if there is only one, that
     /// statement's template. Each of several statements is then read by itself.
     pub(crate) fn read(raw: &[u8], syntax: Syntax, plans: &Plans) -> Self {
-        // `text` is `raw` with the bytes masked that would mislead the lexer.
+        // `text` is `raw` with the bytes masked that would mislead the lexer. In some client encodings, a multibyte character may
+        // contain an ASCII byte, such as a backslash.
         let text = syntax.legible(raw);
         let mut splitter = has_inner_semicolon(&text).then(|| Splitter::new(&text));
         let tokens = stream(&text, syntax.is_standard()).inspect(|token| {
@@ -136,7 +138,8 @@ impl Query {
         let changes = || self.statements.iter().map(|statement| &statement.plan.session);
         let text = self.syntax.legible(&whole.raw);
 
-        // A change of the settings matters only to a text with a backslash, or with characters beyond ASCII.
+        // A change of the settings matters only to a text with a backslash, or with characters beyond ASCII. `keeps` says that a
+        // statement leaves the setting at its current value.
         let keeps_strings =
             !text.contains(&b'\\') || changes().all(|one| one.strings.keeps(current(STRINGS)));
         let keeps_encoding = text.is_ascii() || changes().all(|one| one.encoding.keeps(current(ENCODING)));

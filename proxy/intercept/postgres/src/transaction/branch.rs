@@ -32,9 +32,9 @@ pub(crate) struct PostgresBranch {
     pub uncaptured: BTreeSet<String>,
     /// For each table, the number of counted changes that no statement returned. Cascades may explain them.
     pub unexplained: BTreeMap<String, u64>,
-    /// The tables that the uncaptured rows may reference.
+    /// The parent tables that the uncaptured rows may reference by foreign keys.
     pub referred: BTreeSet<String>,
-    /// The number of uncaptured changes.
+    /// The number of changes that the row counters show in tables with uncaptured changes. It counts towards `max_rows`.
     pub counted: usize,
     /// The tables whose keys were updated. The old key of each row is known.
     pub moved: BTreeSet<String>,
@@ -42,9 +42,11 @@ pub(crate) struct PostgresBranch {
     pub takes_tables: bool,
     /// The tables that local DDL has altered, or given triggers or unique indexes.
     pub altered_tables: Vec<String>,
-    /// Tables with foreign keys were created, and have no known rows yet.
+    /// The transaction has created tables with foreign keys. A later write to a table that the catalog lacks may be to one of
+    /// them, and so sets `takes_tables`.
     pub created_foreign_keys: bool,
-    /// The schema versions that the session has read under its table locks, by OID.
+    /// The schema versions that the session has read under its table locks, by OID. A version is a digest of a table's
+    /// definition.
     pub versions: BTreeMap<u32, Version>,
     /// The OID that each written table name has been confirmed to mean, under the same locks. A later write with that name needs
     /// no confirmation of its own (`results::prediction`).
@@ -58,10 +60,14 @@ pub(crate) struct PostgresBranch {
     pub large_object_writes: Option<Box<LargeObjectWrites>>,
     /// The OIDs of the large objects that it has created, once they have been found.
     pub large_objects: Vec<u32>,
-    /// The number of statements that have returned rows.
+    /// The number of statements that have returned rows. Each row gets its statement's number, which groups the rows of one
+    /// statement.
     statements: usize,
 }
 
+// The code that both protocols share asks these questions. *Unlisted writes* are those that are not among the branch's changes.
+// *Other effects* give the commit work even if no row was written. In an *uncertain* table, the changes may not tell all that has
+// happened to a row.
 impl DialectBranch for PostgresBranch {
     fn changes_dropped(&mut self) {
         // A rollback to a savepoint may release the table locks under which these were read.
@@ -100,7 +106,9 @@ impl DialectBranch for PostgresBranch {
 
 /// A row that a write has returned, with its version before that write.
 pub(crate) struct RowImages {
+    /// The row as `RETURNING` gave it. For a DELETE these are its old values.
     pub now: Captured,
+    /// The row before the write. Only PostgreSQL 18 and later return it, so it may be unknown.
     pub old: Before<Captured>,
 }
 
@@ -134,6 +142,8 @@ pub(crate) fn add_returned_rows(branch: &mut Branch, table: usize, rows: Vec<Row
     let may_change_references = !adds_or_removes
         && with_foreign_keys
             .is_some_and(|table| new || has_triggers || table.assigns_references(&write.assigned));
+
+    // Without a row's old version, only the images at the commit can show whether such a value has changed.
     branch.may_change_references |= may_change_references && rows.iter().any(|row| !row.old.is_known());
 
     // Add the rows. `linked` says that a row's change may concern a foreign key.

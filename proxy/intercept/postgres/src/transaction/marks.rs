@@ -18,7 +18,8 @@ use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 
 /// The tables with written rows, from the server's row counters: one row for each table and kind of mark. The counts include
-/// earlier transactions.
+/// earlier transactions of the session. `entry` has the row as text: `16384:-1:3,` means three updates in the table with the OID
+/// 16384.
 macro_rules! counts {
     () => {
         "(SELECT oid, mark, oid || ':' || mark || ':' || n || ',' AS entry FROM pg_catalog.pg_class, LATERAL (VALUES \
@@ -34,7 +35,8 @@ pub(crate) const MARK_BASELINE: &str = concat!(
     "), ''), true) WHERE coalesce(pg_catalog.current_setting('atone.written', true), '') = ''"
 );
 
-/// Marks the tables whose counts have grown since `MARK_BASELINE`, and those in [`Marks`].
+/// Marks the tables whose counts have grown since `MARK_BASELINE`, and those in [`Marks`]. A count has grown if its `entry` is
+/// not in the stored text. Without a baseline the counts are ignored. A partition is marked under its root table.
 ///
 /// `$1` is the hash of the xid. `$2`, `$3` and `$5` are the tables with inserts, updates and deletes. `$4` has the names of the
 /// assigned columns, or is NULL if any may have been assigned. An updated table also gets a mark for each column of a unique key
@@ -56,11 +58,11 @@ pub(crate) const MARK: &str = concat!(
 /// What the counts do not show of a local transaction's writes.
 #[derive(Default)]
 pub(crate) struct Marks {
-    /// The tables of captured inserts, which may precede the baseline.
+    /// The OIDs of the tables with inserts that the proxy has seen itself. The counts miss those that precede the baseline.
     inserted: BTreeSet<u32>,
-    /// The tables of captured updates.
+    /// The same for updates.
     updated: BTreeSet<u32>,
-    /// The tables of captured deletes.
+    /// The same for deletes.
     deleted: BTreeSet<u32>,
     /// The names of the assigned columns, in any table.
     assigned: BTreeSet<String>,

@@ -25,7 +25,7 @@ pub(crate) enum Kind {
     Inert,
     /// A read or a SET. Either may call a function that writes.
     Read,
-    /// An INSERT, UPDATE or DELETE whose keys may be captured.
+    /// An INSERT, UPDATE or DELETE, for which the proxy may be able to find the keys of the written rows.
     Write,
     /// The statement may write in ways that the proxy does not analyse.
     Unparsed,
@@ -119,7 +119,8 @@ fn unsupported(text: &[u8], all: &[Token], mode: SqlMode) -> Kind {
         // Several statements, or one that does not start with a word.
         _ if all.iter().any(|t| t.is_punct(text, b';')) => Kind::Unparsed,
         "SELECT" | "SHOW" | "TABLE" | "VALUES" => Kind::Read,
-        // The savepoint statements get here only in a form that was not understood, such as with an unusual name.
+        // The savepoint statements get here only in a form that was not understood, such as with an unusual name. Ignoring such a
+        // ROLLBACK TO or RELEASE is safe, because all earlier writes are then still checked.
         "SAVEPOINT" => Kind::Savepoint(Savepoint::SetUnknown),
         "ROLLBACK" | "RELEASE" => Kind::Inert,
         _ if all.first().is_some_and(|t| t.kind != TokenKind::Word) => Kind::Unparsed,
@@ -153,6 +154,7 @@ fn xa(text: &[u8], all: &[Token], second: &str) -> Kind {
         "COMMIT" if one_phase => Kind::Commits(Commits::Xa(name().unwrap_or_default())),
         "ROLLBACK" => Kind::Rollback,
         "END" => Kind::XaEnd,
+        // These are XA START, XA RECOVER, and the XA COMMIT of a transaction that is prepared already.
         _ => Kind::Inert,
     }
 }

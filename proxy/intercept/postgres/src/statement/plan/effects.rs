@@ -49,14 +49,16 @@ pub(crate) struct FoundSearches {
 /// What a statement reads without a lock, in a session with any `search_path`.
 pub(crate) struct FoundReads {
     pub found: FoundSearches,
-    /// The names of its tables, in lower case and without their schemas. One may stand for any table.
+    /// The names of its tables, in lower case and without their schemas. If it may read any table, this is the special list
+    /// `any_table()`.
     pub names: Vec<String>,
     /// A routine reads some rows, perhaps in a later snapshot than the statement's.
     pub has_later_snapshots: bool,
 }
 
 impl Effects {
-    /// What the statement does without saying so, inside a global transaction or outside.
+    /// Whether the statement may write or lock rows although its text does not say so. Inside a global transaction, locks on
+    /// written rows do not count, because those rows get global locks anyway.
     pub(crate) fn hidden(&self, is_global: bool) -> Hidden {
         if is_global { self.reached.global } else { self.reached.local }
     }
@@ -73,7 +75,9 @@ impl Plan {
 
         let mut reached = catalog.reached_by(self.sql.as_bytes());
         if self.starts_with(&["DO"]) {
-            // Its body is a string, in which the lexer sees no names.
+            // Its body is a string, in which the lexer sees no names, so it is searched separately. `true` asks for its effects
+            // inside a global transaction. `chooses_names` says that it may change what names mean, as by setting the
+            // `search_path`.
             reached.local = catalog.within_block(&self.sql, false);
             reached.global = catalog.within_block(&self.sql, true);
             reached.chooses_names = catalog.block_chooses_names(&self.sql);
@@ -164,7 +168,8 @@ impl Plan {
             };
             let mut reads = catalog.stored_code.reads(&self.own_code(), &note, None);
 
-            // The text of an `EXECUTE` or `FETCH` does not show what it reads.
+            // The text of an `EXECUTE` or `FETCH` does not show what it reads. Nor does one that uses an operator, a cast or a
+            // domain whose function may read a table (`reads_unnamed`).
             let reads_unnamed = effects.reached.reads_unnamed || self.starts_with(&["EXECUTE", "FETCH"]);
             if reads_unnamed {
                 reads = Reads { searches: Searches::Everywhere, has_later_snapshots: true };
@@ -223,7 +228,8 @@ impl Plan {
             true
         };
 
-        // With `Everywhere` the search has ended early, and no table is left to miss.
+        // With `Everywhere` the walk through the code has ended early, so `unreached` proves nothing. All tables count as read
+        // then, so a newer routine could add none.
         let reads = catalog.stored_code.reads(&self.own_code(), &note, Some(path));
         reads.searches != Searches::Everywhere && !unreached.into_inner().is_empty()
     }
