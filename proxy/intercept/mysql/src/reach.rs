@@ -3,9 +3,12 @@
 //! The reach is judged only by the names in the statement, so it works for statements that the proxy cannot analyse. If even
 //! those do not tell, as for dynamic SQL, the reach is the whole database.
 //!
-//! The catalog's `writers` are the stored functions, and the views that call one or lock rows. `had_writing_views` says whether
-//! the catalog has found any such view when it last loaded that list. Usually there is none, and a read without a call then needs
-//! no lookup.
+//! Callers use `reach_of`, or `reach_by` if they have the session's settings already. For a read, `side_effect` answers a simpler
+//! question: whether it may write or lock anything at all.
+//!
+//! A statement's `Names` are `all` its names, and among them those that are `called` and may be stored functions. The catalog's
+//! `writers` are the stored functions, and the views that call one or lock rows. `had_writing_views` says whether the catalog has
+//! found any such view when it last loaded that list. Usually there is none, and a read without a call then needs no lookup.
 
 use super::{
     link::{End, Link},
@@ -62,6 +65,8 @@ pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect
             Err(_) => return Ok(unknown),
         }
     }
+
+    // `mentioned` finds a stored function, or a view that calls one. `locking` finds a view with a locking clause.
     Ok(match writers.mentioned(names, schema.as_deref()) {
         Some(_) => SideEffect::Writes,
         None if writers.locking(names, schema.as_deref()).is_some() => SideEffect::Locks,
@@ -69,11 +74,11 @@ pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect
     })
 }
 
-/// The tables that a statement may write.
+/// The tables that a statement may write. This queries the session's settings if they are not known.
 pub(crate) async fn reach_of(link: &mut Link, statement: &Statement) -> Result<Reach, End> {
     let settings = match link.settings.current() {
         Some(known) => known.clone(),
-        // This client uses `session_track_transaction_info`, so it would see a query for the settings in its transaction's state.
+        // With `session_track_transaction_info`, the client would see a query for the settings in its transaction's state.
         None if link.state.is_tracked() && !link.state.autocommits() => {
             return Ok(reach_without_query(link, &statement.sql).await);
         }
@@ -95,6 +100,8 @@ pub(crate) async fn reach_unless(link: &Link, planned: &Settings, statement: &St
 
 /// The tables that a statement may write under these settings. An EXECUTE is judged by the statement that it runs.
 pub(crate) async fn reach_by(link: &Link, settings: &Settings, statement: &Statement) -> Reach {
+    // For an EXECUTE, `prepared` has the SQL that it runs, and the default schema of its PREPARE. The SQL is `dynamic` if that
+    // text is unknown. So is a BINLOG statement, whose tables stand in its encoded events.
     let own = link.sql_under(&statement.sql, settings);
     let executes = own.plan.starts_with(&["EXECUTE"]);
     let prepared = executed_in(link, &own.plan, settings);
@@ -117,9 +124,9 @@ pub(crate) async fn reach_by(link: &Link, settings: &Settings, statement: &State
         return Reach::only([].into());
     }
 
-    // `objects` has only the names that may be tables, views or routines. Settings are `unreadable` if they rule out capture, as
-    // MariaDB's Oracle mode does. In that mode a function is called without parentheses, so under such settings every name
-    // counts. A name outside ASCII can be looked up only if it is UTF-8.
+    // Choose the names to look up. Usually `objects` suffices, which has only those that may be tables, views or routines. In
+    // MariaDB's Oracle mode a function is called without parentheses. So every name counts under `unreadable` settings, which are
+    // those that rule out capture, as that mode does. A name outside ASCII can be looked up only if it is UTF-8.
     let names = if settings.unreadable.is_none() { plan.objects() } else { plan.names() };
     let names = names.filter(|names| settings.is_utf8() || names.all.iter().all(|n| n.is_ascii()));
     let Some(names) = names else { return Reach::Everything };
@@ -134,7 +141,8 @@ async fn reach_without_query(link: &Link, sql: &Sql) -> Reach {
     let plan = &sql.plan;
 
     // The settings are unknown, so the text must mean the same in every character set and `sql_mode`. The *context* has the
-    // session's default schema, if no statement may have changed it since the last query for the settings.
+    // session's default schema. It is known only if no statement may have changed it since the last query for the settings, since
+    // each such statement starts a new *epoch*.
     let is_plain = sql.text().is_ascii() && same_in_any_mode(sql.text());
     let known = (plan.is_write() || plan.starts_with(&["SELECT"])) && is_plain;
     let context = link.settings.context(link.settings.epochs().context).filter(|_| known);

@@ -20,7 +20,7 @@ use atone_sql::{
 };
 use std::{borrow::Cow, sync::Arc};
 
-/// The digits of an integer that stay exact when the server compares it as a double.
+/// The most digits with which an integer is sure to stay exact when the server compares it as a double.
 const EXACT_DIGITS: usize = 15;
 
 /// A copy of the outline with a numbered marker for each `?`, so that `a = ? AND b = ?` becomes `a = ?0 AND b = ?1`. `None` if
@@ -31,6 +31,8 @@ pub fn with_numbered_markers(outline: &Outline<'_>) -> Option<Outline<'static>> 
     let mut tokens = all.tokens().to_vec();
     let mut numbers = 0..;
     let mut copied = 0;
+
+    // Copy the text with a number behind each `?`, and move each token to its place in the copy.
     for token in &mut tokens {
         let original = token.span();
         text.extend(&all.sql()[copied..original.start]);

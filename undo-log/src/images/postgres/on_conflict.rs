@@ -3,9 +3,13 @@
 //! A skipped insert relies on the existing row. If an undecided branch has written that row, an undo may remove it, so the proxy
 //! must find it and check its global lock.
 //!
-//! A *proposed* row is one that the INSERT tries to add. In the SQL here, `v` is a proposed row and `t` an existing one.
-//! `TableKeys` has what the catalog says about the table's keys. A `Derived` is a partial index or one on expressions, and
-//! `IndexValues` has the SQL of those expressions and predicates.
+//! A *proposed* row is one that the INSERT tries to add. In the SQL here, `v` is a proposed row and `t` an existing one. For
+//! `INSERT INTO users (email) VALUES ('a') ON CONFLICT (email) DO NOTHING`, the query finds the `t` with `t.email = v.email`.
+//!
+//! `TableKeys` has what the catalog says about the table's keys. A `Derived` is a partial index or one on expressions. It refers
+//! to each expression and predicate by a generated name (`is_index_value`), and `IndexValues` has the SQL for those names.
+//!
+//! An `Outline` is a statement's parsed structure. Each query or write in it is a `Block`.
 
 use super::{
     index_values::{is_index_value, sent},
@@ -35,14 +39,14 @@ pub struct SkippingInsert {
     arbiter: Arbiter,
 }
 
-/// The conflict target.
+/// The conflict target, which stands between ON CONFLICT and DO, and says which unique indexes count.
 #[derive(Debug)]
 enum Arbiter {
     /// There is none, so every unique key counts.
     AnyKey,
     /// `ON CONSTRAINT` with this name.
     Constraint(String),
-    /// The parts of an index. `None` stands for an expression.
+    /// A list such as `(a, lower(b))`, with the name of each column. `None` stands for an expression.
     Parts(Vec<Option<String>>),
     /// It is not understood.
     Other,
@@ -56,7 +60,7 @@ struct Conflict {
     columns: Vec<usize>,
 }
 
-/// The inserts of a statement that may skip rows, also within WITH.
+/// The inserts of a statement that may skip rows, also within WITH. It fails if the statement's structure is not understood.
 pub fn skipping_inserts_of<'o>(outline: &'o Outline<'_>) -> Result<Vec<SkippingInsert>, &'o Unknown> {
     Ok(outline.blocks()?.iter().filter_map(|block| skipping_insert(outline, block)).collect())
 }
@@ -66,6 +70,8 @@ fn skipping_insert(outline: &Outline<'_>, block: &Block) -> Option<SkippingInser
     let insert = block.insert.as_ref()?;
     let conflict =
         insert.on_conflict.as_ref().filter(|conflict| !conflict.updates || conflict.is_conditional)?;
+
+    // The proposed rows are known only if the text lists them. Only constants and parameters among their values are used.
     let rows = outline.inserted_columns(insert).zip(listed_rows(outline, insert, Evaluated::Constants));
 
     // The statement's row count is this INSERT's only if nothing, such as a WITH clause, comes before it.
@@ -94,9 +100,11 @@ fn arbiter(target: Cursor<'_>) -> Arbiter {
 }
 
 impl SkippingInsert {
-    /// The query for the rows that have a key value of one of the proposed `rows`. Its columns are the existing row in binary
-    /// format and that row's version (`xmin`). The row is NULL if there is none. The version is NULL if the snapshot may be too
-    /// old to show a change: the row has an `xmax`, and the level is above READ COMMITTED.
+    /// The query for the existing rows that conflict with the proposed `rows`. It has two columns:
+    ///
+    /// * The existing row in binary format, or NULL if a proposed row conflicts with none.
+    /// * That row's version (`xmin`). It is NULL if the row has an `xmax` and the level is above READ COMMITTED, because the
+    ///   snapshot may then be too old to show a change.
     ///
     /// `given` has this statement's values for the markers of its template. The result is the query's text, with the client's
     /// parameters that it uses. It is `None` if the statement does not give the values of a key on which it may conflict.
@@ -172,7 +180,8 @@ impl SkippingInsert {
         {
             return None;
         }
-        // Every expression and predicate may use all inputs.
+        // The *inputs* are the columns that the table's index expressions and predicates use. Any of them may use all inputs, so
+        // `v` must have them all.
         let mut columns =
             values.input_names().map(|name| keys.column_named(name)).collect::<Option<Vec<_>>>()?;
         let mut conditions = Vec::new();

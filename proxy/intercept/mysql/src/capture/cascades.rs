@@ -4,6 +4,9 @@
 //! a locking read finds all children.
 //!
 //! Those rows are added to the statement's *watch* (`super::watch`): the rows that are read before and after it, and compared.
+//! `watch.0` has one element for each table, with its rows `before` and `after` the statement. A `Captured` is a row image with
+//! its lock keys. A `Reference` is a foreign key, with the `child` table's schema and name, and pairs of child and parent
+//! `columns`.
 //!
 //! A `RowEffect` says what may happen to a row: whether it is deleted, and which columns change. Its `cascades` lists the foreign
 //! keys (`Reference`) that this triggers, each with the effect that is *passed on* to the children. For example, deleting a
@@ -30,6 +33,7 @@ use std::{
     sync::Arc,
 };
 
+/// The most parent values whose children one query reads.
 const PARENTS_PER_QUERY: usize = 500;
 
 /// Rows of one table that a statement may write, directly or by a cascade, with what may happen to them.
@@ -39,8 +43,8 @@ pub(crate) struct Written {
     pub effect: RowEffect,
 }
 
-/// The values that these rows have for a foreign key to them, as literals. One with a NULL has no children, and is left out.
-/// `None` if a column or a value does not match the table's description.
+/// The values of these parent rows in the columns that `key` references, as SQL literals. A value with a NULL has no children,
+/// and is left out. `None` if the rows do not fit the table's definition, which the callers report as an `altered` table.
 fn referenced_values(table: &Table, key: &Reference, rows: &[Captured]) -> Option<BTreeSet<Vec<String>>> {
     let columns: Vec<usize> = key.columns.iter().map(|(_, own)| table.column(own)).collect::<Option<_>>()?;
     let complete = rows.iter().filter(|row| columns.iter().all(|at| row.row.0[*at].is_some()));
@@ -48,16 +52,16 @@ fn referenced_values(table: &Table, key: &Reference, rows: &[Captured]) -> Optio
     complete.map(|row| columns.iter().map(|at| literal(row, *at)).collect()).collect()
 }
 
-/// Watches these rows and, to any depth, the children that their change would reach. `watch.0` has one element for each table,
-/// with its rows `before` and `after` the statement. A `Reference` has the `child` table as schema and name, and pairs of the
-/// child's and the parent's `columns`.
+/// Before the statement: watches these rows and, to any depth, the children that their change would reach. The children are
+/// locked. It refuses the write if the rows are too many for the `branch`.
 pub(crate) async fn watch_with_children(
     link: &mut Link,
     branch: &mut Branch,
     watch: &mut Watch,
     written: Vec<Written>,
 ) -> Result<(), WriteError> {
-    // The statement's own rows may get any values, so `add` gets `false` for its argument `only_null`.
+    // The last argument of `add`, `only_null`, says that the changing columns can only become NULL. That is false for the
+    // statement's own rows, which may get any values.
     for Written { entry, rows, effect } in &written {
         let at = watch.table(entry);
         watch.0[at].add(rows, effect, false);
@@ -80,7 +84,7 @@ pub(crate) async fn watch_with_children(
                 continue;
             }
 
-            // Lock the children, and refuse the write if their change could not be undone.
+            // Refuse the write if the children's change could not be captured.
             let child = link.mysql.table(&key.child.0, &key.child.1).await?;
             if let Some(why) = key.unfollowable(table, child.as_deref()) {
                 return Err(refused(&entry.name, &why));
@@ -90,6 +94,8 @@ pub(crate) async fn watch_with_children(
             // Without queries and without a BEGIN (`false`), this only checks that no temporary table hides the child table.
             first_queries(link, &[&child], false, &[]).await?;
             let rows = lock_children(&mut link.server, &child, key, &values).await?;
+
+            // A cascade fires no trigger, but its undo does. So the child's triggers may forbid the write too.
             if !rows.is_empty()
                 && let Some(why) = link
                     .mysql
@@ -119,6 +125,8 @@ async fn lock_children(
 ) -> Result<Vec<Captured>, WriteError> {
     let table = table_of(child)?;
     let columns: Vec<&str> = key.columns.iter().map(|(column, _)| column.as_str()).collect();
+
+    // Find an index on the foreign key in the table's CREATE TABLE text (`created`), so that the query can name it in a hint.
     let index = probe::index_on(&child.as_mysql().created, &columns);
     let query = |values| probe::children(table, index, &columns, values);
     let queries: Vec<String> = values.chunks(PARENTS_PER_QUERY).map(query).collect();
@@ -134,6 +142,7 @@ pub(crate) async fn find_moved_children(
     branch: &mut Branch,
     watch: &mut Watch,
 ) -> Result<(), WriteError> {
+    // Try each watched table as a parent. One whose rows are only deleted has no `effect.columns`, and moves no child.
     let mut open: VecDeque<usize> = (0..watch.0.len()).collect();
     while let Some(parent) = open.pop_front() {
         let entry = watch.0[parent].entry.clone();
@@ -156,6 +165,8 @@ pub(crate) async fn find_moved_children(
             if before == after && watch.0[child].after.len() == watch.0[child].before.len() {
                 continue;
             }
+
+            // Read the children of the parents' new values, and add those that are missing to the child's `after` rows.
             let child_entry = watch.0[child].entry.clone();
             let known = watch.0[child].after.len();
             let rows = lock_children(&mut link.server, &child_entry, key, &Vec::from_iter(after)).await?;

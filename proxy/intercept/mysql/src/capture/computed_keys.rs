@@ -1,6 +1,6 @@
-//! Writes whose keys are not literals: an UPDATE of key columns, or an INSERT that computes its keys or mixes
-//! given and generated ones. The rows are read right after the statement. Any mismatch rolls the local
-//! transaction back.
+//! Finds the rows of a write whose keys are not literals: an UPDATE of key columns, or an INSERT that computes its keys or mixes
+//! given and generated ones. The rows are read right after the statement. Any mismatch rolls the local transaction back, which
+//! `WriteError::Aborted` stands for. `WriteError::Refused` is for a write that has had no effect.
 //!
 //! Computed keys are verified, not trusted. No other row may have them before the statement. Afterwards, exactly as many rows
 //! must have them as the statement has written. This holds under any `sql_mode` or conversion.
@@ -11,7 +11,12 @@
 //!
 //! A row *moves* if an UPDATE changes its key, as in `SET id = id + 100`. The query for the before images then also evaluates the
 //! new values, which gives one `Computed` for each row. `KeyChange` builds the new keys from those. A `Key` is the key of an
-//! inserted row as literals, with `None` for a part that the server generates.
+//! inserted row as literals, with `None` for a part that the server generates. `Ran` is the server's reply to the write.
+//!
+//! | write | before it | after it |
+//! |---|---|---|
+//! | an UPDATE that moves rows | `plan_move` | `read_moved` |
+//! | an INSERT | `resolved_keys`, `keys_are_taken` | `with_generated_keys`, `read_inserted` |
 
 use super::{
     images,
@@ -34,10 +39,12 @@ use std::{collections::BTreeSet, io};
 
 /// A planned UPDATE of key columns.
 pub(crate) struct Moving {
+    /// Which columns the UPDATE assigns, and how old and new rows are paired.
     change: KeyChange,
-    /// The new keys.
+    /// The distinct new keys, each as SQL literals.
     wanted: Vec<Vec<String>>,
-    /// Other rows already have some of these keys, so the statement should fail.
+    /// Other rows already have some of these keys, so the UPDATE should fail as a duplicate. If it succeeds, the keys were
+    /// computed wrongly.
     occupied: bool,
 }
 
@@ -86,7 +93,8 @@ pub(crate) async fn plan_move(
     Ok(Some(Moving { change, wanted, occupied }))
 }
 
-/// Whether rows already exist at the keys that an INSERT computes. The INSERT should then fail.
+/// Whether rows already exist at the keys that an INSERT computes by expressions. The INSERT should then fail as a duplicate. If
+/// it succeeds, the keys were computed wrongly.
 pub(crate) async fn keys_are_taken(
     server: &mut ServerConnection,
     table: &Table,
@@ -96,6 +104,8 @@ pub(crate) async fn keys_are_taken(
     if plan.key_expressions.is_empty() {
         return Ok(false);
     }
+
+    // A key with a part that is yet to be generated cannot be looked up.
     let known: Vec<Vec<String>> = keys.iter().filter_map(|key| key.iter().cloned().collect()).collect();
     let there = images::read_keys(server, table, &distinct(known)).await;
     Ok(!there?.is_empty())
@@ -113,6 +123,8 @@ pub(crate) async fn read_moved(
     let name = table.full_name();
     let expected = captured.len();
     let found = read_at_keys(server, table, &moving.wanted).await?;
+
+    // Rows at keys that were occupied prove nothing, so the error then reports that none was found.
     let unverified_error =
         error::moved_rows_not_found(&name, expected, if moving.occupied { 0 } else { found.len() });
     if moving.occupied || found.len() != expected {
@@ -199,7 +211,8 @@ fn distinct(keys: Vec<Vec<String>>) -> Vec<Vec<String>> {
     keys.into_iter().collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// The keys of an INSERT's rows, given the results of its key queries.
+/// The keys of an INSERT's rows. `reply` has the results of the queries that have evaluated its key expressions ahead of it, one
+/// row for each query.
 pub(crate) fn resolved_keys(
     plan: &RunPlan,
     table: &Table,

@@ -7,7 +7,8 @@
 //! takes a *hold*: it locks those rows while the write runs (`isolation::skipping`).
 //!
 //! `Rerun` is the state of the statement's runs: whether a run can be taken back, and how many more are allowed. `Behavior` says
-//! whether the statement `skips` locked rows or `is_claim`. `Skipped` has the undecided rows that this run must pass.
+//! whether the statement `skips` locked rows or `is_claim`. `Skipped` has the undecided rows that this run must pass. A `Job` is
+//! the planned write, with the `plan` for this run's values, and the `shared` plan of all its runs.
 
 use crate::{
     capture::{Job, Ran, WriteError, capture_and_run},
@@ -36,7 +37,8 @@ pub(crate) async fn is_checked_at_once(
     has_written: bool,
     rerun: &mut Rerun,
 ) -> Result<bool, End> {
-    // The empty set says that only the statement's own keywords are judged, and none of stored code.
+    // `may_claim` is a quick test for LIMIT or SKIP LOCKED. The empty set says that only the statement's own keywords are judged,
+    // and none of stored code.
     if job.plan.write.verb != Verb::Insert
         && job.shared.may_claim()
         && let Some(behavior) = Behavior::of_plan(job.shared, &BTreeSet::new())
@@ -48,8 +50,8 @@ pub(crate) async fn is_checked_at_once(
     Ok(rerun.is_possible() && job.is_repeatable())
 }
 
-/// Like [`capture_and_run`], but it also checks the written rows for global locks. Returns `None` if the write must run again.
-/// The local transaction has then been rolled back and begun again.
+/// Runs a write and adds its rows to `branch`, as [`capture_and_run`] does, and then checks those rows for global locks. Returns
+/// `None` if the write must run again. The local transaction has then been rolled back and begun again.
 pub(crate) async fn run_and_check(
     link: &mut Link,
     tx: &mut Transaction,
@@ -59,9 +61,12 @@ pub(crate) async fn run_and_check(
     rerun: &mut Rerun,
 ) -> Result<Option<Ran>, WriteError> {
     let xid = tx.xid();
+
+    // This write's changes will begin at this index among the branch's.
     let first = branch.changes.len();
 
-    // With SKIP LOCKED, find the undecided rows, and exclude them from the text if that is possible.
+    // With SKIP LOCKED, find the undecided rows in the write's tables, and exclude them from the text if that is possible. The
+    // `rewritten` text then needs a plan of its own, and runs in place of the client's.
     let tables = job.plan.targets().iter().map(|target| &target.entry).chain([&job.plan.entry]);
     let reach = Reach::only(tables.map(|entry| entry.name.clone()).collect());
     let skipped = Skipped::of(link, xid, &reach, rerun).await;
@@ -87,7 +92,8 @@ pub(crate) async fn run_and_check(
         // for its before images did, and the capture keeps it from changing those. A text that excludes the undecided rows
         // (`planned`) does not depend on the hold.
         Ok(_) => !was_held && planned.is_none() && branch.changes.len() == first,
-        // The server has ended a deadlock, and the proxy has not chosen this statement as a victim itself.
+        // The server has chosen the write as the victim of a deadlock, perhaps one with an undo. It does not count if the proxy
+        // has interrupted the statement to end a deadlock (`is_victim`).
         Err(WriteError::Server(error) | WriteError::Failed(error)) => {
             error.code == DEADLOCK && !link.server.interrupts.is_victim()
         }
@@ -98,7 +104,8 @@ pub(crate) async fn run_and_check(
     }
     let ran = ran?;
 
-    // Check the rows that it has written.
+    // Check the rows that it has written. After a conflict, `after_conflict` rolls back and waits for the key, if the write may
+    // run again.
     let wanted = LockRequest { locks: locks_since(branch, first), ..LockRequest::default() };
     let wait = rerun.lock_wait(link);
     match link.lock_check(xid).await_free(wanted, wait).await {

@@ -22,16 +22,19 @@ use atone_proxy_branch::{ClientError, CommitError, ErrorKind, resource::Resource
 use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_sql::mysql::analyze::TableName;
 
+/// The error for a local transaction that `start_xa` has left as it was.
 const NOT_XA: &str = "the statement needs an XA branch, but this local transaction cannot become one: it is read-only, or \
     it has written, locked or protected rows without the xid. Give the xid with its first statement";
 
-/// Whether a statement that capture has refused with this error runs in an XA branch instead.
+/// Whether a statement whose images the proxy has refused to capture, with this error, runs in an XA branch instead. The
+/// database's `mode` must allow XA branches.
 pub(crate) fn runs_uncaptured(resource: &Resource, refusal: &ClientError) -> bool {
     resource.backend.mode().may_prepare()
         && matches!(refusal.kind(), ErrorKind::Unsupported | ErrorKind::TransactionTooLarge)
 }
 
-/// Like [`run_uncaptured`], for a statement for which the branch has not been opened yet.
+/// Like [`run_uncaptured`], but first reports the local transaction as an open branch, for which a global commit waits. A caller
+/// that has reported that already calls `run_uncaptured` directly.
 pub(crate) async fn run_in_xa(
     link: &mut Link,
     tx: &mut Transaction,
@@ -50,6 +53,8 @@ pub(crate) async fn run_uncaptured(
     let command = &statement.command;
     let settings = link.settings().await?;
     let autocommit = link.state.autocommits();
+
+    // Take the statement's plan for the session's actual settings.
     let sql = link.sql_under(&statement.sql, &settings);
     let plan = &*sql.plan;
 
@@ -74,9 +79,12 @@ pub(crate) async fn run_uncaptured(
         Ok(()) => return link.fail(&ClientError::misuse(NOT_XA)).await,
         Err(stop) => return link.stop(stop).await,
     }
+
+    // List the statement among those of the branch, for operators.
     tx.show_statement(plan);
 
-    // Lock its rows first, if it could otherwise pass over those of a prepared branch of its own global transaction.
+    // An earlier branch of the same global transaction is only prepared, so its changes are not committed. Lock the statement's
+    // rows first, if it could otherwise miss a row that such a branch has written.
     if let Err(stopped) = Box::pin(lock_ahead(link, tx, statement, &settings)).await {
         return stop_write(link, tx, stopped, autocommit).await.map(drop);
     }
@@ -84,20 +92,22 @@ pub(crate) async fn run_uncaptured(
     // Find the tables that the statement may write, through its triggers and routines too.
     let reach = reach_by(link, &settings, statement).await;
 
-    // A statement other than a single read or write, such as CALL, may also change the session's settings. Stored code may create
-    // a temporary table, so `note_unchecked` forgets which tables are known to be real.
+    // A statement other than a single read or write (`stays_within`), such as CALL, may also change the session's settings.
+    // Stored code may create a temporary table, so `note_unchecked` forgets which table names are known to mean real tables.
     if !stays_within(link, plan) {
         link.settings.note_effect(plan.effect(), Some(sql.text()));
     }
     link.settings.note_unchecked(Some(plan), || link.mysql.catalog.had_writing_views());
     let mut branch = tx.take_branch();
-    // The reach is recorded before the statement runs, so it counts even after an error. A procedure may have written before it
-    // fails.
+
+    // Record the reach, and in `written_rows` which rows of those tables the statement may change. This precedes the statement,
+    // so it counts even after an error. A procedure may have written before it fails.
     branch.xa.get_or_insert_default().reach(&reach);
     describe_write(link, statement, &settings, &reach, &mut branch.written_rows).await;
 
-    // The statement may change the rows that were inserted earlier, so those are read first. If some are not found, phase one
-    // checks their table.
+    // Earlier captured inserts of this branch may have no images yet. The statement may change those rows, so they are read
+    // first, in all tables (`None`). If some are not found, phase one checks their table. The `false` is the argument
+    // `autocommit`.
     if let Err(CommitError::Database(error)) = read_inserts(&mut link.server, &mut branch, None).await {
         tx.branch = Some(branch);
         return tx.report_server_error(link, error, false).await;
@@ -110,6 +120,8 @@ pub(crate) async fn run_uncaptured(
         return tx.relay(link, command).await.map(drop);
     }
     let (relayed, end) = link.relay_but_end(command, true).await?;
+
+    // Drop a saved FOUND_ROWS() that this statement has replaced.
     link.note_counts(command, relayed.failed());
 
     // Save the statement's row count and warnings, which phase one would clear. Only an OK packet has them, and its first byte is
@@ -117,6 +129,8 @@ pub(crate) async fn run_uncaptured(
     let ok = OkPacket::read(&end.payload).filter(|_| end.payload.first() == Some(&0));
     let (rows, warned) = ok.map_or((NO_ROWS, true), |ok| (ok.affected.cast_signed(), ok.warnings > 0));
     let diagnostics = Diagnostics::keep(&mut link.server, rows, warned).await?;
+
+    // Run phase one, and send the last packet. `None` says that the packets before it have been sent, and not buffered.
     commit_relayed(link, tx, Some(branch), diagnostics, &relayed, None, end).await
 }
 

@@ -1,7 +1,8 @@
 //! Lists the rows at which a local write may have met an undecided branch, table by table.
 //!
-//! If the proxy cannot know a local write's keys, it works the other way round. It reads the undo records of the undecided
-//! branches, and then checks whether the session has touched one of the rows that their undo depends on (`local::touched`).
+//! A *local write* is one outside any global transaction. If the proxy cannot know its keys, it works the other way round. It
+//! reads the undo records of the undecided branches, and lists the rows that their undo depends on. `local::touched` then checks
+//! whether the session has touched one of those rows.
 //!
 //! | the branch has | rows to look at |
 //! |---|---|
@@ -13,8 +14,9 @@
 //! For example, a branch has changed a user's unique `email` from 'a' to 'b'. Its undo needs that row unchanged, and needs 'a' to
 //! be free. So the rows to look at are that user's row, and any row whose `email` is 'a' or 'b'.
 //!
-//! A `History` is the series of states through which one branch has taken one row. An `Entry` is a table's definition in the
-//! proxy's catalog. If some rows of a branch cannot be listed, the branch is *unclear*, and counts as touched.
+//! A `History` is what an undo record says of one row: its table's definition at that time (`shape`), its key (`entry`), and its
+//! images (`states`). The type `Entry` is a table's current definition in the proxy's catalog. If some rows of a branch cannot be
+//! listed, the branch is *unclear*, and counts as touched.
 
 use atone_protocol::{EXISTENCE, undecided::UndecidedBranch};
 use atone_proxy_database::{Entry, MySql};
@@ -41,7 +43,7 @@ pub(crate) type RowKey = Vec<Datum>;
 /// The rows to look at in one table.
 pub(crate) struct Lookup {
     pub entry: Arc<Entry>,
-    /// The undecided rows themselves.
+    /// The keys of the undecided rows themselves.
     pub rows: BTreeSet<RowKey>,
     /// All images of the undecided rows, if the table has no key. Such rows are looked up by their column values.
     copies: Vec<Row>,
@@ -50,7 +52,7 @@ pub(crate) struct Lookup {
 }
 
 impl Lookup {
-    /// The queries for all rows but [`Self::rows`]. None if a value is damaged.
+    /// The queries that find rows by `values` and `copies`. The caller looks up `rows` by key. `None` if a value is damaged.
     pub(crate) fn queries(&self, table: &Table) -> Option<Vec<String>> {
         let mut queries = Vec::new();
         for (columns, values) in &self.values {
@@ -58,7 +60,7 @@ impl Lookup {
             queries.extend(rows_with(table, &columns, &Vec::from_iter(values.iter().cloned())));
         }
         if !self.copies.is_empty() {
-            // The query finds the rows by their column values. `|_| false` leaves no column unrestricted.
+            // The query restricts each usable column to the values that the images have in it. `|_| false` exempts no column.
             queries.push(Scope::around(table, &self.copies, |_| false)?.query(table));
         }
         Some(queries)
@@ -68,6 +70,7 @@ impl Lookup {
 /// The rows to look at, for all undecided branches.
 #[derive(Default)]
 pub(crate) struct Lookups {
+    /// The lookups by `schema.table`.
     pub tables: BTreeMap<String, Lookup>,
     /// One key of each branch whose rows cannot all be looked up.
     pub unclear: Locks,
@@ -87,7 +90,7 @@ impl Lookups {
         let mut lookups = Self::default();
         for (branch, images) in branches.iter().zip(undecided.images(branches).await) {
             let added = match images {
-                // A branch without a record has not released its row locks yet, or has finished.
+                // A branch without a record has not released its row locks yet, or has finished. Either way, it adds no rows.
                 Images::Absent | Images::NeverCommitted | Images::Undone(_) => Some(()),
                 Images::Known(record) => lookups.add_branch(mysql, branch, &record, is_written).await,
                 Images::Unreadable => None,
@@ -99,7 +102,8 @@ impl Lookups {
         lookups
     }
 
-    /// Notes a branch whose rows cannot all be looked up. A branch keeps all its keys until it ends, so one key stands for all.
+    /// Notes a branch whose rows cannot all be looked up, by one of its exclusive (`keys`) or `shared` lock keys. A branch keeps
+    /// all its keys until it ends, so waiting for one of them means waiting for the branch.
     pub(crate) fn add_unclear(&mut self, branch: &UndecidedBranch) {
         self.unclear.exclusive.extend(branch.keys.iter().chain(&branch.shared).next().cloned());
     }
@@ -122,6 +126,8 @@ impl Lookups {
             let table = entry.table.as_ref().ok()?;
             if is_written(&entry.name) {
                 self.lookup(mysql, &entry.name).await?.add_row(table, &row)?;
+
+                // Build the row's lock key, without the text for display (`shown`).
                 let index = table.key.name.as_str().into();
                 let bytes = row.entry.canonical.clone();
                 with_image
@@ -193,14 +199,16 @@ impl Lookup {
             self.rows.insert(row.entry.key.clone());
         }
 
-        // An index on a prefix or on an expression can make different column values collide, so a lookup by value would miss
-        // rows. `frees` says that the row has lost a value of these columns, which the undo may need back.
+        // `frees` says that the row has lost a value of these columns, which the undo may need back. In an index on a prefix or
+        // on an expression (`derived`), different column values can collide, so a lookup by that value would miss rows.
         let prefixes = table.uniques.iter().chain([&table.key]);
         let prefixes = prefixes.filter(|key| key.parts.iter().any(|part| part.prefix.is_some())).map(names);
         let expressions = table.derived.iter().map(|key| key.from.iter().map(String::as_str).collect());
         if prefixes.chain(expressions).any(|columns| row.frees(&columns)) {
             return None;
         }
+
+        // In any other unique index, look for the rows with the old or the new value.
         for columns in table.uniques.iter().map(names).filter(|columns| row.frees(columns)) {
             let values = row.changed_values(&columns)?;
             self.values.entry(columns.into_iter().map(str::to_owned).collect()).or_default().extend(values);

@@ -36,7 +36,8 @@ struct HeldLocks {
     failure: ClientError,
 }
 
-/// One run: locks the read's rows that have neither a row lock nor a global lock.
+/// One run: locks the read's rows that have neither a row lock nor a global lock. With `Locked::RunAgain`, the row locks were
+/// given back, and the hold stays in `rerun` for the next run. Otherwise the hold ends.
 pub(crate) async fn skip_locked(
     link: &mut Link,
     read: &Read<'_>,
@@ -69,9 +70,9 @@ async fn lock_free_rows(
     // `taken` has all rows that this run has locked, and `met` those of them that have a global lock.
     let key = |at: &usize| lock_key(&taken.rows[*at].0.name, &taken.rows[*at].1.key);
 
-    // If the row locks can be given back, by a `restart` that rolls back and begins again, the service account holds these rows,
-    // and the next run passes them. `attempts` ends that after too many runs, or if one row keeps coming back although it was
-    // held.
+    // The row locks can be given back if there is a `restart`, which rolls back and begins again. The service account then holds
+    // these rows, and the next run passes them. `attempts.with` records this run. It fails after too many runs, or if one row
+    // keeps coming back although it was held.
     if let Some(restart) = rerun.restart().filter(|_| attempts.with(met.rows.iter().map(key)).is_ok()) {
         if !Hold::during(hold, restart.run(link)).await? {
             return Err(LockFailure::Refused(met.failure.because("Its row lock could not be released")));
@@ -110,6 +111,7 @@ async fn lock_free_rows(
 }
 
 /// Locks the read's rows except those in `passed`. Returns them, and those of them that other global transactions hold, if any.
+/// One call looks for at most `HELD_ROWS_PER_ATTEMPT` such rows.
 async fn lock_and_check(
     link: &mut Link,
     read: &Read<'_>,
@@ -142,7 +144,7 @@ async fn hold_undecided(link: &mut Link, read: &Read<'_>, hold: &mut Option<Hold
 /// Adds the rows in `met` to the hold, which is begun if there is none. The service account locks those that have no row lock.
 /// Returns false if it cannot, or if the hold has reached its time limit.
 ///
-/// The last argument of `take` says that the read is FOR SHARE, which skips only rows with an exclusive lock.
+/// The last argument of `take` says that the read is FOR SHARE. Such a read skips only rows with an exclusive row lock.
 async fn hold_rows(
     resource: &Resource,
     read: &Read<'_>,

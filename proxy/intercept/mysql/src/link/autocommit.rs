@@ -23,8 +23,8 @@ use atone_proxy_io::{
     },
 };
 
-/// The BEGINs that precede a wrapped statement. At 10,000 kills a second, one BEGIN let 70 of 6,000 writes commit unchecked, two
-/// let 4, and three none.
+/// The BEGINs that precede a wrapped statement. Under 10,000 kills a second, 70 of 6,000 writes committed unchecked behind one
+/// BEGIN, 4 behind two, and none behind three.
 pub(crate) const BEGINS: [&str; 3] = [BEGIN; 3];
 /// Not `BEGIN`, which starts a block under MariaDB's `sql_mode=ORACLE`.
 pub(crate) const BEGIN: &str = "START TRANSACTION";
@@ -38,7 +38,7 @@ pub(crate) struct RunInTransaction {
     pub relayed: Relayed,
     /// The last packet, which the client has not got yet.
     pub end: Packet,
-    /// The proxy's BEGIN was killed, so the command has committed by itself.
+    /// All of the proxy's BEGINs were killed, so the command has committed by itself.
     pub has_autocommitted: bool,
 }
 
@@ -55,7 +55,8 @@ pub(crate) async fn run_in_transaction(
 
 /// Like [`run_in_transaction`], for a large command whose first frame has not been read yet. `first` is that frame's length.
 pub(crate) async fn run_large_in_transaction(link: &mut Link, first: usize) -> Result<RunInTransaction, End> {
-    // The command's text is unread, so `LARGE` stands in for it. That is a payload which looks like a multi-statement.
+    // The proxy may have turned multi-statements on for its own queries, and must restore the client's choice before one of the
+    // client's. This command's text is unread, so `LARGE` stands in for it, which is a payload that looks like a multi-statement.
     link.server.restore_multi_statements(LARGE).await?;
     link.server.packets.write(&link.server.frames_of(&BEGINS)).await?;
     pass_frames(&mut link.client, &mut link.server, first).await?;
@@ -69,7 +70,7 @@ async fn relay_in_transaction(link: &mut Link, begun: &[QueryResult]) -> Result<
 
     // `true` says that the proxy has begun the transaction, so the status flags that the client gets must not show it.
     let (relayed, end) = reply_but_end(&mut link.client, &mut link.server, Expect::Results, true).await?;
-    // A killed BEGIN may still have opened a transaction.
+    // A killed BEGIN may still have opened a transaction, so the reply's status flags decide.
     let last = end_packet(&end.payload, link.server.deprecates_eof());
     let has_autocommitted = !begun && last.is_some_and(|last| last.status & IN_TRANS == 0);
     if has_autocommitted {
@@ -96,14 +97,16 @@ pub(crate) fn combined(ok: &OkPacket, own: &[u8], commit: Option<&[u8]>) -> Vec<
         |payload: &[u8]| OkPacket::read(payload).map(|ok| changes::of(payload, &ok)).unwrap_or_default();
     let mut all = changes::of(own, ok);
 
-    // `COMMIT_NAME` is the kind of change that carries a GTID. The kinds below it are variables, the schema and the state-changed
-    // flag, which stay. Those above it describe the transaction, which the proxy's BEGIN caused.
+    // `changes::of` lists the session state changes in an OK packet, each with a number for its kind. `COMMIT_NAME` is the kind
+    // that carries a GTID. The kinds below it are variables, the schema and the state-changed flag, which stay. Those above it
+    // describe the transaction, which the proxy's BEGIN caused. `outside` clears the status flags of that transaction.
     all.retain(|(kind, _)| *kind < COMMIT_NAME);
     all.extend(commit.map(reply).unwrap_or_default().into_iter().filter(|(kind, _)| *kind == COMMIT_NAME));
     changes::replaced(own, &OkPacket { status: outside(ok.status), ..ok.clone() }, &all)
 }
 
-/// The final packet of a reply, as it would be after an autocommit.
+/// The final packet of a reply, `end`, as it would be after an autocommit: its status flags show no open transaction and no
+/// further result. With `failed` it is an error, which has no flags.
 pub(crate) fn ended_outside(end: &[u8], failed: bool, deprecate_eof: bool) -> Vec<u8> {
     let mut reply = end.to_vec();
     if failed {

@@ -1,8 +1,17 @@
 //! Answers SHOW WARNINGS, ROW_COUNT() and the like from the saved diagnostics, where the server's own would be wrong.
 //!
-//! They are wrong after the proxy has run queries of its own behind the client's statement (`super::diagnostics`). A SHOW
-//! statement gets the saved reply, and never reaches the server. A SELECT of diagnostic values runs on the server, which gives
-//! the reply its form, and the proxy puts the saved values into its row.
+//! They are wrong after the proxy has run queries of its own behind the client's statement (`super::diagnostics`). The saved
+//! `Diagnostics` have ROW_COUNT() (`rows`) and FOUND_ROWS() (`found`). After warnings, `reply` also has four raw replies:
+//!
+//! | index | reply to |
+//! |---|---|
+//! | 0 | `SHOW WARNINGS` |
+//! | 1 | `SHOW ERRORS` |
+//! | 2 | `SHOW COUNT(*) WARNINGS` |
+//! | 3 | `SHOW COUNT(*) ERRORS` |
+//!
+//! Such a SHOW statement gets the saved reply, and never reaches the server. A SELECT of diagnostic values runs on the server,
+//! which gives the reply its form, and the proxy puts the saved values into its row.
 
 use super::{
     command::{Command, End},
@@ -21,7 +30,7 @@ use atone_sql::{
 
 /// What a client's query wants from the saved diagnostics.
 enum DiagnosticsQuery {
-    /// A SHOW statement: the index of its saved reply, in the order of `diagnostics::DIAGNOSTICS`, and its LIMIT.
+    /// A SHOW statement: the index of its saved reply, and its LIMIT.
     Show(usize, Option<usize>),
     /// A SELECT: the index and the saved value of each column to replace. The flag says whether the query selects a warning or
     /// error count. MariaDB keeps the diagnostics after such a query.
@@ -67,19 +76,21 @@ fn select_item(text: &[u8], item: &[Token]) -> Option<Item> {
     named.then_some(found)
 }
 
-/// Whether a text selects nothing but diagnostic values.
+/// Whether a text selects ROW_COUNT() or FOUND_ROWS(), and nothing but diagnostic values.
 pub(super) fn asks_only_diagnostics(text: &[u8]) -> bool {
     // The values are dummies. They only make `parse_query` accept ROW_COUNT() and FOUND_ROWS().
     let any = Diagnostics { rows: Some(0), found: Some(0), reply: None };
     any.parse_query(text, false).is_some()
 }
 
-/// Starts a command. Returns true if it has asked for the previous statement's diagnostics, and has its reply.
+/// Called at the start of a command. Returns true if this has answered the command, because it is a ping or asks for the saved
+/// diagnostics of the previous statement. Otherwise the caller must run it.
 pub(crate) async fn reply_from_diagnostics(
     link: &mut Link,
     command: &Command,
     sql: &Sql,
 ) -> Result<bool, End> {
+    // Take the saved diagnostics. A saved FOUND_ROWS() moves to `server.found`, since it may outlast this command.
     let saved = link.diagnostics.begin_command();
     link.server.found = FoundRows::new(saved.as_ref().and_then(|diagnostics| diagnostics.found));
     let Some(diagnostics) = saved else { return Ok(false) };
@@ -88,6 +99,8 @@ pub(crate) async fn reply_from_diagnostics(
     }
     let prepared = command.code() == command::STMT_EXECUTE;
     let deprecate_eof = link.server.deprecates_eof();
+
+    // The plan rules most statements out, so that they need not be lexed. An execution that opens a cursor returns no row yet.
     let may_ask =
         sql.plan.may_ask_diagnostics() && (command.is_query() || prepared && !command.opens_cursor());
     let text = may_ask.then(|| sql.text());
@@ -96,7 +109,7 @@ pub(crate) async fn reply_from_diagnostics(
         (Some(DiagnosticsQuery::Show(which, limit)), Some(reply)) if !prepared => {
             let cut = limit.and_then(|limit| first_rows(&reply[which], limit, deprecate_eof));
             link.client.write(cut.as_ref().unwrap_or(&reply[which])).await?;
-            // The client may ask again.
+            // Save the diagnostics again, since the client may ask once more. After a result set, ROW_COUNT() is -1 (`NO_ROWS`).
             link.diagnostics.statement_left(Some(Diagnostics { rows: Some(NO_ROWS), ..diagnostics }));
         }
         (Some(DiagnosticsQuery::Values(values, counts)), _) => {
@@ -127,7 +140,6 @@ async fn ping(link: &mut Link, diagnostics: Diagnostics, command: &Command) -> R
     let deprecate_eof = link.server.deprecates_eof();
     let reply = diagnostics.reply.as_ref().filter(|_| !link.mysql.is_mariadb());
 
-    // The third saved reply is that of `SHOW COUNT(*) WARNINGS`.
     let warnings = reply.and_then(|reply| count_in(&reply[2], deprecate_eof));
     let mut payload = payload.to_vec();
     if let Some(warnings) = warnings.and_then(|count| u16::try_from(count).ok()) {
@@ -139,7 +151,7 @@ async fn ping(link: &mut Link, diagnostics: Diagnostics, command: &Command) -> R
 }
 
 impl Diagnostics {
-    /// Parses a client's query for the saved values that it wants.
+    /// Parses a client's query for the saved values that it wants. `None` if it is any other query, or if none of them is saved.
     fn parse_query(&self, text: &[u8], deprecate_eof: bool) -> Option<DiagnosticsQuery> {
         let mut tokens = tokens(text, SqlMode::default()).ok()?;
         while tokens.last().is_some_and(|token| token.is_punct(text, b';')) {
@@ -174,6 +186,7 @@ impl Diagnostics {
                 Item::Found => self.found,
                 Item::Warnings => count(2),
                 Item::Errors => count(3),
+                // LAST_INSERT_ID() may stand in the list, but it is not saved, so the server's value stays.
                 Item::LastId => None,
             };
             Some((at, value?))

@@ -1,11 +1,12 @@
 //! The isolation level of a session's local transaction, which decides what the queries in a write read and lock.
 //!
-//! The server shows only the session's default. A transaction keeps the level that it began with, and may have been
-//! given one of its own. The level then counts as unknown.
+//! A transaction may have its *own level*, which differs from the session's default. That happens in two ways:
 //!
-//! A transaction gets its *own level* from `SET TRANSACTION ISOLATION LEVEL …` without SESSION, which applies to the next
-//! transaction only. A SET SESSION in an open transaction has a like result: the default changes, and the transaction keeps the
-//! old one.
+//! * `SET TRANSACTION ISOLATION LEVEL …` without SESSION applies to the next transaction only.
+//! * A SET SESSION in an open transaction changes the default, and the transaction keeps the level that it began with.
+//!
+//! The server shows only the default. So the proxy reads a transaction's own level from the text of the SET, and counts it as
+//! unknown if that text leaves any doubt.
 
 use super::QueryResult;
 use super::server::ServerConnection;
@@ -27,7 +28,7 @@ use std::{io, sync::Arc};
 /// count only while `overridden` is set.
 #[derive(Default)]
 pub(crate) struct LevelTracker {
-    /// The session's default, valid as long as these settings are.
+    /// The session's default, and the settings under which it was read. It is valid while the session has that same `Arc`.
     default: Option<(Arc<Settings>, NamedLevel)>,
     /// The open or next transaction may have another level.
     overridden: bool,
@@ -56,7 +57,8 @@ impl LevelTracker {
         self.is_serializable &= self.overridden;
         self.begun = in_transaction;
 
-        // A level from SET TRANSACTION applies to one transaction only.
+        // A level from SET TRANSACTION applies to one transaction only. In an open transaction, a BEGIN starts another one.
+        // Outside one, any earlier statement since the SET may have autocommitted, and so used up the level.
         let begins_another =
             if in_transaction { starts_with(sql, &["BEGIN", "START"]) } else { self.is_given_level_used };
         self.given.take_if(|_| begins_another);
@@ -74,7 +76,7 @@ impl LevelTracker {
         if starts_with(sql, &["CALL", "EXECUTE"]) || sets && (in_transaction || !sets_only_default(sql)) {
             (self.overridden, self.begun) = (true, false);
 
-            // The level is certain only after a lone `SET TRANSACTION …` outside a transaction.
+            // The level is certain only after a single `SET TRANSACTION …` (`is_plain`) outside a transaction.
             let is_plain = second_word(sql).is_some_and(|word| word.eq_ignore_ascii_case(b"TRANSACTION"))
                 && effect(sql) == Effect::Settings;
             self.given = (sets && is_plain && !in_transaction).then(|| named_level(sql));
@@ -128,7 +130,7 @@ impl LevelTracker {
     }
 }
 
-/// Returns the session's default level.
+/// The query for the session's default level.
 pub(super) fn level_query(mariadb: bool) -> &'static str {
     match mariadb {
         true => "SELECT CAST(@@tx_isolation AS BINARY) LIMIT 1",

@@ -6,7 +6,8 @@
 //! column count | one definition for each column | EOF, unless `deprecate_eof` | rows… | OK or EOF
 //! ```
 //!
-//! So the first row is the frame with the index `columns + 1 + usize::from(!deprecate_eof)`.
+//! So the first row is the frame with the index `columns + 1 + usize::from(!deprecate_eof)`. `deprecate_eof` says that the
+//! connection has the capability CLIENT_DEPRECATE_EOF. The functions on raw results return `None` if they cannot parse one.
 
 use crate::error::STOPPED;
 use atone_proxy_branch::ServerError;
@@ -112,7 +113,7 @@ pub(crate) fn with_values(
     Some(reply)
 }
 
-/// Replaces columns in a binary row of 8-byte integers.
+/// Replaces columns in a binary row of 8-byte integers. `None` if its length shows that it has other columns, or a NULL.
 fn numbers_row(row: &[u8], columns: usize, values: &[(usize, i64)]) -> Option<Vec<u8>> {
     // The values follow a header byte and the NULL bitmap. That has a bit for each column and two unused ones, and is rounded up
     // to whole bytes: `(columns + 2 + 7) / 8`.
@@ -148,6 +149,8 @@ pub(crate) fn first_rows(result: &[u8], max_rows: usize, deprecate_eof: bool) ->
     let (columns, mut frames) = frames_of(result)?;
     let end = frames.pop()?;
     frames.truncate(columns + 1 + usize::from(!deprecate_eof) + max_rows);
+
+    // The final frame gets the sequence id that follows the last row that is kept.
     let number = frames.last()?[HEADER - 1].wrapping_add(1);
     let mut reply = frames.concat();
     reply.extend(packet::frames(&end[HEADER..], number).0);
@@ -190,7 +193,8 @@ pub(crate) fn end_packet(end: &[u8], deprecate_eof: bool) -> Option<OkPacket> {
     }
 }
 
-/// Changes the status flags in a whole buffered reply, and returns its outcome. `None` if it is malformed.
+/// Applies `edit` to the status flags of each OK and EOF packet in a whole buffered reply to a query. The `Outcome` says how the
+/// reply ends. `None` if it is malformed.
 pub(crate) fn edit_statuses(
     reply: &mut [u8],
     capabilities: u32,
@@ -199,7 +203,7 @@ pub(crate) fn edit_statuses(
     edit_statuses_of(Expect::Results, reply, capabilities, edit)
 }
 
-/// Like [`edit_statuses`], for any kind of reply.
+/// Like [`edit_statuses`], for the reply to any command. `expect` says which form that reply has.
 pub(crate) fn edit_statuses_of(
     expect: Expect,
     reply: &mut [u8],

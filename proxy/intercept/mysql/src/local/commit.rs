@@ -7,7 +7,9 @@
 //! committed.
 //!
 //! A statement's *diagnostics* are its `ROW_COUNT()` and its warnings. The proxy's `COMMIT` would overwrite them, so they are
-//! saved first. A `Rerun` decides whether a statement may be rolled back and run again.
+//! saved first. `PendingDiagnostics` fetches them from the server before the next query, unless they are known already.
+//!
+//! A `Rerun` decides whether a statement may be rolled back and run again. The default `Rerun` allows no further run.
 
 use super::{
     check::{LockVerdict, check_statement, check_writes},
@@ -43,7 +45,8 @@ pub(crate) enum Checked {
 /// Runs a statement that commits or may commit, unless the writes so far fail their check.
 ///
 /// `how` names the kind of statement: COMMIT AND CHAIN (`AndChain`), LOCK TABLES (`AndLock`), BEGIN or UNLOCK TABLES
-/// (`AndUnlock`), or the end of an XA transaction (`Xa`). With `Perhaps`, only the status flags show whether it has committed.
+/// (`AndUnlock`), or the PREPARE or one-phase COMMIT of the client's own XA transaction (`Xa`). With `Perhaps`, only the status
+/// flags of the reply show whether it has committed.
 pub(crate) async fn run_committing(
     link: &mut Link,
     tx: &mut Transaction,
@@ -67,6 +70,7 @@ pub(crate) async fn run_committing(
                 tx.writes.clear();
             }
         }
+        // A plain ROLLBACK cannot end an XA transaction.
         (Check::Failed(failure), Commits::Xa(name)) => {
             tx.writes.clear();
             if let QueryResult::Ok(ok, _) = link.server.query_one(&format!("XA ROLLBACK {name}")).await? {
@@ -76,6 +80,8 @@ pub(crate) async fn run_committing(
         }
         (Check::Failed(failure), _) => fail_all(link, tx, failure).await?,
     }
+
+    // Keep track of whether the session is under LOCK TABLES.
     match how {
         Commits::AndLock => link.state.lock_tables_ran(succeeded),
         Commits::AndUnlock if succeeded => link.state.tables_unlocked(),
@@ -92,7 +98,8 @@ pub(crate) async fn fail_all(link: &mut Link, tx: &mut Transaction, failure: Cli
 
 /// Checks and commits an autocommit statement. Returns the client's OK payload, and saves its diagnostics.
 ///
-/// `reply` is the statement's OK packet, parsed and raw. Without one, the returned payload is empty. `left` has its diagnostics.
+/// `reply` is the statement's OK packet, parsed and raw. Without one, the returned payload is empty. `left` has the diagnostics
+/// that the statement has left.
 pub(crate) async fn check_and_commit(
     link: &mut Link,
     tx: &mut Transaction,
@@ -106,6 +113,7 @@ pub(crate) async fn check_and_commit(
         return link.roll_back().await.map(|()| Checked::Failed(error::payload(&failure)));
     }
     match check_statement(link, tx, entries, &mut left, rerun).await? {
+        // An autocommit statement uses up what SET TRANSACTION has set for the next transaction.
         LockVerdict::Passed => link.transaction_start.autocommitted(),
         LockVerdict::RunAgain => return Ok(Checked::Repeat),
         LockVerdict::RollBack(failure) => {
@@ -119,7 +127,7 @@ pub(crate) async fn check_and_commit(
     let queries = [COMMIT, SETTINGS_QUERY];
     let mut results = left.query(&mut link.server, &queries[..1 + usize::from(unsettled)]).await?;
     if let Some(result) = results.pop_if(|_| unsettled) {
-        // Discard the old settings first, because the settings query may have been killed.
+        // `take_effect` discards the old settings. They must not remain in use if the settings query was killed.
         link.settings.take_effect();
         store_settings(link, &result);
     }
@@ -138,6 +146,7 @@ pub(crate) async fn check_and_commit(
             link.roll_back().await?;
             Checked::Failed(error.payload.to_vec())
         }
+        // No COMMIT gets such a reply, so the session ends.
         Some(QueryResult::Rows(_) | QueryResult::TooMany) | None => return Err(End::Done),
     })
 }
@@ -190,7 +199,7 @@ pub(crate) async fn finish_or_repeat(
             // The last packet of a result set gets the status flags that it would have after an autocommit.
             Checked::Passed(_) => ended_outside(end, failed, deprecate_eof),
             Checked::Repeat => return Ok(Attempt::Repeat),
-            // The error either replaces the buffered reply or ends the rows already sent.
+            // The error replaces a reply that is still buffered. Otherwise it follows the rows that the client already has.
             Checked::Failed(failed) if !held.is_empty() => {
                 return link.send_reply(&failed).await.map(|()| Attempt::Answered);
             }

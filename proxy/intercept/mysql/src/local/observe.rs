@@ -23,8 +23,9 @@ pub(crate) async fn observe_local(
     let plan = statement.plan();
     note_effect(link, statement);
 
-    // With `local_writes = "pass"`, only LOCK TABLES and the parameter types are followed. A later execution may omit those
-    // types.
+    // With `local_writes = "pass"`, local writes are not checked. Only LOCK TABLES and the parameter types of a bulk execution
+    // are followed then. A later execution may omit those types. `session_text` is empty if the text cannot change the session's
+    // state.
     if !link.resource.checks_writes {
         if command.code() == command::STMT_BULK_EXECUTE {
             link.statements.note_types(&command.payload, link.server.has_attributes());
@@ -33,8 +34,9 @@ pub(crate) async fn observe_local(
         return Ok(statement.sql.clone());
     }
 
-    // `depth` says how closely the statement must be inspected: not at all, for the functions that it calls, or fully. A prepared
-    // statement that only reads needs nothing more, unless it may name a view that calls a writing function.
+    // `depth` says how closely the statement must be inspected: not at all, for the functions that it calls, or fully. The
+    // argument of `inspection` says that the session has writes, savepoints or table locks. A command other than a text query
+    // needs nothing more if it has no SQL, or if it needs no inspection, locks nothing, and cannot name a view that writes.
     let depth = plan.inspection(!tx.writes.is_clear() || link.state.tables_locked());
     let matters = || depth != Inspection::None || plan.may_lock();
     let names_view = || plan.is_read() && link.mysql.catalog.had_writing_views();
@@ -42,11 +44,12 @@ pub(crate) async fn observe_local(
         return Ok(statement.sql.clone());
     }
 
-    // The statement may turn on the server's tracking of the transaction state.
+    // The statement may turn on `session_track_transaction_info`, with which the client would notice the proxy's queries.
     link.state.checked_statement_sent(plan.session_text());
 
     // Forget the writes of a transaction that has ended. An ERR packet does not say whether its error has ended the transaction,
-    // so an earlier error is still *unverified*, and a ping must tell.
+    // so an earlier error is still *unverified*, and a ping must tell. `error_handled` takes that error. If this statement
+    // autocommits, no transaction is open at all.
     if link.state.unverified_error().is_some()
         && matters()
         && let Some(code) = link.state.error_handled()
@@ -65,6 +68,7 @@ pub(crate) async fn observe_local(
 
 /// Records what a statement may do to the session's settings.
 fn note_effect(link: &mut Link, Statement { command, body, sql }: &Statement) {
+    // The plan counts only if the proxy has the command's SQL.
     let plan = matches!(body, Body::Text).then_some(&*sql.plan);
     if let Some(plan) = plan.filter(|plan| plan.effect() != Effect::None) {
         // An EXECUTE counts as changing the settings, unless the statement that it runs is known and does not.

@@ -9,6 +9,9 @@
 //! `Attempt::Repeat` asks the caller to run the write again. `Rerun` is the budget for that, and `rerun.stop()` rules it out for
 //! a write whose effects a rollback would not all take back. The `bool` of `run_unparsed` says whether it may treat the statement
 //! as one write, whose text it may rewrite.
+//!
+//! A `WriteInput` is the write as it is lexed under the session's settings. A `Job` is the planned write, with the `plan` for
+//! this run's values, and the `shared` plan of all its runs.
 
 use super::{
     check::{LockVerdict, check_statement},
@@ -48,7 +51,8 @@ pub(crate) async fn write_in_local(
         return Box::pin(run_unparsed(link, tx, statement, true, rerun)).await;
     }
 
-    // The proxy's own queries must stay below the server's packet limit, with some room to spare.
+    // The proxy's own queries evaluate the keys (`key_queries`) and read the rows (`image`). They must stay below the server's
+    // packet limit, with some room to spare. A write with RETURNING is checked by table.
     let fits = |query: &String| query.len() + 1024 <= settings.max_allowed_packet;
     let needs_no_check = match input.plan(link, Scope::Local).await {
         Ok(mut plan) if !plan.write.returning && plan.key_queries().iter().chain(&plan.image).all(fits) => {
@@ -60,7 +64,8 @@ pub(crate) async fn write_in_local(
             let job = Job { plan: &plan, statement, shared: &sql.plan, settings, autocommit };
             return execute_local(link, tx, job, rerun).await;
         }
-        // The settings were predicted, and the table may exist in the session's real default schema.
+        // The settings were only predicted, and the name may mean another table in the session's real default schema. So query
+        // them, and start again.
         Err(NoPlan::NoTable(_) | NoPlan::NeedsNoCheck) if link.settings.current().is_none() => {
             return link.settings().await.map(|_| Attempt::Repeat);
         }
@@ -118,15 +123,17 @@ async fn execute_local(
                 link.roll_back().await?;
             }
             if link.settings.current().is_none() {
-                // The predicted settings were wrong.
+                // The predicted settings were wrong. Query the real ones, and start again.
                 return link.settings().await.map(|_| Attempt::Repeat);
             }
             return Box::pin(run_unparsed(link, tx, statement, false, rerun)).await;
         }
         KeyedOutcome::Done { ok, payload, mut seen } => {
+            // On MySQL, an UPDATE also sets FOUND_ROWS(). Save that, since the proxy's queries would change it.
             link.note_matched(plan.write.verb, &ok);
 
-            // `seen.behind` has the results of the queries that were sent behind the write, among them its warnings.
+            // `seen` has what the proxy's queries have read around the write. `behind` are those sent after it, which may have
+            // fetched its warnings. Those and the row count are its *diagnostics*, for which the client may ask later.
             let reply = seen.behind.as_mut().and_then(|behind| behind.reply.take());
             let diagnostics = reply.map(|reply| reply.left(ok.affected.cast_signed(), ok.warnings > 0));
 
@@ -142,7 +149,7 @@ async fn execute_local(
     Ok(Attempt::Answered)
 }
 
-/// Rolls back after a write's result has failed its check, and tells the client.
+/// Rolls back after the check for hidden rows, or that of a key error, has failed. Then it tells the client.
 async fn fail_check(
     link: &mut Link,
     tx: &mut Transaction,
@@ -150,6 +157,8 @@ async fn fail_check(
     autocommit: bool,
 ) -> Result<Attempt, End> {
     tx.abandon_writes(link).await?;
+
+    // `None` says that the write has no xid. In a transaction, the error is marked as one that has rolled all of it back.
     let failure = ClientError::miss(None, error);
     let failure = if autocommit { failure } else { failure.for_whole_transaction() };
     link.fail(&failure).await.map(|()| Attempt::Answered)
@@ -185,7 +194,7 @@ async fn finish_local(
         }
     }
 
-    // A write in a transaction that cannot run again is checked at the commit.
+    // Within a transaction, a write that cannot run again is checked only at the commit.
     if !job.autocommit && !rerun.is_possible() {
         link.state.server_replied(ok.status);
         link.diagnostics.statement_left(diagnostics);

@@ -22,6 +22,9 @@
 //!   integer column. The row's image then needs no read of the table.
 //! * A `Prediction` says how reliably a query foretells what the INSERT's own query will find (`super::reads`).
 //! * `Fragments` is SQL with holes, into which each run puts its values.
+//! * A `Text` is the statement while its plan is built, with the numbered markers `?0`, `?1`, … for its values. `probe::text_of`
+//!   cuts a part out of it, and keeps the numbers of its markers. A `Run` has the values of one run.
+//! * `table.key` is the key that identifies a row, called the primary key here. `table.uniques` are the other unique keys.
 
 use super::{
     keys::{Run, Text, VALUES_PER_QUERY, check_width, is_zero},
@@ -55,11 +58,12 @@ pub(crate) struct GivenValues {
     /// The names of the unique keys that are on generated columns or expressions. Their parts are the stored columns from which
     /// the values are computed.
     computed_keys: Vec<String>,
-    /// All columns of a table without keys are evaluated, and the form of each value proves what is stored.
+    /// The evaluated values are the whole images of the new rows, so those need not be read. That holds for a table without keys
+    /// if all its columns are evaluated, and the form of each value proves what is stored.
     pub(crate) has_whole_rows: bool,
     /// The indexes of the table's columns that are evaluated, in ascending order.
     pub(crate) columns: Vec<usize>,
-    /// The queries' results are the values of those columns, row after row.
+    /// The queries that evaluate those columns. Their results, joined together, have the values row after row.
     pub(crate) queries: Vec<String>,
     /// How reliably the INSERT will store those values.
     pub(crate) prediction: Prediction,
@@ -69,7 +73,7 @@ pub(crate) struct GivenValues {
     pub(crate) reassigns_keys: bool,
     /// The statement with a locking clause in each of its queries, if it must run in that form.
     pub(crate) locked_statement: Option<String>,
-    /// The literals that ON DUPLICATE KEY UPDATE assigns to key columns.
+    /// The literals that ON DUPLICATE KEY UPDATE assigns to columns of the primary key, by the column's index.
     assigned_key: BTreeMap<usize, String>,
     /// The values that are written into the statement: the row, the index into `columns`, and the place.
     pinned: Vec<(usize, usize, Place)>,
@@ -107,6 +111,8 @@ impl GivenPlan {
         given.has_whole_rows &= self.to_prove.iter().all(|(column, value)| {
             proof::literal_proves(table, *column, &value.fill(literals), run.settings.mode)
         });
+
+        // A row's new primary key must be known. `plain` gives this run's value if it is a literal or a parameter.
         for (at, value) in &self.assigned_key {
             let column = &table.columns[*at];
             let Some(Ok(literal)) =
@@ -132,7 +138,7 @@ pub(crate) type RowLiterals = Vec<Option<String>>;
 struct Column {
     /// For each row, the expression for the stored value.
     expressions: Vec<String>,
-    /// The rows whose value must be written into the statement.
+    /// The rows whose value must be written into the statement, each as its index and the place for that value.
     pinned: Vec<(usize, Place)>,
     /// The INSERT's column list does not have this column.
     omitted: bool,
@@ -143,8 +149,8 @@ struct Column {
 }
 
 impl<C: Catalog> Planner<'_, C> {
-    /// Plans an INSERT that may conflict, or whose keys are not all literals or parameters. `text` is the analysed statement,
-    /// with numbered markers for its values. `effect` is what it may do to a row that conflicts.
+    /// Plans an INSERT that may conflict, or whose keys are not all literals or parameters. `effect` is what it may do to a row
+    /// that conflicts, and `level` is the transaction's isolation level.
     pub(super) async fn given(
         &self,
         table: &Table,
@@ -157,7 +163,8 @@ impl<C: Catalog> Planner<'_, C> {
         let mut given = self.unique_values(table, text)?;
 
         // Make the queries lock what they read, and find out how reliably they predict the INSERT. `source` is the query of an
-        // `INSERT … SELECT`. The prediction is the weakest of all queries, which is the greatest.
+        // `INSERT … SELECT`, and `has_query` also holds for a subquery among its values. The weakest prediction of all queries
+        // counts, which is the greatest `Prediction`.
         let source = write.rows.query.clone().map(|span| probe::text_of(text.sql, span, write, text.markers));
         for query in given.queries.iter_mut().filter(|_| write.has_query) {
             let selection = Selection::of(source.as_ref().unwrap_or(query), mode);
@@ -212,7 +219,8 @@ impl<C: Catalog> Planner<'_, C> {
         })
     }
 
-    /// The key columns to which ON DUPLICATE KEY UPDATE assigns something other than the new row's value.
+    /// The primary key's columns to which ON DUPLICATE KEY UPDATE assigns something other than the new row's value, each with the
+    /// value that it is assigned last.
     fn assigned_key(&self, table: &Table, text: &Text<'_>) -> Vec<(usize, Value)> {
         let mut assigned = Vec::new();
         for (name, given) in assigned_on_conflict(text.sql, self.settings.mode, text.write) {
@@ -230,12 +238,16 @@ impl<C: Catalog> Planner<'_, C> {
     fn unique_values(&self, table: &Table, text: &Text<'_>) -> Result<GivenValues, NoPlan> {
         let write = text.write;
         let refused = |why: String| NoPlan::Table(table.full_name(), why);
+
+        // Parse the rows after VALUES. Without a column list, they have a value for each column in `insert_order`.
         let rows: Vec<_> = write.rows.iter(text.sql.as_bytes(), self.settings.mode).collect();
         let names =
             write.rows.columns.as_ref().filter(|names| !names.is_empty()).unwrap_or(&table.insert_order);
         rows.iter().try_for_each(|row| check_width(row.len(), names.len()))?;
         let rows: Vec<&Row> = rows.iter().map(|row| &**row).collect();
         let overwrites = write.conflict != Conflict::Keep;
+
+        // In some unique indexes, the proxy cannot look up the row that would be overwritten.
         if let Some(why) = table.conflicts_unknown().filter(|_| overwrites) {
             return Err(refused(why));
         }
@@ -270,8 +282,9 @@ impl<C: Catalog> Planner<'_, C> {
             }
         }
 
-        // Otherwise evaluate all usable columns of a table without a key, or else the columns of each unique key. A plain INSERT
-        // whose rows all get new numbers needs neither. `is_upsert` includes INSERT IGNORE.
+        // Otherwise there are two cases. In a table without a primary key (`is_keyless`), evaluate each column by which rows can
+        // be searched. In any other, evaluate the columns of each unique key, which include the `computed` ones if the INSERT
+        // overwrites. That is needless if all rows get new numbers and none may conflict. `is_upsert` includes INSERT IGNORE.
         let computed = Vec::from_iter(table.computed_uniques().filter(|_| overwrites));
         if table.is_keyless() {
             let usable = (0..table.columns.len())
@@ -353,8 +366,8 @@ impl<C: Catalog> Planner<'_, C> {
         Ok(given)
     }
 
-    /// What each row gives to a column, which is at `place` in the column list. `Err`: it cannot be known in advance. `pins`
-    /// allows a value to be pinned.
+    /// What each row gives to the table's column with the index `column`. `place` is its position in the INSERT's column list, if
+    /// it is there. `pins` allows a value to be pinned. `Err`: a value cannot be known in advance.
     fn column(
         &self,
         table: &Table,
@@ -376,9 +389,10 @@ impl<C: Catalog> Planner<'_, C> {
             )
         };
         let mut found = Column { omitted: place.is_none(), ..Column::default() };
-        // Each value is usually wrapped in SQL that converts it as its column would. For a bulk insert, the server would spend
-        // more time on that than on the rows, so there an integer literal that needs no rounding gets a cheaper form. A smaller
-        // statement may have a template, whose plan must serve any value.
+        // Each value is usually wrapped in SQL that converts it as its column would (`stored_value`). For a bulk insert, the
+        // server would spend more time on that than on the rows, so there an integer literal that needs no rounding gets a
+        // cheaper form (`stored_integer`). A statement with at most `MAX_VALUES` rows may have a template, whose plan must serve
+        // any value.
         let is_bulk = rows.len() > MAX_VALUES;
 
         // An `INSERT … SELECT` counts as one row without values. Its columns come from the query.
@@ -389,7 +403,8 @@ impl<C: Catalog> Planner<'_, C> {
             let expression = match (value, place) {
                 (None, Some(place)) if query_row.is_some() => probe::query_column(place),
                 (None, _) => default.to_owned(),
-                // With NO_AUTO_VALUE_ON_ZERO, DEFAULT stores 0.
+                // DEFAULT in an AUTO_INCREMENT column acts as 0. It asks for a new number, or with NO_AUTO_VALUE_ON_ZERO stores
+                // 0.
                 (Some(value), _) if value.kind == ValueKind::Default => {
                     if table.auto_increment == Some(column) { "0" } else { default }.to_owned()
                 }
@@ -451,7 +466,8 @@ impl GivenValues {
     }
 
     /// The literals of each row. `results` are the rows that the queries returned, whose values follow each other row after row.
-    /// A 0 that asks for an AUTO_INCREMENT number becomes `None`.
+    /// A 0 that asks for an AUTO_INCREMENT number becomes `None`. It does not ask for one under NO_AUTO_VALUE_ON_ZERO
+    /// (`zero_is_zero`).
     pub(crate) fn values(
         &self,
         plan: &RunPlan,

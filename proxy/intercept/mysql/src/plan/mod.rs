@@ -9,7 +9,9 @@
 //! | Its table plans | The plan and the definitions of its tables | [`Reservation`], `WritePlan`, [`ReadPlan`], `ReadTables` | Until a definition is read again |
 //! | The values | This statement's literals and parameters | [`Values`] | For this statement |
 //!
-//! The *template* is the statement without comments, and with a `?` in place of each value (`atone_sql::template`).
+//! The *template* is the statement without comments, and with a `?` in place of each value (`atone_sql::template`). The four
+//! table plans serve, in that order, the wait for global locks, the capture of a write, a locking read, and a read that is
+//! checked for undecided changes.
 //!
 //! # One UPDATE
 //!
@@ -33,9 +35,9 @@
 //! * **A table plan** records the catalog entries that it was built from, and is used only while the catalog returns the same
 //!   ones (`table_plans`).
 //! * **Values** are never seen while a plan is built, so it cannot depend on them. Where a value decides something, the plan has
-//!   a *guard*, or value check: a test that each run makes. For example, `WHERE id = ?` names one row only if the value is
-//!   compared as the index compares, and another guard notices an INSERT whose key the column would convert. Such an INSERT is
-//!   captured *by comparison*: a wider set of rows is read before and after it.
+//!   a *guard*: a test that each run makes. For example, `WHERE id = ?` names one row only if the value is compared as the index
+//!   compares. Another guard notices an INSERT whose key the column would convert. Such an INSERT is captured *by comparison*: a
+//!   wider set of rows is read before and after it.
 //!
 //! A statement without a template, such as a multi-statement or a bulk insert, takes the same steps. Its plan is built from its
 //! whole text, and is dropped afterwards. Planning takes no row lock, and sends nothing on the client's connection.

@@ -1,19 +1,20 @@
-//! Makes the queries that run ahead of a write read what the write would read.
-//!
-//! InnoDB reads the subqueries, derived tables and joined tables of a write with shared locks, and so sees their current
-//! rows. Those of a SELECT see the snapshot unless each has a locking clause. No clause reaches into a view's own queries.
-//!
-//! After the write, the proxy must prove that it has found no other rows than the query. Where locks have fixed the query's
-//! result, the server's count of written rows proves that. Otherwise the proxy needs more: each write that the server counts must
-//! show as a changed row, or an upsert's query must give the same keys again afterwards.
-//!
-//! No locking clause reaches a view's subqueries, so a write that reads a view runs unchanged and is captured by comparison.
-//!
-//! The queries in a single-table UPDATE at READ COMMITTED need no locking clause: the write and the image query both
-//! read a fresh snapshot.
+//! Makes the queries that run ahead of a write read what the write would read, and says how far their results can be trusted.
 //!
 //! For example, before `DELETE FROM a WHERE id IN (SELECT id FROM b)` the *image query* reads the rows of `a` with the same
-//! condition. Without a locking clause, its subquery would see the snapshot of `b`, while the DELETE sees the current rows.
+//! condition. InnoDB reads the subqueries, derived tables and joined tables of a write with shared locks, so the DELETE sees the
+//! current rows of `b`. In a SELECT, they see the snapshot unless each has a locking clause. So the proxy adds those clauses.
+//!
+//! There are two exceptions:
+//!
+//! * A single-table UPDATE at READ COMMITTED needs no such clause. The write and the image query both read a fresh snapshot.
+//! * No locking clause reaches the queries within a view. So a write that reads a view runs unchanged, and is captured *by
+//!   comparison*: a wider set of rows is read before and after it.
+//!
+//! After the write, the proxy must prove that the write has found no other rows than the query. Where locks have fixed the
+//! query's result, the server's count of written rows proves that. Otherwise the proxy needs more: each write that the server
+//! counts must show as a changed row, or an upsert's query must give the same keys again afterwards.
+//!
+//! A `Selection` is the analysis of such a query's text.
 
 use super::{
     planner::{NoPlan, Planner},
@@ -37,10 +38,11 @@ pub(crate) enum Prediction {
 }
 
 impl<C: Catalog> Planner<'_, C> {
-    /// How reliably a query predicts the write, once all its blocks have a locking clause.
+    /// How reliably a query predicts the write, once each SELECT in it has a locking clause.
     ///
     /// The locks fix the result at REPEATABLE READ, where gap locks keep new rows out. At a lower level they suffice only if the
-    /// query is *monotone*: other sessions can add rows to its result, but not remove any.
+    /// query is *monotone*: other sessions can add rows to its result, but not remove any. No lock fixes the result of a
+    /// *volatile* query, which reads the clock, calls a random function or assigns a variable.
     pub(super) async fn prediction(
         &self,
         query: &Selection<'_>,
@@ -64,7 +66,8 @@ impl<C: Catalog> Planner<'_, C> {
             let Some(schema) = table.schema.as_ref().or(self.settings.schema.as_ref()) else { continue };
             let is_view = match self.look_up(schema, &table.name).await? {
                 Some(entry) => entry.is_view(),
-                // A common table expression or a temporary table, unless its schema is hidden from the service account.
+                // In the session's default schema, an unknown name is a common table expression or a temporary table. Another
+                // schema may be hidden from the service account, so a name there may be a view.
                 None => Some(schema) != self.settings.schema.as_ref(),
             };
             if is_view {
@@ -75,7 +78,8 @@ impl<C: Catalog> Planner<'_, C> {
     }
 }
 
-/// Refuses a query that the write would evaluate a second time, with another result or effect.
+/// Refuses a query that calls a function which chooses rows at random or has a side effect. The write evaluates the query a
+/// second time, and would get other rows or repeat the effect.
 pub(crate) fn refuse_unrepeatable(query: &Selection<'_>) -> Result<(), Unsupported> {
     query.unrepeatable_call().map_or(Ok(()), |call| {
         Err(Unsupported::new(format!(
@@ -84,8 +88,9 @@ pub(crate) fn refuse_unrepeatable(query: &Selection<'_>) -> Result<(), Unsupport
     })
 }
 
-/// The two statements that save and restore the user variables which a query assigns, so that they advance only once. `None` if
-/// it assigns none.
+/// The two statements that save and restore the user variables which a query assigns. `None` if it assigns none.
+///
+/// Without them, `@n := @n + 1` would advance twice: in the query that runs ahead, and in the write.
 pub(crate) fn keeping_variables(query: &Selection<'_>) -> Option<[String; 2]> {
     let assignments = query.assigned_variables().into_iter().enumerate().map(|(at, name)| {
         let copy = format!("@`atone {at}`");

@@ -3,8 +3,9 @@
 //! The statement then *reserves* those keys: it waits for their global locks before it takes a row lock. A key is *given* if its
 //! value stands in the statement, as in `WHERE id = 7`.
 //!
-//! The `Reservation` is the part of the statement's plan for this, with its queries and its tables. Each table is a pair of its
-//! catalog entry and its definition with only the key columns. There are three sources of keys, from the cheapest on:
+//! The `Reservation` is the part of the statement's plan for this. Each of its `tables` is a pair of a catalog entry and a
+//! definition with only the key columns. Its `rows` says where the text has key values, and which query finds the other rows.
+//! Its queries are templates, and `fill` puts the values of this run into them. There are three sources of keys, cheapest first:
 //!
 //! 1. `given`: the values in the statement.
 //! 2. `read`: the service account runs the statement's condition, as for `WHERE state = 'open'`.
@@ -35,7 +36,7 @@ use atone_sql::{
 };
 use atone_undo_log::images::{mysql as mysql_images, mysql::GivenRow};
 
-/// The most rows of a statement whose string keys the server is asked for.
+/// The most rows of one statement for which `given` asks the server for an image. The string keys of further rows are left out.
 const MAX_IMAGES: usize = 200;
 
 /// One run of a statement that is about to wait for its rows.
@@ -43,7 +44,9 @@ pub(crate) struct Expected<'a> {
     pub reservation: &'a Reservation,
     /// The text that the reservation was planned from.
     pub sql: &'a str,
+    /// The literals and parameters of this run.
     pub values: &'a Values,
+    /// The session's settings, such as its account and its default schema.
     pub settings: &'a Settings,
     /// The statement only adds to declared counters, and so takes locks that such updates share.
     pub is_counter_update: bool,
@@ -54,10 +57,11 @@ pub(crate) struct Expected<'a> {
 /// The keys whose values a statement gives.
 #[derive(Default)]
 pub(crate) struct Given {
+    /// The global locks on the keys of its own rows, and shared ones on the values that its foreign keys will reference.
     pub locks: Locks,
-    /// The rows that its new values reference.
+    /// The row keys of the parents that its new values reference by foreign keys.
     pub parents: Vec<LockKey>,
-    /// The statement's condition gives a unique key.
+    /// The statement's condition gives a unique key, so it can match no other rows than those with that key.
     pub names_rows: bool,
 }
 
@@ -100,6 +104,7 @@ impl<'a> Expected<'a> {
         // Each row is taken once without an image, for the keys that need no query, and once more with its image if it has one.
         let computed = computed.into_iter().zip(images.into_iter().map(Some));
         for (row, image) in given_rows.iter().map(|row| (row, None)).chain(computed) {
+            // `intent` says whether the statement inserts, updates, deletes or share-locks its rows, and so which locks it needs.
             let keys = rows.keys(table, row, image);
             given.locks.given(&entry.name, &keys, rows.intent);
             given.names_rows |= keys.names_rows;
@@ -112,13 +117,18 @@ impl<'a> Expected<'a> {
         given
     }
 
-    /// The keys of the rows that match now. Unless the statement `names_rows`, it reads both versions of uncommitted changes:
-    /// the statement would wait for their row locks, and either version may be the one that lasts. `None` if they cannot be read.
+    /// The keys of the rows that the statement's condition matches now. `None` if they cannot be read.
+    ///
+    /// With `names_rows`, the condition gives a unique key, and only the `Latest` version of the rows is read. Otherwise both
+    /// versions are read. The statement would wait for the row lock of an uncommitted change, and either version may be the one
+    /// that lasts.
     pub(crate) async fn read(&self, link: &mut Link, names_rows: bool) -> Result<Option<Locks>, End> {
         let mut locks = Locks::default();
         let Reservation { tables, rows, query_names, .. } = self.reservation;
         let query = rows.query().and_then(|query| query.fill(self.values.literals()));
         let (Some(query), Some(names)) = (query, query_names) else { return Ok(None) };
+
+        // The service account runs a query only if the client may read the tables and other `names` in it.
         if !service_reads::is_allowed(link, self.settings, names, &query).await? {
             return Ok(None);
         }
@@ -169,7 +179,8 @@ impl<'a> Expected<'a> {
             }
         }
 
-        // Follow each cascade that leads to a table with undecided rows.
+        // Follow each cascade that leads to a table with undecided rows (`contended`). `matching` is the query for the write's
+        // own rows, and `cascade.rows` builds the query for their children from it.
         let Some(cascading) = cascading else { return Ok(locks) };
         let write = Cascading { table: entry, intent: rows.intent, assigned: &cascading.assigned, xid };
         let mysql = link.mysql.clone();
@@ -180,8 +191,10 @@ impl<'a> Expected<'a> {
         for cascade in write.contended(&resource.undecided, child_of).await {
             let Some(matching) = cascading.matching.fill(self.values.literals()) else { break };
             let Ok(child) = &cascade.child.table else { continue };
+
+            // Read only the child's keys on stored columns. The `derived` keys are those on expressions or generated columns.
             let keys = Table { derived: Vec::new(), ..child.keys_only() };
-            // The server's own cascade needs no right on the child either.
+            // The client's rights are checked only for `matching`, since the server's own cascade needs no right on the child.
             let query = mysql_images::images_of_query(&keys, &cascade.rows(&matching, identifier));
             for row in self.read_allowed(link, &matching, &query).await? {
                 if let Some(row) = mysql_images::decode(&keys, row) {
@@ -192,8 +205,8 @@ impl<'a> Expected<'a> {
         Ok(locks)
     }
 
-    /// The rows of a query, if the client could run the `part` of it that has the client's text. If not, or if the query fails,
-    /// there are none, and the check at the commit finds their global locks.
+    /// Runs `query`, which the proxy has built around the client's SQL in `part`, if the client may run `part` itself. If it may
+    /// not, or if the query fails, no rows are returned. The check at the commit still finds their global locks.
     async fn read_allowed(&self, link: &mut Link, part: &str, query: &str) -> Result<Vec<TextRow>, End> {
         let Some(names) = QueryNames::of(part) else { return Ok(Vec::new()) };
         if !service_reads::is_allowed(link, self.settings, &names, part).await? {
@@ -202,14 +215,16 @@ impl<'a> Expected<'a> {
         Ok(self.query(link, query, &[Visibility::Latest]).await?.unwrap_or_default())
     }
 
-    /// The rows of a query with the client's expressions. `None` if it fails.
+    /// Has the service account run a query that contains the client's expressions, once for each of `versions`. `None` if it
+    /// fails.
     async fn query(
         &self,
         link: &mut Link,
         query: &str,
         versions: &[Visibility],
     ) -> Result<Option<Vec<TextRow>>, End> {
-        // The session's time zone costs a round trip, so it is read only beside undecided rows.
+        // Times in the query or in a key depend on the session's time zone. Asking for that zone costs a round trip, so the query
+        // runs in UTC unless one of the tables has undecided rows.
         let tables = &self.reservation.tables;
         let mut columns = tables.iter().flat_map(|(_, keys)| &keys.columns);
         let has_times = mysql_images::reads_local_time(query)
@@ -224,7 +239,8 @@ impl<'a> Expected<'a> {
     }
 }
 
-/// The lock key of the row that has a referenced value, if that value is its key.
+/// The lock key of the parent row in `table` that a foreign key's `value` references. `None` if the table cannot be looked up, or
+/// if the foreign key references other columns than those of the table's row key.
 async fn row_key(frontend: &Frontend, table: &str, value: Canonical) -> Option<LockKey> {
     let (schema, name) = table.split_once('.')?;
     let entry = frontend.mysql.table(schema, name).await.ok()??;

@@ -4,8 +4,12 @@
 //! server does not report that, so the proxy infers it.
 //!
 //! `tx.snapshot` is a `KeptSnapshot`, which collects these hints. `may_begin` notes the earliest moment at which the snapshot may
-//! have been taken. `may_have_ended` notes that the transaction may be another one by now. Its default is a transaction without a
-//! snapshot.
+//! have been taken. `may_have_ended` notes that the transaction may be another one by now. `KeptSnapshot::default()` stands for a
+//! transaction without a snapshot.
+//!
+//! A plan's `Role` is its rough kind. `Write` includes whatever may write, such as CALL, while `plan.is_write()` holds only for a
+//! text that starts with INSERT, UPDATE, DELETE or REPLACE. `Neutral` touches no protected row, `Excluded` writes only a table in
+//! `exclude_tables`, and `Other` is DDL and the like.
 
 use crate::{
     link::Link,
@@ -21,7 +25,7 @@ fn may_take_snapshot(plan: &Plan) -> bool {
         Role::Read if plan.may_read_table() => {
             !(plan.may_lock() && plan.facts().locks_rows) || plan.reads_more()
         }
-        // A stored function may read tables.
+        // A read without a table may call a stored function that reads one. Built-in and `atone` functions do not.
         Role::Read => plan.may_call() && !plan.names_atone() && !plan.calls_only_built_ins(),
         // START TRANSACTION WITH CONSISTENT SNAPSHOT.
         Role::Begin => plan.says(b"SNAPSHOT"),
@@ -34,7 +38,9 @@ fn may_take_snapshot(plan: &Plan) -> bool {
 
 /// A statement is about to run. `reads`: it, or code that it runs, reads rows without locking them.
 pub(super) fn before_statement(link: &Link, tx: &mut Transaction, plan: &Plan, reads: bool) {
-    // Without autocommit, a first statement that has failed may have opened a transaction that no reply has shown.
+    // Status flags without a transaction mean that the old one has ended, with one exception. With `autocommit` off, a first
+    // statement that has failed may have opened a transaction that no reply has shown. So the hints then stay, unless the
+    // snapshot was known to be taken.
     let has_ended = !link.state.in_transaction() && (link.state.autocommit() || tx.snapshot.is_taken());
 
     // A new transaction has no snapshot yet. `is_first(true)` says that this statement directly follows a BEGIN. Otherwise the
@@ -62,7 +68,7 @@ pub(super) fn after_statement(link: &Link, tx: &mut Transaction, plan: &Plan) {
     if matches!(plan.role(), Role::Begin | Role::Commit | Role::Rollback)
         && link.state.unverified_error().is_none()
     {
-        // START TRANSACTION WITH CONSISTENT SNAPSHOT has taken a new one, at some time after `snapshot_mark`.
+        // START TRANSACTION WITH CONSISTENT SNAPSHOT has taken a new one. `snapshot_mark` is a moment known to lie before that.
         tx.snapshot = if may_take_snapshot(plan) {
             KeptSnapshot::unknown_since(tx.snapshot_mark)
         } else {

@@ -9,6 +9,9 @@
 //!
 //! `Carried` has what a statement's text holds for Atone: the `tags` in its comments, its `traceparent`, and whether the word
 //! `atone` occurs outside the comments (`names_atone`).
+//!
+//! A command is *large* from 1 MiB on. Unless the session is bound to a global transaction, such a command is streamed to the
+//! server if `inspect_large` finds no reason to inspect it.
 
 use super::required_xid::{Required, required};
 use crate::{
@@ -34,24 +37,25 @@ use atone_sql::{
     secret::{self, Secrets},
 };
 
-/// The bytes on each side of a frame header that are searched for a tag which the header splits. No tag's key is longer.
+/// The bytes on each side of a frame header that are searched for a tag which the header splits. No tag's key, such as
+/// `atone_xid`, is longer.
 const SEAM: usize = 16;
 
 /// What the running command carries. The statements of a multi-statement share it.
 pub(crate) struct Tags {
     /// The client sends query attributes.
     client_attributes: bool,
-    /// The server has none, so they are removed.
+    /// The client sends query attributes and the server does not support them, so they are removed.
     removes_attributes: bool,
     /// The command's tag, or the error for an invalid one.
     pub xid: Result<Option<Tag>, ClientError>,
-    /// The transaction for which a gateway has started its trace.
+    /// The xid prefix that the gateway has put into the command's traceparent, if any.
     pub gateway_trace: Option<XidPrefix>,
 }
 
 /// How a large command is handled.
 pub(crate) enum LargeCommand {
-    /// The command has nothing to do with a global transaction.
+    /// The command has nothing to do with a global transaction, and is streamed.
     Untagged,
     /// The command is buffered and inspected.
     Inspected,
@@ -83,9 +87,10 @@ pub(crate) async fn read_tags(
     let mut plain = None;
     match code {
         command::QUERY if tags.client_attributes => {
+            // `at` is where the SQL begins, behind the attributes.
             let found = attributes::of_query(&payload);
             let at = found.as_ref().map_or(payload.len(), |(_, at)| *at);
-            // The server reports malformed attributes itself, if it knows them.
+            // A server that supports attributes reports malformed ones itself, so they count as none here.
             sent = found.map(|(sent, _)| sent).or((!tags.removes_attributes).then(Vec::new));
             plain = tags.removes_attributes.then(|| attributes::query_without(&payload, at));
         }
@@ -117,7 +122,7 @@ pub(crate) async fn read_tags(
         _ => Carried::default(),
     };
 
-    // Mask the secrets of the xids in its comments.
+    // Mask the secrets of the xids in its comments. Only comments change, so a statement with a template need not be lexed again.
     if command.is_query()
         && let Some(masked) = sql.as_ref().and_then(|sql| sql.masked_text(&carried.tags))
         && let Some(original) = sql.take()
@@ -126,7 +131,8 @@ pub(crate) async fn read_tags(
         sql = original.with_other_comments(masked.into()).or_else(|| link.sql_of(&command));
     }
 
-    // Combine the tags and trace ids of the comments with those of the attributes.
+    // Combine the tags and traces of the comments with those of the attributes. `note_trace` records the trace of the local
+    // transaction. A comment's trace is recorded only if the statement has a tag or names `atone`, or the session has an xid.
     let concerns_atone = !carried.tags.is_empty() || carried.names_atone || binding.joined().is_some();
     if let Some(trace) = carried.traceparent.as_ref().filter(|_| concerns_atone) {
         binding.activity().note_trace(trace);
@@ -175,7 +181,7 @@ fn without_secrets_in_attributes(payload: &[u8], attributes: &[(&[u8], &[u8])]) 
     let mut secrets = Secrets::new();
     for (name, value) in attributes {
         for xid in carrier::in_attribute(name, value) {
-            // A value is a part of the payload.
+            // The value is a slice of the payload, so their addresses give its offset.
             let start = value.as_ptr().addr().checked_sub(payload.as_ptr().addr())?;
             secrets.extend(secret::within(payload, start..start + value.len(), &xid));
         }
@@ -195,7 +201,8 @@ pub(crate) async fn carried_by(link: &mut Link, sql: &mut Sql) -> Result<Carried
         let may_differ = text.contains(&b'\\')
             && (may_be_double_byte
                 || carrier::in_mysql(text, SqlMode::default()) != carrier::in_mysql(text, other));
-        // What seems to name the schema `atone` may be in a string.
+        // A statement that names the reserved schema `atone` is refused. Under the real settings that name may be in a string,
+        // so they are needed for this too.
         if may_differ || sql.plan.mentions().is_some_and(|mentions| mentions.names_schema) {
             *sql = Box::pin(link.settings()).await.map(|settings| link.sql_under(sql, &settings))?;
         }
@@ -212,8 +219,9 @@ pub(crate) async fn inspect_large(
     let code = link.client.arrived()[HEADER];
     let executes = matches!(code, command::STMT_EXECUTE | command::STMT_BULK_EXECUTE);
     if code == command::STMT_SEND_LONG_DATA {
-        // The value of a parameter is kept if its statement will run in a global transaction. This command has no reply, so a
-        // value that is too large is refused only at the execution.
+        // The value of a parameter is kept if its statement will run in a global transaction. The statement's id follows the
+        // command byte. `await_whole` buffers all frames, and returns their size. This command has no reply, so a value that is
+        // too large is refused only at the execution.
         link.client.fill_to(HEADER + 1 + size_of::<u32>()).await?;
         let is_tagged = !link.statements.carried(&link.client.arrived()[HEADER..]).tags.is_empty();
         if (is_tagged || binding.joined().is_some())
@@ -266,7 +274,8 @@ pub(crate) fn blank_attributes(client: &mut Packets, tags: &Tags) {
     }
 }
 
-/// The query without the semicolon between its statement and its tag, which would make it a multi-statement.
+/// The query without the semicolon in `UPDATE …; /*atone_xid='XID'*/`, which would make it a multi-statement. `None` if it has no
+/// such semicolon.
 fn without_terminator(command: &Command, sql: &Sql) -> Option<Command> {
     if !sql.plan.may_be_multi_statement() || !sql.plan.is_one_statement() {
         return None;

@@ -20,15 +20,15 @@ pub(crate) struct WriteSet {
 /// What one statement wrote.
 #[derive(Clone)]
 pub(crate) enum WriteEntry {
-    /// Rows that were read with the write. With `again`, the check reads them once more, for their new unique values. `linked`
-    /// says that the values of their foreign keys may have changed, which have global locks too.
+    /// Rows whose keys the proxy has read in the write's round trip. With `again`, the check reads them once more, for their new
+    /// unique values. `linked` says that the values of their foreign keys may have changed, which have global locks too.
     Rows { entry: Arc<Entry>, rows: Vec<Captured>, linked: bool, again: bool },
     /// Inserted rows, as key literals.
     Inserted { entry: Arc<Entry>, keys: Vec<Vec<String>> },
     /// The keys are unknown. `Reach` has the tables that the statement may write, which may be all. The check looks there for the
     /// undecided rows that the transaction has changed or locked. `Trace` says which locks count.
     Unknown(Reach, Trace),
-    /// Exactly these keys.
+    /// Exactly these lock keys must be free. An empty set only records that the transaction has written.
     Keys(Locks),
     /// The statement's routines or triggers have searched for rows, and may have missed some that an undecided change hides from
     /// their condition. It has the check for those rows, and the statement's values.
@@ -49,7 +49,7 @@ impl WriteEntry {
         }
     }
 
-    /// An entry for unknown rows of one table.
+    /// An entry for unknown rows of one table. Those rows may also have gained references to any row of the table's parents.
     pub(crate) fn table(entry: &Entry, trace: Trace) -> Self {
         let mut tables = Tables::default();
         tables.whole(entry);
@@ -92,12 +92,13 @@ impl WriteSet {
         self.savepoints.push((name, self.entries.len()));
     }
 
-    /// Drops the savepoints, because an uninspected statement may have redefined them.
+    /// Drops the savepoints, because a statement that the proxy has not inspected may have redefined them. A ROLLBACK TO one of
+    /// them then keeps all entries.
     pub(crate) fn forget_savepoints(&mut self) {
         self.savepoints.clear();
     }
 
-    /// ROLLBACK TO. For an unknown savepoint all entries are kept.
+    /// ROLLBACK TO. For an unknown savepoint all entries are kept, which at worst checks too many rows.
     pub(crate) fn rollback_to(&mut self, name: &str) {
         let Some(at) = self.savepoints.iter().position(|s| s.0 == name) else { return };
         self.entries.truncate(self.savepoints[at].1);
@@ -118,15 +119,15 @@ impl WriteSet {
 /// Locks count only where they must, because at REPEATABLE READ a scan also locks the rows that it passes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum Trace {
-    /// The statement changes each row that it depends on.
+    /// The statement changes each row that it depends on, so only changed rows count.
     Changes,
-    /// The statement may store the value that a row has, or read FOR UPDATE.
+    /// The statement may store the value that a row has already, or read FOR UPDATE. So rows with an exclusive lock count too.
     ExclusiveLocks,
-    /// The statement may skip a duplicate, or read FOR SHARE.
+    /// The statement may skip a duplicate, or read FOR SHARE. So rows with a shared lock count too.
     #[default]
     AnyLocks,
-    /// The statement may have skipped a duplicate in an index on an expression, and the value is not known. The server locks only that index's
-    /// entry, which no query is sure to reach. So each undecided value of such an index counts as touched.
+    /// The statement may have skipped a duplicate in an index on an expression, and the value is not known. The server locks only
+    /// that index's entry, which no query is sure to reach. So each undecided value of such an index counts as touched.
     AnyComputedValue,
 }
 

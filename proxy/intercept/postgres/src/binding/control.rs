@@ -1,10 +1,11 @@
 //! Control statements, such as `SELECT atone_begin()`. The proxy executes them itself.
 //!
-//! The result is one `text` column, which is the same in text and binary format. In the extended protocol the server prepares a
-//! placeholder instead, so that it answers Describe and keeps the name.
+//! A `Control` is the parsed call, with its function and arguments. `SET atone.xid` and its RESET count as the function `SetXid`.
+//! The result of a function is one `text` column, which is the same in text and binary format.
 //!
-//! A `Control` is the parsed call, with its function and arguments. Usually the server gets the client's Bind and Sync as for any
-//! statement. If nothing is pending there, the proxy answers those too, and saves the round trip.
+//! In the extended protocol the server prepares a *placeholder* in place of the call, so that it answers Describe and keeps the
+//! statement's name. Usually the server also gets the client's Bind and Sync. If nothing is pending on the server, the proxy
+//! answers those too, and saves the round trip (`needs_no_server`).
 
 use super::control_call::ControlCall;
 use crate::{
@@ -28,7 +29,7 @@ use atone_sql::{
 const TEXT: u32 = 25;
 const BYTEA: u32 = 17;
 
-/// The OIDs with which a client leaves a parameter's type open.
+/// The OIDs with which a client leaves a parameter's type open: 0, and that of the type `unknown`.
 const UNDECLARED: [u32; 2] = [0, 705];
 
 /// Execute of all rows of the unnamed portal, and Sync.
@@ -62,7 +63,8 @@ fn parameter_type(control: &Control, types: &[u32], at: usize) -> u32 {
     types.get(at).copied().filter(|oid| !UNDECLARED.contains(oid)).unwrap_or(implied)
 }
 
-/// The value of the argument at `position`: its literal, or the parameter that stands for it.
+/// The value of the argument at `position`: its literal, or the parameter that stands for it. `types` has the OIDs that the
+/// client has declared. A `ByteaParam` is a parameter with a cast to `bytea`.
 fn read_argument(
     control: &Control,
     position: usize,
@@ -82,7 +84,8 @@ fn read_argument(
         ClientError::misuse(format!("cannot read the binary parameter ${}; pass it as text", at + 1))
     })?;
 
-    // Only an argument that `takes_bytes`, such as a message's payload, may be binary. A `bytea` in text format must be decoded.
+    // Only an argument that `takes_bytes`, such as a message's payload, may hold arbitrary bytes. It must not count as NULL if
+    // the Bind lacks its value. A `bytea` in text format must be decoded.
     match value {
         None if takes_bytes && at >= bind.values.len() => Err(ClientError::misuse(UNBOUND)),
         Some(bytes) if takes_bytes && oid == BYTEA && bind.is_binary(at) => Ok(Value::Bytes(bytes)),
@@ -96,11 +99,12 @@ fn read_argument(
 /// Whether the proxy can answer this control statement without a round trip. Either no transaction is open on the server, or the
 /// statement only joins the open one to a global transaction.
 ///
-/// `SET atone.xid` and the functions that store data always run on the server. Nothing else may be pending either: no earlier
-/// message since the client's last Sync, no queued message, and no check of the row counters, the server's counts of changed
-/// rows.
+/// `SET atone.xid` and the functions that store data always need the server. So does any statement while something is pending:
+/// an earlier message since the client's last Sync, a queued message, or a check of the row counters, the server's counts of
+/// changed rows. Such a check is pending while the transaction has a first reading to compare them with (`counters.known()`).
 fn needs_no_server(link: &Link, txn: &Transaction, control: &Control) -> bool {
-    // In the client's block, only a join of that block qualifies, and only while the block has not failed (`OPEN`).
+    // The proxy must know the transaction status for its ReadyForQuery. After the client's BEGIN (`is_explicit`), only
+    // `atone_join_local` qualifies, and only while that transaction has not failed (`OPEN`).
     let keeps_status = if link.block.is_explicit() {
         control.function == Function::JoinLocal && link.block.status() == OPEN
     } else {
@@ -114,7 +118,8 @@ fn needs_no_server(link: &Link, txn: &Transaction, control: &Control) -> bool {
         && link.pipeline.is_empty()
 }
 
-/// Answers the Bind of a control statement in the proxy, if only its Execute and a Sync follow. `None`: the server must get it.
+/// Answers the Bind of a control statement in the proxy, if the statement needs no server, and its Execute and a Sync have
+/// arrived right behind the Bind. `None`: the server must get the Bind.
 pub(crate) fn answer_bind(
     link: &mut Link,
     txn: &Transaction,
@@ -149,8 +154,9 @@ pub(crate) async fn run_control(
         false => link.portals.take_delivery(&execution.bind.portal) == Delivery::Answered,
     };
 
-    // A function called by a read may have written. The row counters, the server's counts of changed rows, show that. It must be
-    // known before leaving or deciding. `atone_xid()` does neither, so it only lets the queued messages run.
+    // An earlier read may have called a function that writes. The proxy must learn that from the row counters before the session
+    // leaves or decides its global transaction. `atone_xid()` does neither, so it only lets the queued messages run. `proceed`
+    // stops here if a message has failed.
     if function == Function::Xid {
         send(link, txn).await?
     } else {
@@ -162,7 +168,7 @@ pub(crate) async fn run_control(
         return Err(ClientError::misuse(WRITTEN).into());
     }
 
-    // Execute it.
+    // Read the arguments, and note the trace id that a `traceparent` comment in the statement may give.
     let read = |position| read_argument(control, position, &statement.types, &execution.bind);
     let arguments = (0..control.arguments.len()).map(read).collect::<Result<Vec<_>, _>>()?;
     carrier::traceparent(statement.text.as_bytes())
@@ -173,6 +179,8 @@ pub(crate) async fn run_control(
     if function == Function::Own {
         link.client.shorten_keepalive();
     }
+
+    // Execute it. Both dialects share `execute`, which reaches the session through `ControlCall`.
     let answer = control::execute(&mut ControlCall { link, txn }, function, &arguments).await?;
     if function == Function::SetXid {
         // Set it on the server too, so that the client can read it back.

@@ -11,7 +11,9 @@
 //! service account finds 3 lines of that order, and the client's transaction sees none of them. They become 3 deletions of the
 //! branch.
 //!
-//! A `Reference` is a cascading foreign key, seen from the parent. A `Captured` is a row image with its lock keys.
+//! A `Reference` is a cascading foreign key, seen from the parent. A `Captured` is a row image with its lock keys. `AfterImages`
+//! has the current image of each row that the branch has written, by the index of its table in the branch and by its key. A row
+//! is the branch's *own* if one of the branch's statements has written it.
 
 use super::queries::{check_readable, decode_rows, query_all};
 use crate::{link::Link, statement::Param, transaction::Branch};
@@ -30,10 +32,10 @@ type Changed = (Captured, Option<Captured>);
 /// The changed rows at one depth of a cascade, by table name.
 type Level = BTreeMap<String, (Arc<Entry>, Vec<Changed>)>;
 
-/// A table with uncaptured changes.
+/// A child table with unexplained changes, and what has been found in it so far.
 struct Child {
     entry: Arc<Entry>,
-    /// The rows that the branch's own statements left. `None`: deleted.
+    /// The branch's own rows by key, as its statements have left them. `None`: deleted.
     own: BTreeMap<Datum, Option<Captured>>,
     /// The keys of the rows that have been compared already. A row that several parents lead to must count only once.
     read: BTreeSet<Datum>,
@@ -68,7 +70,9 @@ impl Child {
         })
     }
 
-    /// Marks the branch's own rows that reference one of these deleted parents.
+    /// Adds to `doomed` the branch's own rows that reference one of the deleted rows `gone` of the table `parent`. The service
+    /// account cannot see those versions, so their lock keys are compared: a parent's `referenced` values with a child's
+    /// `parents`.
     fn doom_own(&mut self, parent: &str, gone: &[&Captured]) {
         let gone: BTreeSet<_> =
             gone.iter().flat_map(|row| &row.references.referenced).map(|key| &key.bytes).collect();
@@ -86,7 +90,7 @@ impl Child {
     }
 }
 
-/// The rows that the branch's statements updated or deleted, in tables that cascade.
+/// The rows that the branch's statements have updated or deleted, in tables that are the parent of a cascading foreign key.
 fn first_level(branch: &Branch, after: &AfterImages) -> Level {
     let mut level = Level::new();
     for change in branch.changes.iter().filter(|change| !branch.tables[change.table()].cascades.is_empty()) {
@@ -104,8 +108,9 @@ fn first_level(branch: &Branch, after: &AfterImages) -> Level {
     level
 }
 
-/// The parent rows for which a foreign key has cascaded, as they were before.
+/// The parent rows for which a foreign key may have cascaded, as they were before.
 struct ChangedParents<'c> {
+    /// The deleted parents.
     gone: Vec<&'c Captured>,
     /// The parents whose referenced values have changed.
     updated: Vec<&'c Captured>,
@@ -147,6 +152,8 @@ pub(crate) async fn follow_cascades(
                 if parents.gone.is_empty() && parents.updated.is_empty() {
                     continue;
                 }
+
+                // Look up the child table.
                 let entry = backend.entry(reference.oid).await.map_err(CommitError::Backend)?;
 
                 // A table without unexplained changes has no cascaded rows.
@@ -162,6 +169,9 @@ pub(crate) async fn follow_cascades(
                     btree_map::Entry::Occupied(_) => return Ok(false),
                     btree_map::Entry::Vacant(place) => {
                         let Some(child) = Child::new(&entry, branch, after) else { return Ok(false) };
+
+                        // `follow` reads the table in the client's transaction, which a query without the right to do so would
+                        // abort.
                         check_readable(link, std::slice::from_ref(&entry)).await?;
                         order.push(entry.name.clone());
                         place.insert(child)
@@ -210,6 +220,8 @@ async fn follow(
     let mut known: Vec<Captured> = child.own.values().flatten().cloned().collect();
     for (parents, dooms) in [(&gone, deletes), (&updated, false)] {
         let parents: Vec<&Row> = parents.iter().map(|row| &row.row).collect();
+
+        // The service account reads the committed children. A row that the branch has written is in `known` already, or gone.
         let found = backend.referencing((parent, &parents), reference, &child.entry).await;
         for row in found.map_err(CommitError::Backend)? {
             if !child.own.contains_key(&row.key.bytes) {
@@ -248,6 +260,8 @@ async fn current(
     let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
         return Ok(BTreeMap::new());
     };
+
+    // Select each row by its key, and as one value: the whole row in binary format, written in hexadecimal.
     let query = |rows: &[Captured]| {
         let matching = Matching::rows(table, &rows.iter().map(|row| &row.row).collect::<Vec<_>>());
         let value = |(column, value): &(usize, Option<&[u8]>)| {
@@ -262,9 +276,10 @@ async fn current(
     Ok(found.into_iter().map(|row| (row.key.bytes.clone(), row)).collect())
 }
 
-/// Adds the changed children at the start of the branch's changes, the deepest first. The undo runs backwards, and so restores
-/// each parent before its children. A child that a statement of the branch has already changed goes to the end instead, since the
-/// cascade must follow that change.
+/// Adds the changed children to the branch's changes, and their current images to `after`.
+///
+/// They go to the start, the deepest first. The undo runs backwards, and so restores each parent before its children. One of the
+/// branch's own rows goes to the end instead, since the cascade must follow the branch's earlier change of it.
 fn add(branch: &mut Branch, after: &mut AfterImages, children: impl Iterator<Item = Child>) {
     let mut first = Vec::new();
     for Child { entry, own, changed, .. } in children {

@@ -2,6 +2,9 @@
 //!
 //! A *block* is a transaction that began with `BEGIN`. It is *internal* if the proxy sent that `BEGIN`, and the proxy must then
 //! send the `COMMIT` too. Outside a block, the statements up to a Sync form an *implicit* transaction, which the Sync commits.
+//!
+//! A `Pipeline` has the messages of one round trip, and the `RunResult` (`ran`) sums up their replies. Its `ending` is set if a
+//! command tag has reported a commit or a prepare, and `ready` is the transaction status of the ReadyForQuery.
 
 use crate::link::{Ending, Expected, FirstError, IDLE, Link, Pipeline, ReplyAction, RunResult, own_name};
 use atone_protocol::Xid;
@@ -13,7 +16,7 @@ use std::io;
 /// The SQLSTATE `internal_error`.
 const INTERNAL_ERROR: &str = "XX000";
 
-/// How a commit has ended.
+/// How the whole commit has ended for the client. A `CommitAttempt` is the result of only its last round trip.
 pub(crate) enum Committed {
     /// The transaction has committed. `reply` has the messages for the client. If it was prepared instead, `prepared_at` is its
     /// isolation level.
@@ -62,8 +65,8 @@ pub(crate) async fn finish(
     match commit {
         Some(frame) => pipeline.pass_with(frame, Expected::Execute, commit_action(link)),
         None => {
-            // The client's last message was a simple Query, and PostgreSQL 18 treats a Sync after a Query differently from one
-            // after an Execute. An empty Query keeps that order behind the proxy's own statements.
+            // PostgreSQL 18 treats a Sync after a simple Query differently from one after an Execute. If the client's last
+            // message was a Query, an empty Query follows the proxy's own statements, so that the Sync still comes after a Query.
             if link.batch.ends_in_query() {
                 pipeline.query_nothing();
             }
@@ -77,8 +80,11 @@ pub(crate) async fn finish(
     }
     let mut reply = Vec::new();
     let ran = link.run_into(&mut pipeline, &mut reply).await?;
+
+    // If the client's Sync has gone out here, keep its answer, so that it is not sent a second time.
     link.batch.sync_answered(ran.ready.filter(|_| syncs_early));
-    // In a failed transaction COMMIT returns the tag ROLLBACK, without an error.
+
+    // In a failed transaction COMMIT returns the tag ROLLBACK, without an error. So only the tag can show a commit.
     let committed = ran.ending.is_some();
 
     // A `COMMIT` shows the commit by its tag. A Sync shows it by the status idle, and an internal block needs the tag as well.
@@ -95,7 +101,7 @@ pub(crate) async fn prepare_transaction(
     by_client: bool,
 ) -> io::Result<CommitAttempt> {
     if !link.block.is_open() {
-        // The block includes what the implicit transaction has done.
+        // PREPARE TRANSACTION needs a block. A late BEGIN takes over what the implicit transaction has done.
         pipeline.command("BEGIN", ReplyAction::Drop);
     }
     pipeline.command(&format!("PREPARE TRANSACTION {name}"), ReplyAction::DropUnlessError);
@@ -119,7 +125,7 @@ fn attempt(link: &mut Link, ran: RunResult, done: bool, reply: Vec<u8>) -> Commi
             CommitAttempt::Refused(ServerError { code: 0, payload: error.frame })
         }
         None if !done => CommitAttempt::InDoubt,
-        // The wait for replication was cancelled.
+        // It has committed, but the wait for a synchronous replica was cancelled, so a failover may lose it.
         None if ran.may_be_unreplicated => CommitAttempt::Unconfirmed(reply.into()),
         None => CommitAttempt::Done(reply.into()),
     }
@@ -145,7 +151,7 @@ pub(crate) async fn probe_commit(link: &mut Link) -> io::Result<Option<CommitAtt
         return Ok(Some(CommitAttempt::InDoubt));
     }
 
-    // Keep the error for the client's next message. With `false`, a lone Sync does not get it.
+    // Keep the error for the client's next message. `false` says that a Sync on its own does not count as that message.
     link.recovery.deferred(error.frame.to_vec(), false);
     Ok(Some(CommitAttempt::Refused(ServerError { code: 0, payload: error.frame })))
 }
@@ -153,7 +159,8 @@ pub(crate) async fn probe_commit(link: &mut Link) -> io::Result<Option<CommitAtt
 /// Rolls the transaction back instead of committing it, and leaves the session's queued messages as they are. If the connection
 /// is lost, the server rolls back by itself.
 pub(crate) async fn roll_back(link: &mut Link) {
-    // An error followed by a Sync rolls back an implicit transaction. A block only becomes failed, and then needs a `ROLLBACK`.
+    // `poison` causes an error on purpose. An error followed by a Sync rolls back an implicit transaction. A block only becomes
+    // failed, and then needs a `ROLLBACK`.
     let mut pipeline = Pipeline::default();
     pipeline.poison();
     pipeline.sync();

@@ -16,11 +16,12 @@ use tokio::time::{Instant, sleep_until};
 
 /// Beyond this many held notifications, the oldest is delivered at once.
 const MAX_HELD: usize = 10_000;
-/// No global transaction stays undecided for longer.
+/// The longest time for which a notification is held. No global transaction stays undecided for longer.
 const MAX_HOLD: Duration = Duration::from_secs(600);
-/// How long a notification waits for a leader to confirm the view. In an outage, the other applications of a database go on.
+/// How long a notification waits for the coordinator's leader to confirm that the view is current. The limit keeps an outage of
+/// the coordinator from stopping the notifications of the database's other applications.
 const CONFIRMATION_WAIT: Duration = Duration::from_secs(3);
-/// The pauses between two looks at the view grow from the first to the second.
+/// The shortest and the longest pause between two looks at the view. In between, a pause equals the time held so far.
 const PAUSES: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(20)];
 
 /// The held notifications of one session. They are delivered in the order of their arrival.
@@ -28,6 +29,7 @@ pub(crate) struct Notifications {
     view: DatabaseView,
     /// The process id of the session's own connection.
     own_process: u64,
+    /// Each whole NotificationResponse, with what it waits for.
     oldest_first: VecDeque<(Bytes, Hold)>,
     /// When `next` looks at the view again.
     next_look: Instant,
@@ -37,8 +39,9 @@ pub(crate) struct Notifications {
 pub(crate) struct Hold {
     /// The process id of the connection that has sent the notification.
     sender: u64,
-    /// The sender's branches up to this moment count. It is the first moment after the arrival at which the view was known to be
-    /// current. While the leader has not confirmed that, it is `Moment::FUTURE`.
+    /// The notification waits only for the branches that its sender has registered by this moment. That is the first moment after
+    /// its arrival at which the view was known to be current. Until the leader has confirmed one, it is `Moment::FUTURE`, which
+    /// is later than all others.
     until: ReadEnd,
     arrived_at: Instant,
 }
@@ -52,14 +55,15 @@ impl Notifications {
         self.oldest_first.is_empty()
     }
 
-    /// Looks at the body of a NotificationResponse. `None`: the client may have it at once.
+    /// Decides whether a NotificationResponse must wait. Its `body` begins with the sender's process id. `None`: the client may
+    /// have it at once.
     pub(crate) fn must_hold(&self, body: &[u8]) -> Option<Hold> {
         let sender = u64::from(u32::from_be_bytes(*body.first_chunk()?));
         let has_branch = |view: &Database| view.has_branch_of_session(sender, Moment::FUTURE);
 
-        // A proxy's view always has the branches of its own sessions. Another sender may use another proxy, and its branch may
-        // not have reached this view yet. `after_read` allows for that, as it does for a read that may have seen an undecided
-        // change.
+        // A proxy's view always has the branches of its own sessions, so `peek`, which takes the view as it is, suffices for this
+        // session. Another sender may use another proxy, and its branch may not have reached this view yet. So if the view is not
+        // known to be current, `after_read` assumes an undecided branch (`may_be_speculative`), and asks the leader to confirm.
         let (until, may_be_undecided) = if sender == self.own_process {
             (ReadEnd::At(self.view.now()), self.view.peek(has_branch) == Some(true))
         } else {
@@ -95,7 +99,7 @@ impl Notifications {
         }
     }
 
-    /// Takes the notifications that must be held out of a buffer of whole messages.
+    /// Takes the notifications (type `A`) that must wait out of a buffer of whole messages, and holds them.
     pub(crate) fn take_from(&mut self, replies: &mut Vec<u8>) {
         if !messages(replies).any(|(tag, _)| tag == b'A') {
             return;

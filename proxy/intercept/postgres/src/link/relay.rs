@@ -1,6 +1,8 @@
 //! Tracks message boundaries and outstanding replies while bytes are relayed.
 //!
-//! Only a message's header is needed to release it. Its body is forwarded as it arrives, so a large row is never buffered.
+//! To *relay* a message is to pass it on unchanged. The session decides that from the message's header. The body is then
+//! forwarded as it arrives, so a large row is never buffered. This file only counts the bytes, which stay in the connections'
+//! buffers.
 
 use atone_proxy_io::wire::postgres::Pending;
 
@@ -19,7 +21,8 @@ impl Flow {
         self.free
     }
 
-    /// Releases the current message as far as it is among the `buffered` bytes. Returns true at a message boundary.
+    /// Counts the newly arrived bytes of the current message as free. `buffered` is the number of bytes in the buffer, including
+    /// those that are free already. Returns true once the whole message has arrived.
     pub(crate) fn advance(&mut self, buffered: usize) -> bool {
         let arrived = self.missing.min(buffered - self.free);
         self.missing -= arrived;
@@ -33,6 +36,7 @@ impl Flow {
     }
 }
 
+/// The progress of both directions of one session.
 #[derive(Default)]
 pub(crate) struct Relay {
     /// Relayed messages that await a reply.
@@ -41,7 +45,7 @@ pub(crate) struct Relay {
     pub client: Flow,
     /// The bytes from the server to the client.
     pub server: Flow,
-    /// A simple Query that starts with BEGIN awaits its reply.
+    /// A simple Query that starts with BEGIN or START TRANSACTION awaits its reply.
     opening: bool,
 }
 
@@ -66,15 +70,15 @@ impl Relay {
         self.opening
     }
 
-    /// The client's next message is forwarded. `tag` is its type byte, and `length` includes its header. `opens_block` says that
-    /// it is a Query that starts with BEGIN.
+    /// Starts to relay the client's next message. `tag` is its type byte, and `length` includes its header. `opens_block` says
+    /// that it is a Query that starts with BEGIN or START TRANSACTION.
     pub(crate) fn client_sent(&mut self, tag: u8, length: usize, opens_block: bool) {
         self.pending.sent(tag);
         self.opening |= opens_block;
         self.client.missing = length;
     }
 
-    /// The server's next message is forwarded.
+    /// Starts to relay the server's next message. Once all messages are answered, the server has reported any BEGIN among them.
     pub(crate) fn server_sent(&mut self, tag: u8, length: usize) {
         self.pending.answered(tag);
         self.opening &= !self.pending.is_empty();

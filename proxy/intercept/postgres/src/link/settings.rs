@@ -18,7 +18,7 @@ pub(crate) struct SessionSettings {
     pub account: String,
     /// The values of the server's ParameterStatus messages.
     parameters: BTreeMap<String, String>,
-    /// What follows from those, for the questions that each statement raises.
+    /// The values that most statements need, computed from `parameters`.
     derived: Derived,
     /// A statement may have changed the client encoding, which the server reports only at the next Sync.
     recoded: bool,
@@ -26,15 +26,16 @@ pub(crate) struct SessionSettings {
     writes: GlobalWrites,
     /// The old values of those [`COPIED_SETTINGS`] that have changed after such a write, each with its name.
     replaced_after_write: Vec<(String, String)>,
-    /// Whether the session may enter global transactions, or why not.
+    /// Whether the session may enter global transactions. The error describes the session, for the refusal (see the function
+    /// `fit`).
     pub fit: Result<(), String>,
     /// The session's local writes are checked for global locks.
     pub checks_writes: bool,
-    /// The session's local writes are refused.
+    /// The session may write only with an xid, so its local writes are refused.
     pub requires_xid: bool,
     /// The tables that the session may write only with an xid, as the configuration lists them.
     pub required_tables: Vec<String>,
-    /// The last value seen of `atone.lock_wait`.
+    /// The last value seen of `atone.lock_wait`, which limits the wait for global locks.
     pub lock_wait: Option<Duration>,
 }
 
@@ -79,6 +80,8 @@ impl SessionSettings {
         parameters: BTreeMap<String, String>,
     ) -> Self {
         let account = String::new();
+
+        // A replication connection, or a session in another database, is not checked.
         let checks_writes = checks_writes && fit.is_ok();
         Self {
             account,
@@ -110,6 +113,7 @@ impl SessionSettings {
         self.derived.syntax
     }
 
+    /// Whether the last reported client encoding is UTF-8. That is assumed if none was reported.
     pub(crate) fn reports_utf8(&self) -> bool {
         self.derived.encoding.as_deref().is_none_or(|encoding| encoding == "UTF8")
     }
@@ -119,7 +123,7 @@ impl SessionSettings {
         self.recoded
     }
 
-    /// A ParameterStatus has arrived.
+    /// A ParameterStatus has arrived. If a global write has certainly run under the setting's old value, that value is kept.
     pub(crate) fn reported(&mut self, name: String, value: String) {
         if self.writes == GlobalWrites::InEarlierBatch && COPIED_SETTINGS.contains(&&*name) {
             self.replaced_after_write.extend(self.parameters.remove_entry(&name));
@@ -142,6 +146,7 @@ impl SessionSettings {
         }
     }
 
+    /// A write under an xid has been queued for the server.
     pub(crate) fn global_write_queued(&mut self) {
         if self.writes == GlobalWrites::None {
             self.writes = GlobalWrites::InThisBatch;

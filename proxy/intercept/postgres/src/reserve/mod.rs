@@ -11,7 +11,10 @@
 //! not see that row, although it would match again after an undo. So the statement waits for it too.
 //!
 //! `Named` says how far the keys in the text identify the rows: `All` of their keys are given, another `UniqueKey` is, or
-//! `Nothing`. A *counter update* only adds to declared columns, and takes a lock that other counter updates can share.
+//! `Nothing`. `ExpectedRows` is what the text says of its rows, and `ExpectedKeys` adds the tables and the values of this run.
+//!
+//! A *counter update* only adds to declared columns, and takes a lock that other counter updates can share. An *unplanned* search
+//! is one for which no keys can be reserved in advance, such as the UPDATE in a trigger (`unplanned`).
 
 mod enlist;
 mod keys;
@@ -67,7 +70,7 @@ pub(crate) struct Reserved {
     pub selected: Option<Arc<ProposedRows>>,
     /// The check for rows that the statement itself misses.
     own_rows: Option<MissCheck>,
-    /// The check for rows that writes without reservations miss, such as those of routines and triggers.
+    /// The check for rows that its unplanned searches miss, such as those of routines and triggers.
     unplanned_rows: Option<Box<MissCheck>>,
 }
 
@@ -105,9 +108,12 @@ pub(crate) async fn reserve(
     let statement = &execution.statement;
     let mut reserved = Reserved::default();
 
-    // Wait for the rows that the statement's own plan expects. In XA mode the server's row locks last until the decision, and a
-    // statement with `SKIP LOCKED` must not wait. `can_run`: no earlier error keeps the statement from running. `captures`: the
-    // session is in a global transaction, or its local writes are checked. `are_possible` is false only in tests.
+    // Wait for the rows that the statement's own plan expects. The conditions, in order:
+    // * No earlier error keeps the statement from running.
+    // * The session is in a global transaction, or its local writes are checked.
+    // * The mode is not XA, in which the server's row locks last until the decision.
+    // * The text is UTF-8, and has no `SKIP LOCKED`, which must not wait.
+    // * `are_possible` is false only in tests.
     let waits = link.can_run()
         && txn.captures(link)
         && link.resource.backend.mode() != Mode::Xa
@@ -118,8 +124,9 @@ pub(crate) async fn reserve(
         reserved = boxed(|| find_and_wait(link, txn, execution, rows)).await?;
     }
 
-    // Wait for the hidden rows of its routines, triggers and views. For EXECUTE, the prepared statement's text counts. `own` says
-    // whether the conditions in the statement's own text need this wait too.
+    // Wait for the hidden rows of its routines, triggers and views. For EXECUTE, `text` is the prepared statement that it runs.
+    // `own_searches` is `None` if no such wait is needed. Otherwise it says whether the conditions in the statement's own text
+    // need this wait too.
     let executed =
         link.executed_by(statement).filter(|executed| executed.statement.plan.skipped_tables().is_empty());
     let text = executed.as_ref().unwrap_or(execution);
@@ -131,7 +138,8 @@ pub(crate) async fn reserve(
         reserved.unplanned_rows = Box::pin(unplanned::wait(link, txn, searcher, own)).await?.map(Box::new);
     }
 
-    // A block that keeps its snapshot cannot see the rows that an undo has restored since.
+    // Above READ COMMITTED, a transaction block keeps its snapshot, and cannot see the rows that an undo has restored since
+    // (`snapshot_mark`). If those may concern the statement, the snapshot is renewed, or else the statement may have to fail.
     for check in reserved.own_rows.iter_mut().chain(reserved.unplanned_rows.as_deref_mut()) {
         if link.block.is_explicit()
             && check.may_concern_undo_since(&link.resource.undecided, txn.snapshot_mark)
@@ -154,7 +162,7 @@ async fn find_and_wait(
     let xid = txn.binding.xid();
     let expected = ExpectedKeys::of(link, txn, execution, rows).await?;
     let (mut given, mut named) = expected.given();
-    // A table that inherits from the statement's has keys of its own.
+    // The statement also reaches the tables that inherit from its own (`heirs`), and their rows have lock keys of their own.
     if rows.intent != Intent::Insert
         && expected.tables.only_entry().is_some_and(|entry| !entry.heirs().is_empty())
     {
@@ -179,8 +187,8 @@ async fn find_and_wait(
         further.extend(&Box::pin(expected.cascaded(link, txn, write)).await?);
     }
 
-    // `named_keys` are for the check after the statement. The statement finds no rows by the keys in `further`, so they are left
-    // out.
+    // `named_keys` are the row keys by which the statement finds its rows, for the check after it. They are taken before
+    // `further` is added, since the statement finds no rows by those keys.
     let table = expected.tables.only_entry().and_then(|entry| entry.table.as_ref().ok());
     let named_keys = table
         .filter(|_| named == Named::All && rows.intent != Intent::Insert)
@@ -201,13 +209,14 @@ async fn find_and_wait(
     let is_nowait = rows.is_nowait();
     let mut waiting = Waiting { link, txn, expected: &expected, begun, has_limit: false, polls: false };
 
-    // If the given keys are all its keys, one request suffices. With `NOWAIT`, or on a table with counters, the statement must
-    // first see whether its row matches at all.
+    // If the given keys are all its keys, one request suffices. There are two exceptions, in which the statement must first see
+    // whether its row matches at all. One is `NOWAIT`. The other is an exclusive lock in a table with counters, which is not
+    // worth waiting for if the row does not match (`may_spare_counter`).
     let may_spare_counter =
         mode.may_spare_counter(rows.intent) && waiting.txn.reservations.may_be_counter(&given);
     if named == Named::All && !is_nowait && !may_spare_counter {
-        // `Wait::Visible` is a wait for rows that are not hidden. True means that it had to wait, so its snapshot may need
-        // renewing. There are no holders of hidden rows to pass.
+        // `Wait::Visible` is a wait for rows that are not hidden. `reserve` returns true if it had to wait, and the snapshot may
+        // then need renewing. The empty set says that no transaction has hidden a row.
         if waiting.reserve(mode.applied_to(given), Wait::Visible).await? {
             Box::pin(waiting.before_next_round(&BTreeSet::new())).await?;
         }
@@ -254,15 +263,17 @@ impl Waiter for Waiting<'_> {
         Ok(keys)
     }
 
+    /// The error if the coordinator has no leader that can say which rows are hidden.
     fn unavailable(&self, error: &CallError) -> Stop {
         ClientError::before_statement(self.txn.binding.xid(), error).into()
     }
 
-    /// Checks for global locks without waiting. It fails only if the coordinator refuses the keys.
+    /// For `NOWAIT`: fails if one of these keys has a global lock, without waiting. Only the coordinator's refusal counts as a
+    /// failure here.
     async fn check(&mut self, locks: Locks) -> Result<(), Stop> {
         let wanted = LockRequest { locks, ..LockRequest::default() };
         let checked = self.txn.lock_check(self.link).await_free(wanted, Duration::ZERO).await;
-        // Any other failure comes again at the check after the statement.
+        // Any other failure, such as an outage, comes again at the check after the statement.
         let refusal = checked.err().and_then(CheckError::into_refusal);
         refusal
             .map_or(Ok(()), |refusal| Err(ClientError::reservation(self.txn.binding.xid(), &refusal).into()))
@@ -271,6 +282,8 @@ impl Waiter for Waiting<'_> {
     /// Reserves keys, and returns whether it had to wait.
     async fn reserve(&mut self, locks: Locks, kind: Wait) -> Result<bool, Stop> {
         let xid = self.txn.binding.xid();
+
+        // The wait may have to query the session's timeouts. `place` is the server's transaction state for that query.
         let place = Place::before_statement(self.link);
         let limit = |timeout| kind.limit(timeout);
         await_keys(self.link, self.txn, xid, locks, self.begun, limit, place).await

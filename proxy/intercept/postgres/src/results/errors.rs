@@ -1,8 +1,10 @@
 //! Decides what the client sees of a server error. The proxy's own queries and its extra columns raise errors that would only confuse.
 //!
-//! A *rewritten* statement has the extra columns with which the proxy captures its rows. After an error the server *skips* the
-//! client's messages until the next Sync, and `link.recovery` follows that. `link.fail` gives the client a server's error, and
-//! `link.refuse` one of the proxy.
+//! A *rewritten* statement has the extra columns with which the proxy captures its rows. They include `tableoid`, the id of each
+//! row's table. A `Fault` has the fields of an ErrorResponse, among them its SQLSTATE (`state`).
+//!
+//! After an error the server *skips* the client's messages until the next Sync, and `link.recovery` keeps track of that.
+//! `link.fail` gives the client a server's error, and `link.refuse` one of the proxy.
 
 use super::prediction::mispredicted;
 use crate::{
@@ -26,7 +28,8 @@ const NOT_SUPPORTED: &str = "0A000";
 /// The server function that rejects a prepared statement whose result type has changed.
 const REVALIDATION: &str = "RevalidateCachedQuery";
 
-/// What a refusal names if the server keeps no row counters. Without them, capture cannot be proven complete.
+/// The words for a refusal if the server keeps no row counters, its counts of changed rows. Without them, the proxy cannot prove
+/// that it has captured every change.
 pub(crate) const UNCOUNTED: &str = "a session whose track_counts is off";
 
 /// Puts the right error into the reply, and starts skipping. It does nothing unless the round trip `ran` has had an error.
@@ -48,11 +51,13 @@ pub(crate) fn explain_error(
         link.statements.own.forget_reused();
     }
 
-    // The client's own statement has failed. Its error stays in the reply, unless the proxy's rewriting has caused it.
+    // With `is_forwarded`, the client's own statement has failed, and the error is in the reply already. It stays there, unless
+    // the session is in a global transaction (`is_bound`) and the proxy's rewriting has caused it.
     if *is_forwarded {
         let failure = match unfinished.filter(|_| txn.binding.is_bound()) {
             // The proxy has reused a prepared statement of its own, whose result type DDL has changed. The client has not
-            // prepared that statement, so it would not expect the server's error.
+            // prepared that statement, so it would not expect the server's error. It gets the proxy's error for a changed table
+            // (`mispredicted`), and the cached table definitions are dropped.
             Some(running) if running.is_reused && fault.routine == REVALIDATION => {
                 backend_of(&link.resource).forget_tables();
                 Some(mispredicted(txn, &running.execution.statement))
@@ -61,8 +66,8 @@ pub(crate) fn explain_error(
             None => None,
         };
         let Some(failure) = failure else {
-            // The proxy has sent a rewritten statement in place of the client's Parse, so the error's position must be moved to
-            // the client's text.
+            // The proxy may have kept the client's Parse from the server, and sent a Describe of its own statement instead. If
+            // that has failed, the error's position must be moved to the client's text.
             if ran.fails_withheld_parse {
                 link.withheld_parse_failed(error);
             }
@@ -77,18 +82,19 @@ pub(crate) fn explain_error(
     // One of the proxy's own queries has failed, which makes the server skip the client's COMMIT too.
     link.recovery.commit_refused();
     if ["57", "XX", "40P01"].iter().any(|state| fault.state.starts_with(state)) {
-        // A cancel, deadlock, shutdown or internal server error is the client's to see.
+        // The client must see a cancel or shutdown (class 57), an internal server error (class XX) and a deadlock (40P01).
         return link.fail(&error.frame);
     }
 
-    // The proxy may have predicted which table a name means. The query that confirms that fails if the prediction was wrong. No
-    // write has run, so the client gets no error here.
+    // The proxy may have predicted which table a name means. The query that confirms that fails if the prediction was wrong.
+    // `confirmation_failed` then marks it as wrong, and returns true. No write has run, so the client gets no error here.
     if ran.writes.is_empty() && txn.targets.confirmation_failed() {
         return;
     }
 
-    // Some of the proxy's queries fail on purpose, to report that a read has written a table, which `disproved` names, or that
-    // `track_counts` is off. The client's last CommandComplete is then removed, so that its statement fails.
+    // Some of the proxy's queries fail on purpose: if a statement that was taken for a read has written a table, or if
+    // `track_counts` is off. `disproved` reads that table's name from the message. The client's last CommandComplete is then
+    // removed, so that its statement fails.
     let disproof = disproved(&fault.message).map(error::written_by_read);
     match disproof.or_else(|| says_uncounted(&fault.message).then(|| error::unprotected(UNCOUNTED))) {
         Some(failure) => {
@@ -97,6 +103,8 @@ pub(crate) fn explain_error(
         }
         None => {
             let what = format!("an internal query of the proxy failed: {} ({})", fault.message, fault.state);
+
+            // The cause is unknown, so none of the proxy's prepared statements is trusted any longer.
             link.statements.own.forget_all();
             link.refuse(&ClientError::internal(&what));
         }

@@ -8,7 +8,10 @@
 //!
 //! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`), and a *baseline* is a
 //! reading of them with which later ones are compared. A *probe* is a small query that confirms which table a name has meant, and
-//! a *stamp* does so from within a statement's own rows (`prediction`).
+//! a *stamp* does so from within a statement's own rows (`prediction`). The answer of either is a `Sighting`.
+//!
+//! A `Rejection` is an error of the proxy, with the offset from which it replaces the buffered reply. A captured row's `target`
+//! is the OID of the table that its statement has named.
 
 mod counts;
 mod errors;
@@ -54,8 +57,8 @@ pub(crate) struct Outcome {
     pub locked: Option<LockedRows>,
 }
 
-/// Records `ran`, which is what the server has returned for the queued messages. After an error the link skips the rest of the
-/// batch.
+/// Records `ran`, which is what the server has returned for the queued messages. After an error, the client's messages are
+/// skipped until its next Sync.
 pub(crate) async fn record_results(
     link: &mut Link,
     txn: &mut Transaction,
@@ -67,7 +70,8 @@ pub(crate) async fn record_results(
     let before_queue = txn.writes.before_queue.take();
     note_replies(link, &running, &mut ran);
 
-    // The proxy's own queries are probes of table names, or readings of the row counters. The first readings are baselines.
+    // `ran.kept` has the results of the proxy's own queries: probes of table names, and readings of the row counters. The first
+    // readings answer the queued requests for `baselines`.
     let baselines = txn.writes.counters.answered();
     let (probes, counts): (Vec<_>, Vec<_>) =
         std::mem::take(&mut ran.kept).into_iter().partition(is_probe_result);
@@ -99,7 +103,9 @@ pub(crate) async fn record_results(
         }
     };
 
-    // Handle the server's error. A duplicate or a missing parent may be due to an undecided row, and is then replaced.
+    // Handle the server's error. If the client's own statement (`is_forwarded`) has met a duplicate or a missing parent, that may
+    // be due to an undecided row. `check_key_error` then gives a replacement. Otherwise `explain_error` gets the first statement
+    // that has not completed.
     if let Some(error) = &ran.error {
         if let Some(since) = before_queue.filter(|_| error.is_forwarded)
             && let Err(replacement) =
@@ -114,8 +120,9 @@ pub(crate) async fn record_results(
         return Ok(Outcome::default());
     }
 
-    // The remaining readings of the counters show what has changed besides the returned rows. An error replaces the last CommandComplete,
-    // even that of a COPY from an earlier round trip, because pg_restore takes an error after it for a mere warning.
+    // The remaining readings of the counters show what has changed besides the returned rows. An error replaces the last
+    // CommandComplete. In a simple Query outside a block, that may be the one of a COPY from an earlier round trip, because
+    // pg_restore takes an error after it for a mere warning. `AFTER_RESULTS` is an offset that replaces nothing.
     let earlier_complete = link.reply.complete.filter(|_| link.batch.is_query() && !link.block.is_explicit());
     let last_complete = ran.last_complete.or(earlier_complete).unwrap_or(AFTER_RESULTS);
     for rows in counts {
@@ -161,6 +168,9 @@ fn note_replies(link: &mut Link, running: &[Running], ran: &mut RunResult) {
     if ran.is_commit_refused {
         link.recovery.commit_refused();
     }
+
+    // A statement that has completed and is not `suspended` has no further rows on the server. The `unfetched` rows are those
+    // that the proxy has captured beyond the limit of the client's Execute. Its portal keeps them for the next Execute.
     for (number, Running { execution, .. }) in running.iter().enumerate() {
         if ran.writes.iter().any(|write| write.index == number) && !ran.suspended.contains(&number) {
             link.portals.exhausted(&execution.bind.portal);
@@ -185,7 +195,7 @@ async fn capture_rows(
     let mut locked = None;
     let mut captured = VecDeque::from(std::mem::take(&mut ran.captured));
     for &CompletedWrite { index: number, reply_offset, row_count: count } in &ran.writes {
-        // Usually there is one statement, which takes the whole list.
+        // Take this statement's rows from the front of the list. Usually there is one statement, which takes the whole list.
         let own = captured.iter().take_while(|row| row.write == number).count();
         let rows = if own == captured.len() {
             Vec::from(std::mem::take(&mut captured))
@@ -193,10 +203,15 @@ async fn capture_rows(
             captured.drain(..own).collect()
         };
         let Some(running) = running.get(number) else { continue };
+
+        // `requested` are the tables for which a local statement has returned only keys. `overflow` counts rows that were not
+        // kept.
         let requested = running.entries.iter().flatten().cloned().collect();
         let returned =
             Returned { rows, count, overflow: ran.overflow.remove(&number).unwrap_or_default(), requested };
         let reject = |error| Rejection { offset: reply_offset, error };
+
+        // The statement's rows did not fit into the buffer, so some are missing.
         if let Some((_, overflow)) = ran.unbuffered.filter(|(write, _)| *write == number) {
             return Err(reject(match running.execution.statement.class() {
                 Class::Write(_) => ClientError::returned_too_much(overflow),
@@ -204,10 +219,10 @@ async fn capture_rows(
             }));
         }
 
-        // Find out which table the statement's name has meant, if that was only predicted. The answer is a *sighting*.
+        // Find out which table the statement's name has meant, if that was only predicted.
         let sighting = match running.confirmation {
             Some(Confirmation { table, by: ConfirmedBy::Probe }) => {
-                // Only an error, which undoes the statement, comes between it and this result.
+                // The probe's result is missing only after an error, which has undone the statement too.
                 let Some(result) = probes.next() else { continue };
                 Some(Sighting::by_probe(link, table, &result).map_err(reject)?)
             }
@@ -220,6 +235,7 @@ async fn capture_rows(
 
         // Record its rows.
         match running.execution.statement.class() {
+            // `Some` says that the read's locked rows can be identified.
             Class::Locking(Some(locking)) => {
                 let rerun = if ran.error.is_some() { Err(AFTER_ERROR) } else { running.rerun };
                 let recorded = record_locking_read(link, txn, running, locking, &returned, sighting, rerun);
@@ -242,7 +258,8 @@ async fn capture_rows(
             _ => {}
         }
 
-        // A baseline that was read after this statement includes its rows.
+        // A baseline that was read after this statement includes its rows, so they must not be counted a second time. They still
+        // count for the tables that keep an older baseline (`counted_before`).
         if let Some(later) = baselines.iter().find(|request| number < request.earlier_writes) {
             txn.writes.counters.keep_captured_of(&later.counted_before);
         }
@@ -262,17 +279,22 @@ async fn record_locking_read(
     rerun: Result<(), &'static str>,
 ) -> Result<Option<LockedRows>, ClientError> {
     let statement = &running.execution.statement;
+
+    // Remember which table the name has meant, so that a later statement can predict it.
     if let ([name], Some(row)) = (statement.tables(), returned.rows.first())
         && txn.binding.is_bound()
     {
         txn.targets.note_written(name, row.target);
     }
     let held_by_others = check_locked_rows(link, txn, locking, returned, rerun).await?;
+
+    // Confirm the table, unless the read runs again anyway. `is_reused`: the server had prepared it for an earlier statement.
     if let Some(sighting) = sighting.filter(|_| held_by_others.is_none()) {
         if !returned.rows.is_empty() {
             sighting.confirm_locked(&link.resource, txn, statement).await;
         } else if running.is_reused {
-            // It may have missed rows because it read a parameter as the type that its column had earlier.
+            // After DDL, such a read may have missed rows, because it has read a parameter as the type that its column had
+            // earlier.
             sighting.confirm_without_rows(link, txn, statement).await?;
         }
     }
@@ -293,6 +315,8 @@ async fn record_write(
     if overflow.is_empty() && rows.len() as u64 != *count {
         return Err(ClientError::internal(&format!("{} of {count} written rows were captured", rows.len())));
     }
+
+    // This write's changes will begin at this index among the branch's.
     let first_change = txn.writes.branch.as_ref().map_or(0, |branch| branch.changes.len());
 
     // `checks_local_writes`: the session is outside a global transaction, and its writes are checked for global locks.
@@ -330,7 +354,7 @@ async fn confirm_table(
         // Nothing was predicted, so it ran with the row counters.
         match rows.first() {
             Some(row) => txn.targets.note_written(&statement.tables()[0], row.target),
-            // Its triggers may still have written.
+            // It has returned no row, but its triggers may still have written. Only the counters can show that.
             None => txn.writes.counters.rely(),
         }
         return Ok(());

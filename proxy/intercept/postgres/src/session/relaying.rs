@@ -1,14 +1,19 @@
 //! Relays messages as bytes in both directions, and stops at the first one that the proxy must intercept.
 //!
 //! The proxy only scans the messages in its read buffers, and *releases* them for forwarding. It *follows* what they do to the
-//! session, such as to its transaction block and its prepared statements, so that it can take over at any message. `relay.client`
-//! and `relay.server` keep the place in each buffer: `free()` is the number of released bytes, and `advance` releases what has
-//! arrived of the current message, and returns true at its end. `want(n)` says that the scan needs `n` buffered bytes to go on.
+//! session, such as to its transaction block and its prepared statements, so that it can take over at any message.
 //!
-//! A `tag` here is a message's type byte. The client sends `Q` (Query), `P` (Parse), `B` (Bind), `D` (Describe), `C` (Close), `S`
-//! (Sync), `F` (FunctionCall) and `X` (Terminate). The server sends `Z` (ReadyForQuery), `S` (ParameterStatus), `A`
-//! (notification), `E` (error), `1` (ParseComplete) and `3` (CloseComplete). `relay.pending` has the relayed messages that await
-//! a reply. A message's `Subject`, here called `about`, is its lexed statements.
+//! * `relay.client` and `relay.server` keep the place in each buffer. `free()` is the number of released bytes. `advance`
+//!   releases what has arrived of the current message, and returns true at its end.
+//! * `want(n)` says that the scan needs `n` buffered bytes to go on.
+//! * `relay.pending` has the relayed messages that await a reply.
+//! * A message's `Subject`, here called `about`, is its lexed statements.
+//! * `link.block` is the state of the transaction block, and `link.batch` that of the client's messages since the last Sync.
+//! * `txn.targets` caches which table each name means, which DDL and `search_path` may change.
+//!
+//! A `tag` in the code is a message's type byte, and not an xid tag. The client sends `Q` (Query), `P` (Parse), `B` (Bind), `D`
+//! (Describe), `C` (Close), `S` (Sync), `F` (FunctionCall) and `X` (Terminate). The server sends `Z` (ReadyForQuery), `S`
+//! (ParameterStatus), `A` (notification), `E` (error), `1` (ParseComplete) and `3` (CloseComplete).
 
 use super::{Session, prepared::needs_translation};
 use crate::{
@@ -27,7 +32,7 @@ use atone_proxy_io::{
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;
 
-/// Larger statements and parameters are intercepted, which buffers them.
+/// A Query, Parse or Bind of more bytes is intercepted, which buffers it.
 const SCAN_LIMIT: usize = 1 << 20;
 
 impl Session {
@@ -71,9 +76,10 @@ impl Session {
             }
 
             // Some messages are intercepted by their type or size alone: a FunctionCall, a large statement, and a Query that
-            // would continue an implicit transaction whose writes the proxy must follow. The proxy follows writes if local ones
-            // are checked for global locks (`checks_writes`), or if the open local transaction has joined a global one, as by an
-            // xid tag (`is_local`). From PostgreSQL 18 on, an implicit transaction stays open after a Query (`survives_query`).
+            // would continue an implicit transaction whose writes the proxy must follow. From PostgreSQL 18 on, such a
+            // transaction stays open after a Query (`survives_query`). The proxy follows writes if local ones are checked for
+            // global locks (`checks_writes`), or if only the open local transaction has joined a global one, as by an xid tag
+            // (`is_local`).
             let has_sql = matches!(tag, b'Q' | b'P' | b'B');
             let is_followed = link.settings.checks_writes || txn.binding.is_local();
             if tag == b'F'
@@ -114,6 +120,8 @@ impl Session {
             } else if has_sql {
                 follow_relayed(&mut link.block, &mut link.statements, txn, tag, &about);
                 follow_names(link, txn, &about, tag, body);
+
+                // Note the moment if this message may take the block's snapshot. A Parse may take it too.
                 if tag != b'P' {
                     txn.note_snapshot(link, about.block_role());
                 } else if link.block.parse_received() {
@@ -121,6 +129,7 @@ impl Session {
                 }
                 follow_read_settings(txn, &about, tag, body);
             } else if tag == b'X' {
+                // This matters if the session stands for an owner of global transactions (`atone_own`).
                 txn.binding.owners.client_quit();
             } else if tag == b'C' {
                 // A Close of a statement has `S` and the name. The body of one over `SCAN_LIMIT` is empty here, and no remembered
@@ -128,7 +137,8 @@ impl Session {
                 link.statements.close_sent(body.strip_prefix(b"S").and_then(|name| name.strip_suffix(&[0])));
             }
 
-            // Release it, with the secrets of its xid tags masked.
+            // Release it, with the secrets of its xid tags masked. The second argument of `relayed` says that no block is open or
+            // being opened.
             link.batch.relayed(tag, link.block.is_idle() && !relay.is_opening_block());
             let opens_block =
                 about.statements().first().is_some_and(|first| first.starts_with(&["BEGIN", "START"]));
@@ -163,6 +173,8 @@ impl Session {
                         link.portals.transaction_ended();
                     }
                 }
+                // A notification may have to wait for the decision of its sender's global transaction. It is then cut out of the
+                // buffer.
                 (b'A', Some(body)) => {
                     if let Some(held) = link.notifications.must_hold(body) {
                         let start = relay.server.free();
@@ -190,6 +202,8 @@ impl Session {
                     txn.targets.earlier_transaction_ended();
                 }
             }
+
+            // Record that the server has answered everything that was sent.
             if tag == b'Z' && relay.pending.is_empty() {
                 link.server.is_ready_in(&link.batch, link.block.status());
             }
@@ -213,6 +227,8 @@ impl Session {
         }
         Box::pin(async {
             let Self { link, txn, relay, .. } = self;
+
+            // Take the released bytes out of the relay, and send them only after the announcement.
             let rest = link.server.packets.take(relay.server.free());
             relay.server.forwarded(rest.len());
             link.block.relay_drained(link.batch.survives_query());
@@ -226,6 +242,7 @@ impl Session {
 
     /// Waits for the replies to everything relayed, so that the proxy's messages follow in order.
     pub(super) async fn drain_relay(&mut self) -> Result<(), End> {
+        // The server may keep its replies until it gets a Sync, so a Flush asks for them.
         if !self.relay.pending.is_empty() {
             self.link.batch.relay_interrupted(self.relay.pending.ends_with_sync());
             let mut flush = BytesMut::new();
@@ -235,9 +252,11 @@ impl Session {
         while self.relay.awaits_server() {
             self.pump().await?;
         }
+
+        // An open transaction counts as the client's block from here on, unless the argument says that it is an implicit one.
         self.link.block.relay_drained(self.link.batch.survives_query());
 
-        // After an error in the relayed messages, the server skips until a Sync.
+        // After an error in the relayed messages, the server skips until a Sync. `give_up` returns whether it is doing so.
         if self.relay.pending.give_up() {
             self.link.recovery.failed();
         }
@@ -255,6 +274,8 @@ impl Session {
         let Self { link, txn, .. } = self;
         send(link, txn).await?;
         link.flush_reply().await?;
+
+        // Whether the message runs in an implicit transaction that earlier messages of its batch have begun.
         let is_implicit =
             (txn.writes.may_have_written() || link.batch.survives_query()) && !link.block.is_explicit();
         if message.tag == b'Q' {
@@ -308,8 +329,8 @@ fn admit_to_relay(
     about: &Subject,
     Arrival { tag, body, rest }: Arrival<'_>,
 ) -> bool {
-    // A transaction's advisory lock may have to wait for its undecided holders. `checks_guards`: this session's locks are
-    // compared with those of global transactions.
+    // A statement such as `pg_advisory_xact_lock(…)` may have to wait for undecided transactions that took the same lock.
+    // `checks_guards` says that this session's advisory locks are compared with those of global transactions.
     if about.statements().iter().any(|statement| statement.plan.traits.takes_transaction_locks)
         && checks_guards(link, txn)
     {
@@ -342,7 +363,7 @@ fn admit_to_relay(
     };
     let admitted = match passage {
         Passage::Intercept => return false,
-        // The statement's xid tag may still follow later in its batch.
+        // The statement's xid tag may still follow later in its batch (`trailing_tag`).
         _ if matches!(about, Subject::Bind(Some(bound)) if trailing_tag::is_possible(link, txn, bound, rest)) =>
         {
             return false;
@@ -351,7 +372,8 @@ fn admit_to_relay(
         Passage::Write(admitted) => Some(admitted),
     };
 
-    // A statement's xid tag may need the proxy too.
+    // A statement's xid tag may need the proxy too. If it does not, the tag is recorded for the local transaction. `tag_history`
+    // remembers the last tag in the client's texts (`carried`).
     let Relaying::Pass(xid) = relaying(link, txn, relay, about, body) else { return false };
     xid.into_iter().for_each(|xid| txn.binding.record_tag(xid));
     about.carried().into_iter().for_each(|carried| txn.binding.tag_history.text_arrived(carried));
@@ -364,7 +386,8 @@ fn admit_to_relay(
     true
 }
 
-/// Follows what a relayed Query, Parse or Bind does to the session.
+/// Follows what a relayed Query, Parse or Bind does to the transaction block and the prepared statements, and notes its DDL. A
+/// Parse runs nothing, so it leaves the block alone. A Bind prepares nothing.
 fn follow_relayed(
     block: &mut Block,
     statements: &mut Statements,
@@ -381,7 +404,7 @@ fn follow_relayed(
     about.statements().iter().for_each(|statement| txn.targets.note_ddl(statement));
 }
 
-/// Follows what a relayed Query or Bind does to the meaning of names.
+/// Follows what a relayed Query or Bind does to the meaning of table names, as by setting `search_path`.
 fn follow_names(link: &Link, txn: &mut Transaction, about: &Subject, tag: u8, body: &[u8]) {
     if tag == b'P' {
         return;

@@ -23,6 +23,7 @@ pub(crate) const EXECUTE_ALL: &[u8] = b"E\0\0\0\x09\0\0\0\0\0";
 #[derive(Clone)]
 pub(crate) struct Execution {
     pub statement: Arc<Statement>,
+    /// The Bind message of its portal, with the parameters' values. For a simple Query it has none.
     pub bind: Arc<Bind>,
     /// The most rows to return, or 0 for all.
     pub limit: usize,
@@ -47,9 +48,10 @@ impl Execution {
         self.message.as_deref().unwrap_or(EXECUTE_ALL)
     }
 
-    /// The value for a marker of its plan, from a literal or a parameter. `None` if it is NULL or cannot be read.
+    /// The value for a marker of its plan. `None` if it is NULL or cannot be read.
     ///
-    /// A *marker* is a `$n` in the plan's template. They are counted from 0, so `$1` is marker 0.
+    /// A *marker* is a `$n` in the plan's template, counted from 0. It stands for a literal or for a parameter of the client. In
+    /// `WHERE a = 7 AND b = $1`, one marker stands for the 7, and another for the client's `$1`.
     pub(crate) fn argument(&self, marker: usize) -> Option<Argument<'_>> {
         let operand = self.statement.values().get(marker)?;
         let MarkerValue::Parameter(at) = operand else { return Argument::of_literal(operand) };
@@ -78,7 +80,8 @@ impl Execution {
     }
 }
 
-// Converts the operands of the statement's conditions, such as the `$1` of `id = $1`, to the form that row images have.
+// Converts the operands of the statement's conditions to the form that row images have, so that the two can be compared. `values`
+// takes single operands, as in `id = $1`. `items` splits the list of an `IN (…)`, and `elements` reads the array of `= ANY($1)`.
 impl Constants for Execution {
     fn values(&self, table: &Table, column: usize, operands: &[&str]) -> Option<Vec<Datum>> {
         let kind = &table.columns[column].kind;
@@ -100,6 +103,7 @@ pub(crate) struct Param {
     pub kind: u32,
     /// 0 for text format, and 1 for binary.
     pub format: u16,
+    /// `None` is NULL.
     pub value: Option<Vec<u8>>,
 }
 

@@ -22,19 +22,19 @@ use atone_sql::{
     postgres::{Class, Counted},
 };
 
-/// A locking read whose rows cannot be identified.
+/// The words with which a refusal describes a locking read whose rows cannot be identified.
 const UNCLEAR: &str = "FOR UPDATE or FOR SHARE on anything but plain tables in the top-level FROM, in several clauses, or \
      within a cursor, COPY, view, routine or write,";
 
 /// What the proxy does about the session's writes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// The writes belong to a global transaction.
+    /// The session is in a global transaction, to which its writes belong.
     #[default]
     Global,
-    /// The writes are checked for global locks before they commit.
+    /// The session is outside one. Its writes are checked for global locks before they commit.
     Local,
-    /// The writes are neither captured nor checked.
+    /// The session is outside one, and that check is turned off. Its writes are neither captured nor checked.
     Unchecked,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct Situation {
     pub failed: bool,
     /// The local transaction may have written.
     pub written: bool,
-    /// The session may use `read_committed`.
+    /// The session may be at Atone's level `read_committed`, at which its reads are checked for undecided changes.
     pub isolated: bool,
     /// A fence protects the statement.
     pub fenced: bool,
@@ -96,9 +96,9 @@ impl Unchanged<'_> {
 pub(crate) enum Watch<'a> {
     /// The statement's writes are not tracked.
     Untracked,
-    /// In a global transaction the counters prove that it writes nothing.
+    /// The statement is taken for a read. In a global transaction the row counters prove that it writes nothing.
     Read,
-    /// The statement is a local read whose locked rows cannot be identified. It is counted if it calls functions.
+    /// The statement is a local read whose locked rows cannot be identified. If it calls functions, the counters watch it too.
     LockingRead,
     /// The statement belongs to an XA branch, and changes or locks only rows of the tables that it names.
     ByText,
@@ -111,16 +111,17 @@ pub(crate) enum Watch<'a> {
 /// What a buffered reply waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadCheckKind {
-    /// The undecided transactions that have written its rows, if the session turns out to use `read_committed`.
+    /// The undecided transactions that have written the rows that were read, if the session turns out to use `read_committed`.
     Writers,
     /// The same as [`Self::Writers`]. At any isolation level it also waits for the holders of global locks in the tables in which
     /// it has locked rows.
     Holders,
 }
 
-/// A statement that changes the state of the session or of its transaction.
+/// A statement that changes the state of the session or of its transaction. `chain` stands for AND CHAIN.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Command<'a> {
+    /// A statement of the class `Session`, such as a SET.
     Setting,
     ResetAll,
     DiscardAll,
@@ -156,13 +157,14 @@ pub(crate) fn route(statement: &Statement, now: Situation) -> Route<'_> {
             Class::Commit { chain } | Class::Rollback { chain } => {
                 Route::Command(Command::End { chain: *chain })
             }
+            // The misuse of an `atone` function is refused here too, unless the statement's reply gets a check.
             Class::Unsupported(what @ Unsupported::Control(_)) if now.check_of(statement).is_none() => {
                 Route::Refuse(what.clone())
             }
             _ => Route::Unchanged(unchanged(Watch::Untracked)),
         },
         Class::Empty | Class::Read => Route::Unchanged(unchanged(Watch::Read)),
-        // Only UTF-8 can be rewritten.
+        // Only UTF-8 can be rewritten, so a local write in another encoding is left to the row counters.
         Class::Write(_) if is_local && !statement.is_utf8() => Route::Unchanged(Unchanged::WRITE),
         Class::Write(_) => Route::Write,
         Class::Locking(Some(_)) if !is_local || statement.is_utf8() => {
@@ -202,17 +204,19 @@ pub(crate) fn route(statement: &Statement, now: Situation) -> Route<'_> {
 }
 
 impl Situation {
-    /// Whether this is a read that `read_committed` would check.
+    /// Whether this is a read that `read_committed` would check. That concerns each statement that returns table rows, unless it
+    /// will fail or be refused anyway.
     pub(crate) fn isolates(self, statement: &Statement) -> bool {
         let is_refused = || self.scope == Scope::Global && matches!(statement.class(), Class::Unsupported(_));
         self.isolated && !self.failed && statement.gives_rows() && !is_refused()
     }
 
-    /// Whether a local statement may return locked rows that cannot be identified.
+    /// Whether a local statement that runs unchanged may lock rows without the proxy learning which. Either it contains a locking
+    /// read (`locks_within`), or it returns the rows of one.
     pub(crate) fn locks_opaquely(self, statement: &Statement) -> bool {
         let locks = self.source_locks || matches!(statement.class(), Class::Locking(_));
-        // A procedure that commits by itself is protected by a fence instead of this check. It could not commit after a query of
-        // the proxy.
+        // A procedure that commits by itself is protected by a fence instead of the check `Holders`. It could not commit after a
+        // query of the proxy.
         let is_fenced =
             self.fenced && !self.in_block && *statement.class() == Class::Counted(Counted::Procedure);
         self.scope == Scope::Local

@@ -1,5 +1,7 @@
 //! Lets the commit of a local write check a few keys instead of a whole table, even if the write cannot return its rows.
 //!
+//! A *local write* is one outside any global transaction. Its changes are collected in a `Branch` too.
+//!
 //! The commit of a local write must check that no global transaction holds the changed rows. The proxy normally gets
 //! their keys with `RETURNING`, but column grants can forbid that. A write such as `UPDATE t SET n = 1 WHERE id = 7`
 //! still *names* its row by key.
@@ -55,7 +57,8 @@ impl NamedWrites {
         let branch = &mut branch.specific;
         let mut locks = Locks::default();
         for (table, written) in &self.0 {
-            // The server counts by OID, and a partitioned table has one for each partition.
+            // The server counts by OID, and a partitioned table has one for each partition. `branch.written` maps each OID to its
+            // table, and `row_versions` has the server's counts. A missing count is `UNKNOWN`, which equals no real one.
             let mut counted = RowVersions::default();
             for (oid, _) in branch.written.iter().filter(|(_, name)| *name == table) {
                 counted += branch.row_versions.get(oid).copied().unwrap_or(RowVersions::UNKNOWN);

@@ -27,7 +27,7 @@ pub(crate) struct Facts {
     pub(crate) returns: ReadKind,
     /// The statement is no write, and has FOR UPDATE or FOR SHARE.
     pub(crate) locks_rows: bool,
-    /// The statement only creates or drops temporary tables, which commits nothing.
+    /// The statement only creates or drops temporary tables, which commits nothing. So a global transaction allows this DDL.
     pub(crate) defines_temporary_table: bool,
 }
 
@@ -41,7 +41,8 @@ impl Facts {
         let outline = match outline {
             Ok(outline) => outline,
             // The proxy cannot lex the text. The server either rejects it too, or lexes it differently. So each kind gets its
-            // most cautious value: a global transaction refuses it, a local one checks it afterwards, and it is never run twice.
+            // most cautious value: a global transaction refuses it (`Unsupported`), a local one checks it afterwards
+            // (`Unparsed`), and it is never run twice (`Keeps`).
             Err(error) => {
                 return Self {
                     class: Class::Unsupported(Unsupported::new(error.to_string())),
@@ -52,16 +53,21 @@ impl Facts {
                 };
             }
         };
+
+        // Skip a leading `SET STATEMENT … FOR`. `outline.statement()` is `None` unless the text has exactly one statement.
         let tokens = outline.cursor().skip(outline.statement().map_or(0, |statement| statement.span.start));
         let text = tokens.sql();
         let class = Class::of(outline, mode);
+
+        // `may_lock` is a quick search of the text, which spares most statements the exact analysis.
         let locks_rows = class != Class::Write
             && may_lock(text)
             && Locks::of(outline, KnownFunctions::default()) != Locks::None;
         let kind = kind_of(text, tokens.tokens(), &class, mode);
         let returns = read_kind_of(text, tokens.tokens(), &class, locks_rows);
 
-        // `is(0, "CREATE DROP")` holds if the token is either of these words.
+        // `is(0, "CREATE DROP")` holds if the token is either of these words. The text must have no second statement, no locking
+        // read, and no version comment (`/*! … */`), whose content the server may or may not run.
         let defines_temporary_table = tokens.is(0, "CREATE DROP")
             && tokens.is(1, "TEMPORARY")
             && tokens.is(2, "TABLE")
