@@ -1,12 +1,12 @@
 //! Builds image queries and decodes their results.
 //!
-//! Image queries have a `LIMIT`, which overrides the session's `sql_select_limit`.
-//!
 //! An *image query* is a SELECT that reads rows exactly as they are stored, usually with FOR UPDATE. After the columns it returns
-//! the collation weights of string keys, from which the lock keys are made. A write's *tail* is its WHERE, ORDER BY and LIMIT.
+//! the collation weights of string keys, from which the lock keys are made. Strings that the server takes for equal, such as
+//! `'a'` and `'A'`, have the same weights. A write's *tail* is its WHERE, ORDER BY and LIMIT.
 //!
 //! `Write` is the analysed statement, and `splice` copies a part of it with the literals in `params` in place of its parameters.
-//! `ALL_ROWS` is the largest possible LIMIT. A value is *damaged* if its bytes are not valid for its column's type.
+//! `ALL_ROWS` is the largest possible LIMIT, which overrides the session's `sql_select_limit`. A value is *damaged* if its bytes
+//! are not valid for its column's type.
 
 use super::column::MySqlColumn;
 use super::query_parts::{ALL_ROWS, condition_by, literals, name_of, splice};
@@ -55,16 +55,16 @@ pub(super) fn select_list(table: &Table) -> String {
     list
 }
 
-/// The same expressions as in `select_list`, for a row that need not be in the table. `spelled` gives the SQL for the value of
-/// the column with an index.
+/// The same expressions as in `select_list`, for a row that need not be in the table. `spelled(n)` gives the SQL for the value of
+/// the column at position `n`.
 pub(super) fn image_of(table: &Table, spelled: &dyn Fn(usize) -> String) -> Vec<String> {
     let columns = table.columns.iter().enumerate().map(|(at, c)| c.kind.expression_of(spelled(at)));
     columns.chain(key::weight_expressions_of(table, spelled)).collect()
 }
 
-/// The query that locks and reads the rows that an UPDATE or DELETE will change, in the statement's order.
-/// `params` are its parameters as literals, and `more` are extra expressions. `max_rows` limits the rows, and
-/// requires a tail without LIMIT.
+/// The query that locks and reads the rows that an UPDATE or DELETE will change, in the statement's order. `params` are its
+/// parameters as literals, and `more` are extra expressions. `max_rows` limits the rows, and requires a tail without LIMIT.
+/// `write.target` is the table as the statement names it.
 pub fn image_of_write(
     table: &Table,
     sql: &str,
@@ -91,7 +91,8 @@ pub fn image_of_write(
     query
 }
 
-/// The query that only locks the rows that an UPDATE matches. Without `params` it locks all rows of the table.
+/// The query that only locks the rows that an UPDATE matches. Without `params` it leaves the tail out and locks all rows of the
+/// table, for a condition that must not be evaluated twice.
 pub fn lock_matching(sql: &str, write: &Write, params: Option<&[Literal]>) -> String {
     let with = params.map(|params| with_clause(sql, write, params)).unwrap_or_default();
     let tail = params.zip(write.tail.clone()).map(|(params, tail)| splice(sql, tail, write, params));
@@ -99,8 +100,8 @@ pub fn lock_matching(sql: &str, write: &Write, params: Option<&[Literal]>) -> St
     format!("{with}SELECT COUNT(*) FROM (SELECT 1 FROM {target} {tail}\nFOR UPDATE) locked LIMIT 1")
 }
 
-/// An expression for a value of the statement, in the image form of this column kind. None if the conversion
-/// is not modelled.
+/// SQL that evaluates the expression at the range `value` of the statement. It gives the bytes that an image would have if a
+/// column of this kind stored the result. `None` if the proxy cannot imitate that conversion.
 pub fn computed(
     kind: &ColumnKind,
     sql: &str,
@@ -111,8 +112,8 @@ pub fn computed(
     kind.computed(&splice(sql, value, write, params))
 }
 
-/// The query for the AUTO_INCREMENT values that an INSERT generated: those from `first` on that it did not
-/// supply. It requests one extra row, to detect a surplus. It takes no locks.
+/// The query for the AUTO_INCREMENT values that an INSERT generated: those of `column` from `first` on, apart from the `given`
+/// ones that it supplied. It requests one row more than `expected`, to detect a surplus. It takes no locks.
 pub fn generated_keys(table: &Table, column: usize, first: u64, given: &[String], expected: usize) -> String {
     let name = identifier(&table.columns[column].name);
     let mut query = format!(
@@ -128,8 +129,8 @@ pub fn generated_keys(table: &Table, column: usize, first: u64, given: &[String]
     query
 }
 
-/// The UPDATE or DELETE, restricted to the captured rows. Used when its tail might select other rows the
-/// second time.
+/// The UPDATE or DELETE, with the keys of the captured rows in place of its WHERE and LIMIT. It runs instead of a statement whose
+/// tail might select other rows than in the image query. `None` if a key value is damaged.
 pub fn on_captured_rows(
     table: &Table,
     sql: &str,
@@ -186,8 +187,8 @@ pub fn image_of_inserts(table: &Table, keys: &[Vec<String>]) -> Vec<String> {
 /// The most INSERTs whose rows one query reads. Each row is compared with the keys of all of them.
 const INSERTS_PER_QUERY: usize = 64;
 
-/// How many of the first INSERTs, given by their keys, [`image_of_several`] can read with one query. If the result is 0 or 1, the
-/// caller uses [`image_of_inserts`] instead.
+/// How many INSERTs from the start of `inserts` [`image_of_several`] can read with one query. Each item has the key literals of
+/// one INSERT's rows. If the result is 0 or 1, the caller uses [`image_of_inserts`] instead.
 pub fn inserts_at_once<'k>(table: &Table, inserts: impl Iterator<Item = &'k [Vec<String>]>) -> usize {
     // If the key's index has all the columns, the server may scan and lock the whole table for several keys.
     let max_inserts = if table.columns.len() == table.key.parts.len() { 1 } else { INSERTS_PER_QUERY };
@@ -282,7 +283,7 @@ pub fn hold_rows(table: &Table, created: &str, keys: &[Vec<Datum>], exclusive: b
 /// The quoted name and columns of the index that a line of SHOW CREATE TABLE defines, if rows can be looked up in it.
 fn secondary_index(line: &str) -> Option<(String, Vec<String>)> {
     let definition = line.strip_prefix("  KEY ").or_else(|| line.strip_prefix("  UNIQUE KEY "))?;
-    // `((` and `,(` begin an expression in the index.
+    // `((` and `,(` begin an expression in the index. The other marks show an index in which rows cannot be looked up.
     let is_usable =
         !["((", ",(", "INVISIBLE", " IGNORED", "USING HASH"].iter().any(|mark| line.contains(mark));
     let all = tokens(definition.as_bytes(), SqlMode::default()).ok().filter(|_| is_usable)?;

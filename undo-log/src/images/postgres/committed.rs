@@ -22,13 +22,15 @@ use atone_sql::{
 /// The parameters that are added to those of a client's statement. Each is in binary format.
 #[derive(Debug, Default)]
 pub struct AddedParameters {
-    /// The number of the client's own.
+    /// How many parameters the client's statement has. The added ones are numbered after those.
     pub first: usize,
     /// The added values.
     pub values: Vec<Option<Datum>>,
 }
 
-/// The query for these `columns`. `None` if the key has a type whose `=` the session may resolve in its own way.
+/// The query for these `columns`, which are indexes into the table's. `rows` are the undecided rows, whose keys and images are
+/// appended to `added`. `None` if a key column's type is not built in, because the session's `search_path` could then decide
+/// which `=` compares it.
 pub fn committed_rows(
     table: &Table,
     columns: &[usize],
@@ -47,8 +49,8 @@ pub fn committed_rows(
         return None;
     }
 
-    // Collect the key of each undecided row, and its image if it has one. An image has NULL in the added key columns, so that it
-    // passes the filter.
+    // Collect the key of each undecided row, and its before image. A row that was inserted has none. An image has NULL in the
+    // added key columns, so that it passes the filter.
     let mut keys = Vec::new();
     let mut images = Vec::new();
     for row in rows {

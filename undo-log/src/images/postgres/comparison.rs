@@ -23,7 +23,7 @@ pub enum Form {
     Folded,
     /// `numeric`: 1.0 and 1.00 are equal.
     Numeric,
-    /// `real` and `double precision`: two zeros, and many NaNs.
+    /// `real` and `double precision`: 0 equals -0, and all NaNs are equal.
     Float,
     /// `character`: trailing spaces are ignored.
     Padded,
@@ -31,13 +31,13 @@ pub enum Form {
     Interval,
     /// `jsonb`, whose numbers are numeric.
     Json,
-    /// An array of such elements.
+    /// An array whose elements have this form.
     Array(Box<Form>),
-    /// A range of them.
+    /// A range whose bounds have this form.
     Range(Box<Form>),
-    /// A multirange of them.
+    /// A multirange whose bounds have this form.
     Multirange(Box<Form>),
-    /// A composite value.
+    /// A composite value, with the form of each field.
     Record(Vec<Form>),
 }
 
@@ -67,7 +67,8 @@ impl Form {
         }
     }
 
-    /// The bytes to compare; None when the value is not of this form.
+    /// The canonical bytes of a value. `None` if it is not of this form, is nested too deeply, or has a `citext`, which only the
+    /// server can fold.
     pub fn canonical(&self, value: &[u8]) -> Option<Vec<u8>> {
         self.within(value, DEPTH_LIMIT)
     }
@@ -79,7 +80,7 @@ impl Form {
         let mut out = Vec::with_capacity(value.len());
         match self {
             Self::Plain | Self::Sent => return Some(value.to_vec()),
-            // Only the server can fold it.
+            // Only the server can compute `lower()` by its collation.
             Self::Folded => return None,
             Self::Numeric => return Some(numeric(value)),
             Self::Float => return Some(float(value)),
@@ -137,7 +138,7 @@ impl Form {
     }
 }
 
-/// Appends a length-prefixed value, or -1 for NULL.
+/// Appends the canonical bytes of a value after their length, or the length -1 for NULL.
 fn add(form: &Form, value: Option<&[u8]>, depth: usize, out: &mut Vec<u8>) -> Option<()> {
     match value {
         None => out.extend((-1_i32).to_be_bytes()),

@@ -12,8 +12,8 @@
 //! result. A column is *known* if the subquery has the value that the write will store. Any other column is NULL there, and
 //! yields no key.
 //!
-//! The parameter `given` has the literals and parameters of one run. A `Derived` is a key on expressions or generated columns, or
-//! a partial index.
+//! The argument `given` has the literals and parameters of one run. A `Derived` is a key on expressions or generated columns, or
+//! a partial index. A *record* is a row in PostgreSQL's binary format. A column's number is its index in `Table::columns`.
 
 use super::{
     folds::Folds,
@@ -43,7 +43,8 @@ pub struct TableKeys<'a> {
     pub index_values: &'a IndexValues,
     /// The default of each of [`Table::columns`]. A [`ColumnDefault::Literal`] is a constant, perhaps with a cast.
     pub defaults: &'a [Option<ColumnDefault>],
-    /// The names of those of [`Table::derived`] whose parts are exactly what the index compares.
+    /// The names of those of [`Table::derived`] whose lock keys have every part of the index, and no hash in place of one. Two
+    /// rows share such a key only if the index takes their values for equal.
     pub exact_indexes: &'a [String],
 }
 
@@ -58,7 +59,7 @@ pub struct ProposedRows {
 /// Where the values come from.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Source {
-    /// The rows of `VALUES`. A value is `None` if a second query may not evaluate it.
+    /// The rows of `VALUES`. A value is `None` if only the write itself may evaluate it.
     Values(Vec<Vec<Option<Fragment>>>),
     /// The arguments of `SELECT * FROM unnest(…)`, one array for each column. `None` has the same meaning as in `Values`.
     Arrays(Vec<Option<Fragment>>),
@@ -66,7 +67,7 @@ pub(super) enum Source {
     Query(Fragment),
 }
 
-/// Which of an INSERT's values a second query evaluates.
+/// Which of an INSERT's values are copied into the subquery.
 #[derive(Clone, Copy)]
 pub(super) enum Evaluated {
     /// Only literals and parameters, perhaps with casts.
@@ -86,7 +87,7 @@ pub(super) struct Relation {
 impl TableKeys<'_> {
     /// The unique indexes that have an expression, a predicate or a generated column.
     pub(super) fn derived(&self) -> impl Iterator<Item = &Derived> {
-        // The other `Derived` keys belong to foreign keys.
+        // A unique index is locked whenever its row is (`WithRow`). The other `Derived` keys belong to foreign keys.
         self.table.derived.iter().filter(|index| index.locked == Locked::WithRow)
     }
 
@@ -97,6 +98,7 @@ impl TableKeys<'_> {
 
     /// The stored columns from which all lock keys of a row follow.
     pub(super) fn columns(&self) -> BTreeSet<usize> {
+        // For a table without a key, `key_columns` would give all columns.
         let stored = if self.table.is_keyless() { Vec::new() } else { self.layout.key_columns(self.table) };
         let unique = self.table.keys().flat_map(|key| &key.parts).map(|part| part.column);
         let derived = self.derived().flat_map(Derived::names).filter_map(|name| self.column_named(name));
@@ -149,7 +151,8 @@ pub(super) fn listed_rows(outline: &Outline<'_>, insert: &Insert, evaluated: Eva
     }
 }
 
-/// The rows of a list. Each value is `None` unless a second query may evaluate it.
+/// The rows of a list. A value is `None` if the subquery must not evaluate it. The whole result is `None` if the list cannot be
+/// read, or is too long.
 fn constant_rows(
     outline: &Outline<'_>,
     rows: Cursor<'_>,
@@ -177,7 +180,7 @@ fn constant_rows(
     rows.into_iter().map(|row| Some(row.tuple()?.into_iter().map(constant).collect())).collect()
 }
 
-/// A column's default, from its text in the catalog.
+/// Tells from its text in the catalog whether a column's default is a constant, which the subquery may use.
 pub fn column_default(sql: String) -> ColumnDefault {
     let is_constant = token_list(&sql, true).is_ok_and(|list| is_constant(list.cursor()));
     // A session may read a backslash in another way.
@@ -209,6 +212,9 @@ impl KeyQuery {
 
         // The values of the index expressions count only if the query has evaluated them, and all their inputs are known.
         let has_expressions = index_values.for_all() && index_values.input_names().all(is_known);
+
+        // Keep the keys whose parts are all known. A part of a `Derived` is either an index expression (`is_index_value`) or a
+        // column.
         given.own.retain(|value| match keys.derived().find(|index| index.name == value.index) {
             Some(index) => {
                 index.names().all(|name| if is_index_value(name) { has_expressions } else { is_known(name) })
@@ -243,8 +249,9 @@ impl ProposedRows {
         Some(KeyQuery { query: Filled { sql, params }, known })
     }
 
-    /// The proposed rows as a subquery with these `columns`, which are indexes into the table's. The parameters that it uses are
-    /// added to `params`. `None` if the statement gives a usable value for none of the columns.
+    /// The proposed rows as a subquery with these `columns`, which are indexes into the table's. For each parameter that it uses,
+    /// `params` gets that parameter's index among the client's. `None` if the statement gives a usable value for none of the
+    /// columns.
     pub(super) fn relation(
         &self,
         keys: &TableKeys<'_>,
@@ -255,6 +262,9 @@ impl ProposedRows {
         // Find the columns to which every row gives a usable value. A *place* is a position in the statement's column list.
         let names = if self.columns.is_empty() { &keys.table.insert_order } else { &self.columns };
         let place_of = |column: usize| names.iter().position(|name| *name == keys.table.columns[column].name);
+
+        // A value is also unusable if the statement has used one of its parameters earlier, for the reason that `constant_rows`
+        // gives.
         let has_value = |row: &[Option<Fragment>], place: usize| {
             row.get(place).and_then(Option::as_ref).is_some_and(|value| !value.repeats_parameter(given))
         };

@@ -4,7 +4,9 @@
 //! again afterwards.
 //!
 //! A `Watch` has one `Watched` for each table, with the rows `before` and `after`, and the `effect` that the statement may have
-//! on them. A `Difference` is the result of their comparison.
+//! on them. Parent tables come before their *children*, which reference them by foreign keys. A `Difference` is the result of
+//! comparing the rows of one table. The caller runs `read_before`, the statement, `read_after` and `record_differences`, in that
+//! order.
 //!
 //! A row without a key cannot be read again by key. There the service account reads a *scope*, which is a part of the table that
 //! holds the watched rows, before and after the statement. It reads with `Visibility::Latest`, which includes uncommitted
@@ -25,7 +27,7 @@ use atone_sql::table::{Captured, Datum, Table};
 use atone_undo_log::images::mysql as mysql_images;
 use std::collections::HashSet;
 
-/// The error for a statement whose rows were not all found. `hint` says what else than a race may be the cause.
+/// The error for a statement whose rows were not all found. `hint` names a possible cause other than a race.
 pub(crate) fn unverified(table: &str, hint: &str) -> WriteError {
     let message = format!(
         "the rows of {table} that the statement wrote could not all be identified: another session changed such rows \
@@ -58,7 +60,8 @@ pub(crate) async fn read_before(link: &mut Link, watch: &mut Watch) -> Result<()
         let table = table_of(&watched.entry)?;
         let effect = &watched.effect;
 
-        // The undo writes all columns of a row that it inserts again, and otherwise only those that may change.
+        // The closure selects the columns that the undo will write. Those are all columns of a row that it inserts again, and
+        // otherwise only those that may change.
         let reinserted = effect.deletes || table.is_keyless() || effect.assigns(table, &table.key);
         refuse_inexact(&mut link.server, table, &watched.before, |column| {
             let is_set = |name: &String| table.column(name) == Some(column);
@@ -107,6 +110,8 @@ pub(crate) async fn add_late_rows(
     }
     let entry = watched.entry.clone();
     let table = table_of(&entry)?;
+
+    // Leave out the rows that have an after image already.
     let mut known: HashSet<Datum> = watched.after.iter().map(|row| row.key.bytes.clone()).collect();
     rows.retain(|row| known.insert(row.key.bytes.clone()));
 
@@ -127,8 +132,9 @@ pub(crate) async fn add_late_rows(
         read_as_service(link, table, Visibility::Committed, &queries.ok_or_else(altered)?).await?;
 
     // A committed row that was not watched has been written by another session just before the statement. Its children and its
-    // JSON were not examined. So the capture fails if the statement may have cascaded from it, or has overwritten JSON that needs
-    // a check.
+    // JSON were not examined. So the capture fails if the statement may have cascaded from it, or has overwritten JSON that is
+    // `inexact`, which means that its text may not restore it. `same` has the current images, so a row that is not among them has
+    // `changed`.
     let same: HashSet<_> = rows.iter().map(|row| &row.row).collect();
     let inexact = |row: &Captured| {
         table
@@ -165,7 +171,7 @@ pub(crate) fn record_differences(
     differences: Vec<Difference>,
     relied_on: bool,
 ) -> Result<(), WriteError> {
-    // The limits are checked for the number of new rows. The 0 adds no bytes.
+    // Fail if the branch would have too many rows. The 0 is the number of added bytes, which are not counted here.
     refuse_too_large(resource, branch, differences.iter().map(Difference::len).sum(), 0)?;
     for (at, difference) in differences.into_iter().enumerate().rev() {
         difference.add_to(branch, relied_on && at == 0);

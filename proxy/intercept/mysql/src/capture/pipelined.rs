@@ -30,9 +30,9 @@ const LATCHES: usize = 2;
 
 /// The write's error if a latch took effect.
 const READ_ONLY: u16 = 1792;
-/// Lock wait timeout.
+/// The server's error for a lock wait timeout.
 const TIMED_OUT: u16 = 1205;
-/// Timeout of an interrupt.
+/// How long the proxy waits for its KILL QUERY to be answered.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
 
 /// Sends the leading queries, the latches, the write and its trailing queries at once, and reads all their results. The outcome
@@ -40,7 +40,8 @@ const STOP_LIMIT: Duration = Duration::from_secs(2);
 pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<KeyedOutcome, End> {
     let Job { plan, statement: Statement { command, .. }, autocommit, .. } = job;
 
-    // If the session's settings are not known, a leading query reads them. The `None` says that it has no prediction to confirm.
+    // If the session's settings are not known, a leading query reads them. The `None` says that it has no predicted settings to
+    // confirm.
     let reads_settings = link.settings.current().is_none();
     let ours = leading_queries(job, reads_settings.then(|| settings_query(link, None)));
     if ours.is_empty() {
@@ -50,11 +51,12 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
     // latch would bar the write. None is needed either, because nothing commits by itself there.
     let latches = if autocommit || link.state.in_transaction() { LATCHES } else { 0 };
 
-    // `after` has the queries that read the keys again after the write, if that is needed.
+    // `after` has the queries that read the keys again after the write, if that is needed. `before` has the leading queries.
     let after = keys_after(link, job);
     let mut before: Vec<&str> = ours.iter().map(String::as_str).collect();
 
-    // Add a query that saves FOUND_ROWS(), if that is needed. `found` is its position.
+    // The proxy's queries overwrite FOUND_ROWS(). So add a query that saves the client's value, if that is needed. `found` is its
+    // position.
     let found = link.server.found.add_query(&mut before);
     let leading = link.server.frames_of(&[&before[..], &[LATCH; LATCHES][..latches]].concat());
     let trailing = trailing_queries(&link.server, after.as_deref());
@@ -77,11 +79,13 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
     let interrupted =
         failed.as_ref().is_some_and(|error| error.code == TIMED_OUT) && stop_waiting(link).await;
     let latched = link.server.results(latches).await?;
+
+    // `own` is the result of the write itself, and `behind` has those of the trailing queries.
     let own = link.server.single_result().await?;
     if let QueryResult::Error(error) = &own
         && error.code == TOO_LARGE
     {
-        // The server has closed the connection.
+        // The packet exceeded `max_allowed_packet`, so the server has closed the connection. No further results follow.
         return Ok(KeyedOutcome::Failed(error.clone(), None));
     }
     let behind = trailing_results(&mut link.server, after).await?;
@@ -111,6 +115,7 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
             KeyedOutcome::of(plan, queries, QueryResult::Ok(ok, payload), behind)
         }
         // The write is barred although no leading query has failed, so the transaction had already ended before them.
+        // `Unreadable` tells the caller that the write has not run.
         (QueryResult::Error(error), None) if barred => {
             link.roll_back().await?;
             match error.code {
@@ -119,7 +124,7 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
             }
         }
         // The proxy's query failed, and the client's statement would have hit the same error. The write's own error comes only
-        // from the latch or the interrupt, so the client gets the first one.
+        // from the latch or the interrupt, so the client gets the first one. `raise_again` makes SHOW WARNINGS return it too.
         (QueryResult::Error(error), Some(first)) if barred || interrupted && error.code == INTERRUPTED => {
             if barred && !autocommit {
                 // The latch would also apply to the client's next statement.
@@ -128,12 +133,15 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
             raise_again(&mut link.server, &first).await?;
             Ok(KeyedOutcome::Failed(first, None))
         }
+        // The write has failed with an error of its own, or has returned rows.
         (own, _) => KeyedOutcome::of(plan, Vec::new(), own, behind),
     }
 }
 
 /// Interrupts the running statement. Returns true if the interrupt may have been sent.
 async fn stop_waiting(link: &Link) -> bool {
+    // The *identity* names this server and its current run. After a failover or restart, the connection id could be another
+    // session's.
     let Some(server_identity) = link.server.identity() else { return false };
     match timeout(STOP_LIMIT, link.mysql.interrupt(link.server.id(), server_identity)).await {
         Ok(Err(why)) => {

@@ -1,5 +1,5 @@
-//! What phase one does for the triggers that a branch's undo would fire. It notes the writer's time zone for them, and has the server
-//! confirm that they would leave the before images unchanged.
+//! What phase one does for the triggers that a branch's undo would fire. It notes the session's time zone, under which the undo
+//! is to run them. It also has the server confirm that they would leave the before images unchanged.
 //!
 //! On MySQL an undo cannot turn triggers off. There are two hazards:
 //!
@@ -32,7 +32,7 @@ pub(crate) fn with_triggers(branch: &Branch) -> impl Iterator<Item = (usize, &En
 }
 
 /// Checks that the undo is exact in spite of the triggers, and notes the session's time zone if the undo fires one. The branch's
-/// inserted rows must have been read.
+/// inserted rows must have been read. `after` has the after images, by the table's position and the row's key.
 pub(crate) async fn prepare_undo(
     server: &mut ServerConnection,
     mysql: &MySql,
@@ -47,6 +47,8 @@ pub(crate) async fn prepare_undo(
         let mut events = written.flat_map(|verb| Firing::of(verb, entry).by_undo);
         events.any(|event| entry.fired_by_undo(event).next().is_some())
     });
+
+    // `OWN_TIME_ZONE` is NULL if the session has the server's default. `ALL_ROWS` overrides its `sql_select_limit`.
     if undo_fires_trigger {
         branch.specific.time_zone =
             match server.query_one(&format!("SELECT {OWN_TIME_ZONE} {ALL_ROWS}")).await? {
@@ -78,6 +80,8 @@ fn check_locating_columns(branch: &Branch, after: &AfterImages) -> Result<(), Co
                     | Change::Returned { .. }
                     | Change::Locked { .. } => continue,
                 };
+
+                // An unknown column or a missing image counts as a change.
                 if column.zip(new).is_none_or(|(column, new)| old.row.0[column] != new.row.0[column]) {
                     let why = format!(
                         "its trigger {trigger} finds a row of another table by {name}, so the undo of a change of {name} would \
@@ -106,6 +110,9 @@ async fn check_rows(mysql: &MySql, branch: &Branch) -> Result<(), CommitError> {
             let Some(check) = failed.map_err(CommitError::Backend)? else { continue };
             let trigger = &check.trigger.name;
             let column = check.column;
+
+            // A trigger that fills in an omitted key gets a message of its own. `CONVERT` says how to make a trigger skip the
+            // undo.
             let why = if table.is_in_a_key(column) && entry.has_key_filled_by(check.trigger) {
                 format!(
                     "its trigger {trigger} would replace the {column} of a stored row. Give that row another key"

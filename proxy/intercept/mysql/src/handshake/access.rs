@@ -1,10 +1,11 @@
 //! Applies an account's host and TLS rules to the client. The server can apply them only to the proxy.
 //!
 //! The server sees the proxy's address and connection. So an account such as `'app'@'10.0.0.%'`, or one with `REQUIRE SSL`, would
-//! admit any client of the proxy. `Masking` says which properties of the client the server cannot see.
+//! admit any client of the proxy.
 //!
 //! The flags of `Masking` say that the server sees the proxy's `address`, its `encryption`, its `socket_user` or its
-//! `certificate` in place of the client's. A `Login` is one account of the server, with its rules.
+//! `certificate` in place of the client's. A `Login` is one account of the server, with its rules. One user name may have several
+//! accounts, for different hosts, and the server chooses one of them at the login.
 
 use atone_proxy_branch::{ClientError, ErrorKind};
 use atone_proxy_database::{Login, MySql};
@@ -25,6 +26,7 @@ const INSECURE_TRANSPORT: u16 = 3159;
 /// The check of one login.
 pub(crate) struct AccountCheck<'a> {
     pub mysql: &'a MySql,
+    /// The database's name, for the log.
     pub resource: &'a str,
     pub masking: Masking,
     /// The user name as the client sent it.
@@ -36,7 +38,7 @@ pub(crate) enum Precheck {
     /// The client may use each of these accounts, one of which the server will choose.
     Admit(Vec<Login>),
     Refuse(ClientError),
-    /// The outcome depends on the account that the server chooses.
+    /// The outcome depends on the account that the server chooses, so `AccountCheck::after` must decide.
     Undecided,
 }
 
@@ -54,7 +56,8 @@ impl AccountCheck<'_> {
     /// The check before the server sees the credentials. It decides only if the client may use all accounts of its user name, or
     /// none.
     pub(crate) async fn before(&self) -> Precheck {
-        // The server unquotes and transcodes other names, so it may choose an account that a lookup would miss.
+        // Only a name of plain ASCII characters is looked up. The server unquotes and transcodes other names, so it may choose an
+        // account that a lookup would miss.
         let plain = |name: &&str| name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.$".contains(&b));
         let Some(user) = std::str::from_utf8(self.user).ok().filter(plain) else {
             return Precheck::Undecided;
@@ -88,6 +91,7 @@ impl AccountCheck<'_> {
         self.objection(&login).await.map_or(Ok(login), |reason| Err(self.refusal(account, reason)))
     }
 
+    /// The accounts that the server may choose for this user name.
     async fn logins(&self, user: &str) -> Result<Vec<Login>, ClientError> {
         self.mysql.logins(user).await.map_err(|error| {
             tracing::warn!(resource = self.resource, %error, "cannot read an account's host and TLS rules");
@@ -161,8 +165,9 @@ pub(crate) async fn current_user(database: &mut Packets, capabilities: u32) -> i
         let packet = database.packet(PACKET_LIMIT).await?;
         let mut reader = PayloadReader(&packet.payload);
         match packet.payload.first() {
+            // An error.
             Some(0xff) => return Ok(String::new()),
-            // 0xfe starts the EOF packet after the column definition. 0xff, above, starts an error.
+            // The EOF packet after the column definition.
             Some(0xfe) => {}
             // Of the other packets, only the row is a single string with an @.
             _ => {
@@ -202,7 +207,7 @@ async fn host_matches(pattern: &str, client: IpAddr) -> bool {
 
 /// SQL's LIKE, in quadratic time at worst.
 fn like(pattern: &[u8], text: &[u8]) -> bool {
-    // Whether the pattern so far matches the first n bytes.
+    // `matches[n]` says whether the pattern so far matches the first `n` bytes of the text.
     let mut matches: Vec<bool> = (0..=text.len()).map(|n| n == 0).collect();
     for &symbol in pattern {
         if symbol == b'%' {

@@ -1,8 +1,9 @@
 //! The connection handshake. The greeting and the client's response pass through, so the database checks the
 //! credentials. The proxy negotiates only TLS and compression.
 //!
-//! A client's TLS request is read without reading ahead, because MySQL clients send the start of the handshake right
-//! behind it.
+//! The server speaks first, with its *greeting*. The client answers with its *handshake response*, which `Answer` parses. A
+//! client that wants TLS first sends only the start of that response, the *TLS request*. That packet is read without reading
+//! ahead (`lone_packet`), because MySQL clients send the start of the TLS handshake right behind it.
 
 use super::{
     access::tls_required,
@@ -39,7 +40,7 @@ pub struct Connected {
     pub(crate) answer: Answer,
     /// The client sends query attributes, whether or not the server has them.
     pub(crate) attributes: bool,
-    /// The state of the authentication exchange.
+    /// The authentication plugin in use, with the server's nonce. A later COM_CHANGE_USER needs them.
     pub(crate) method: Method,
     /// The status flags of the server's OK.
     pub status: u16,
@@ -57,7 +58,8 @@ pub(crate) async fn authenticate(
     origin: Origin,
     ticket: &Ticket,
 ) -> io::Result<Option<Connected>> {
-    // Relay the server's greeting, and wait for the client's response.
+    // Relay the server's greeting, and wait for the client's response. `route` has the TLS and access settings for this database.
+    // The greeting offers TLS if the proxy does. The last argument of `send` is the packet's sequence id.
     let route = &frontend.route;
     let first = database.packet(HANDSHAKE_LIMIT).await?;
     let Some(greeting) = Greeting::read(first.payload.to_vec()) else {
@@ -101,8 +103,8 @@ pub(crate) async fn authenticate(
         return refuse(client, error::reserved_schema()).await;
     }
 
-    // Adapt the response for the server, and start TLS with that if necessary. The flags in `NOT_RELAYED` are removed. They
-    // include compression, which ends at the proxy.
+    // Make `own`, the copy of the response that the server gets, and start TLS with the server if necessary. The flags in
+    // `NOT_RELAYED` are removed. They include compression, which ends at the proxy.
     let attributes = answer.capabilities & QUERY_ATTRIBUTES != 0;
     // Some clients set flags that were not offered. The server uses the intersection.
     answer.capabilities &= greeting.capabilities() & !NOT_RELAYED;
@@ -119,7 +121,7 @@ pub(crate) async fn authenticate(
     };
 
     // Relay the authentication. Compression starts only after it. The client's response may already hold the password. If only
-    // one of the two connections is encrypted, `first_may_pass` refuses a form of it that does not suit the other.
+    // one of the two connections (`legs`) is encrypted, `first_may_pass` refuses a form of it that does not suit the other.
     let plugin = answer.plugin.as_deref().unwrap_or(greeting.plugin());
     let mut method = Method::new(plugin, greeting.nonce());
     if !method.first_may_pass(legs(frontend, &client, &database)) {

@@ -47,8 +47,9 @@ pub(crate) enum ExtendedRead {
     Impossible,
 }
 
-/// Runs `command`, whose SQL is `text`, with `columns` inserted at the offset `at`. Those are `count` columns of bytes.
-/// `in_own_transaction`: the proxy has begun the open transaction, so the status flags must not show it.
+/// Runs `command`, whose SQL is `text`, with `columns` inserted at the offset `at`. `columns` is the SQL for `count` further
+/// items of the select list, each of which gives a binary string. `in_own_transaction`: the proxy has begun the open transaction,
+/// so the status flags must not show it.
 pub(crate) async fn read_with_added_columns(
     link: &mut Link,
     command: &Command,
@@ -66,7 +67,7 @@ pub(crate) async fn read_with_added_columns(
     };
     let Some(extended) = extended else { return Ok(ExtendedRead::Impossible) };
 
-    // Run the read, and buffer its reply instead of sending it.
+    // Run the read, and buffer its reply instead of sending it. `frames` is `None` if the reply is too large for the buffer.
     link.client.hold_up_to(MAX_PAYLOAD);
     let run = link.relay_but_end(&extended, in_own_transaction).await;
     let frames = link.client.release_whole().ok();
@@ -75,7 +76,8 @@ pub(crate) async fn read_with_added_columns(
         return Ok(ExtendedRead::Failed(ServerError { code, payload: end.payload }));
     }
 
-    // Take the added columns out. The reply then has fewer packets, so its last one gets a new sequence id.
+    // Take the added columns out. The reply then has fewer packets, so its last one gets a new sequence id. The rows of a
+    // prepared statement are in the binary format.
     let split = |frames: Vec<u8>| {
         split_off_columns(&frames, count, !command.is_query(), link.server.deprecates_eof())
     };
@@ -102,6 +104,7 @@ async fn extended_execution(
     let id = match link.statements.extended(&command.payload, columns) {
         Some(id) => id,
         None => {
+            // The client's statement has only one such companion, so close any that has other columns.
             link.close_extended(command).await?;
             let (_, Some(id)) = prepare(&mut link.server, &extended_text()).await? else { return Ok(None) };
             let id = u32::from_le_bytes(id);

@@ -2,7 +2,8 @@
 //! from generated numbers.
 //!
 //! A *table plan* is built once for a statement's template and its table's definition, and each *run* fills in its values. A
-//! *guard* is a test of those values that each run makes (`crate::plan`).
+//! *guard* is a test of those values that each run makes (`crate::plan`). A *part* of a key is one of its columns. The *image
+//! query* locks and reads the rows of an UPDATE or DELETE before that runs.
 //!
 //! There is one type for each case. Each has `plan`, which builds the table plan, and a method that applies it to a run:
 //!
@@ -59,7 +60,8 @@ impl Run<'_> {
 pub(crate) struct InsertedKeys {
     /// For each row, the source of each key part.
     rows: Vec<Vec<KeySource>>,
-    /// The key expressions that the server evaluates before the INSERT runs, each with the index of its column.
+    /// The key expressions that the server evaluates before the INSERT runs, each with the index of its column. `Fragments` is
+    /// SQL with holes for a run's values.
     expressions: Vec<(Fragments, usize)>,
 }
 
@@ -72,7 +74,9 @@ enum KeySource {
 }
 
 impl InsertedKeys {
+    /// Fails if the proxy could not know the key of every row.
     pub(crate) fn plan(table: &Table, text: &Text<'_>) -> Result<Self, NoPlan> {
+        // A *place* is a position in the INSERT's column list. `insert_order` stands in for an omitted list.
         let names = text.write.rows.columns.as_ref().unwrap_or(&table.insert_order);
         let place_of = |part: &KeyPart| {
             let name = table.columns[part.column].name.to_lowercase();
@@ -108,6 +112,8 @@ impl InsertedKeys {
         let is_numbered = table.auto_increment == Some(column);
         let given = match value.map(|value| (value.kind, value)) {
             Some((ValueKind::Param(_), value)) => return Ok(KeySource::Value(value.clone())),
+            // The server will evaluate the expression beforehand. `check_insert_key` refuses one that does not allow that.
+            // `computed` converts the result as the column would, and gives `None` for a type whose conversion is not modelled.
             Some((ValueKind::Expression, value)) => {
                 check_insert_key(text.sql, text.settings.mode, text.write, value, name)?;
                 let kind = &table.columns[column].kind;
@@ -124,6 +130,7 @@ impl InsertedKeys {
             Some((ValueKind::Default, _)) if is_numbered && text.settings.no_auto_value_on_zero => {
                 Some(KeyValue::Number("0".into()))
             }
+            // The column gets its default, which is known only if it is a literal.
             None | Some((ValueKind::Default, _)) => match table.defaults.get(column) {
                 Some(Some(ColumnDefault::Literal(default))) if !is_numbered => {
                     return Ok(KeySource::Constant(KeyGiven::Literal(default.clone())));
@@ -158,7 +165,8 @@ impl InsertedKeys {
     }
 }
 
-/// Whether each literal among the keys of an INSERT's rows is certain to find the row that it has stored, unless the server warns.
+/// Whether the server stores the key literals of an INSERT unchanged, unless it gives a warning. A lookup by those literals then
+/// finds the inserted rows.
 pub(super) fn are_stored_as_given(table: &Table, rows: &[Inserted], run: &Run<'_>) -> bool {
     let is_proven = |(given, part): (&KeyGiven, &KeyPart)| match given {
         KeyGiven::Literal(literal) => {
@@ -171,7 +179,7 @@ pub(super) fn are_stored_as_given(table: &Table, rows: &[Inserted], run: &Run<'_
     !run.values.has_date_with_time() && rows.iter().all(|row| row.iter().zip(&table.key.parts).all(is_proven))
 }
 
-/// The key part that an INSERT stores for a plain value. `None` stands for NULL, or for no value.
+/// The key part that an INSERT stores for a plain value. `given` is `None` for NULL, or for no value.
 fn key_given(
     table: &Table,
     column: usize,
@@ -207,7 +215,7 @@ fn key_given(
 pub(crate) struct NamedKey(Vec<Value>);
 
 impl NamedKey {
-    /// `None` unless the condition gives all of the key's columns.
+    /// `None` unless the condition gives a plain value for each of the key's columns, and the key has no prefix index.
     pub(crate) fn plan(table: &Table, write: &Write) -> Option<Self> {
         let value_of = |part: &KeyPart| {
             let name = table.columns[part.column].name.to_lowercase();
@@ -231,7 +239,7 @@ impl NamedKey {
 
 /// The key columns that an UPDATE assigns.
 pub(crate) struct AssignedKey {
-    /// What all runs have in common. Its expressions have numbered markers, and belong into the image query.
+    /// What all runs have in common. Its expressions have numbered markers, and are added to the select list of the image query.
     pub change: KeyChange,
     /// Each assigned value, with the index of its part in the key.
     values: Vec<(usize, Value)>,
@@ -262,6 +270,8 @@ impl AssignedKey {
             if table.key.parts[part].prefix.is_some() {
                 return refused(format!("the statement assigns {name}, whose key is a prefix index"));
             }
+
+            // Refuse a value that cannot be evaluated before the UPDATE runs.
             check_update_key(sql, settings.mode, write, at)?;
             match mysql_images::computed(&table.columns[column].kind, sql, value.span.clone(), write, markers)
             {
@@ -318,13 +328,13 @@ pub(crate) fn is_zero(text: &str) -> bool {
     text.trim().parse::<f64>().is_ok_and(|n| n == 0.0)
 }
 
-/// The number of key expressions per query.
+/// The most key expressions that one query evaluates.
 pub(crate) const VALUES_PER_QUERY: usize = 500;
 
 /// The key parts of one row to insert.
 pub(crate) type Inserted = Vec<KeyGiven>;
 
-/// The source of one key part in an INSERT.
+/// One key part of an inserted row, as far as it is known before the INSERT runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum KeyGiven {
     /// A literal that matches the stored value.

@@ -31,8 +31,9 @@ pub(crate) struct RunPlan {
     pub(crate) method: Method,
     /// UPDATE, DELETE: the query that locks and reads the rows.
     pub(crate) image: Option<String>,
-    /// The image query as a prepared statement with the client's own parameters. It is set if their literals might choose other
-    /// rows than the parameters do, and no later check would show that.
+    /// The image query as a prepared statement with the client's own parameters. `image` has a literal for each parameter, which
+    /// the server may compare in another way. This is set if `image` might therefore choose other rows than the write, and no
+    /// later check would show that.
     pub(crate) prepared_image: Option<PreparedQuery>,
     /// How reliably the rows of the image query are those that the write will change.
     pub(crate) prediction: Prediction,
@@ -42,11 +43,11 @@ pub(crate) struct RunPlan {
     pub(crate) key_change: Option<KeyChange>,
     /// UPDATE, DELETE: the key literals of the only row that can match, if the WHERE clause gives the key.
     pub(crate) named: Option<Vec<String>>,
-    /// INSERT: the key parts of each row.
+    /// INSERT: for each row, the value of each key column, or where it will come from.
     pub(crate) inserted: Vec<Inserted>,
     /// INSERT: key expressions that are evaluated before it.
     pub(crate) key_expressions: Vec<KeyExpression>,
-    /// INSERT: `NO_AUTO_VALUE_ON_ZERO` is set.
+    /// INSERT: `NO_AUTO_VALUE_ON_ZERO` is set, so a key of 0 is stored as it is and generates no number.
     pub(crate) zero_is_zero: bool,
     /// The run's values, as literals.
     pub(crate) params: Arc<[Literal]>,
@@ -70,9 +71,10 @@ pub(crate) struct PreparedQuery {
 pub(crate) enum Method {
     /// The written rows are those of the image query, or those at the inserted keys.
     Direct,
-    /// The written rows are among those that the condition matches in these tables, and their children.
+    /// An UPDATE or DELETE by comparison. The written rows are among those that the condition matches in these tables, and their
+    /// children.
     Matching(Arc<[Target]>),
-    /// The written rows are among those that have the values which the INSERT gives, and their children.
+    /// An INSERT by comparison. The written rows are among those that have the values which the INSERT gives, and their children.
     Given(Box<GivenValues>),
 }
 
@@ -82,6 +84,7 @@ pub(crate) struct Target {
     pub(crate) entry: Arc<Entry>,
     /// The table's place in the join, if there is one.
     pub(crate) source: Option<Source>,
+    /// Whether its rows may be deleted, and which of their columns may change.
     pub(crate) effect: RowEffect,
 }
 
@@ -91,14 +94,14 @@ impl RunPlan {
         self.entry.table.as_ref().ok()
     }
 
-    /// The tables whose rows are found by comparison, if any.
+    /// The tables of an UPDATE or DELETE whose rows are found by comparison. It is empty for any other write.
     pub(crate) fn targets(&self) -> &[Target] {
         if let Method::Matching(targets) = &self.method { targets } else { &[] }
     }
 
-    /// Whether the write's rows might not all be found if its tables had gained or reordered columns since the plan was built. An
-    /// INSERT without a column list would have other keys. A comparison would miss a row in which only a new column has changed,
-    /// as by a REPLACE or by an assignment to a column that the plan does not know.
+    /// Whether the capture relies on the plan's list of columns, so that it could miss rows after DDL has added or reordered
+    /// columns. An INSERT without a column list would have other keys. A comparison would miss a row in which only a new column
+    /// has changed, as by a REPLACE or by an assignment to a column that the plan does not know.
     pub(crate) fn assumes_columns(&self) -> bool {
         let tables = || {
             self.targets().iter().filter_map(|target| target.entry.table.as_ref().ok()).chain(self.table())

@@ -28,12 +28,12 @@ pub(crate) struct ReadTables {
     pub uses: Arc<TableUses>,
     /// The names of those tables.
     pub reach: Arc<Reach>,
-    /// The [`query_of_compared_columns`] for each table in `uses`. It tests the client's privileges: if the client may not run
-    /// it, the check drops that condition, because a wait would reveal the values of those columns.
+    /// The [`query_of_compared_columns`] for each table in `uses`, which tests whether the client may read those columns. If it
+    /// may not, the check ignores the table's condition. Otherwise a wait would reveal the values of those columns.
     pub compared_queries: Vec<Option<String>>,
 }
 
-/// The query that selects this list from a table.
+/// The query `SELECT list FROM table`.
 pub(crate) fn query_of_list(table: &Table, list: &str) -> String {
     format!("SELECT {list} FROM {}.{}", identifier(&table.schema), identifier(&table.name))
 }
@@ -50,8 +50,8 @@ pub(crate) fn query_of_compared_columns(rows: &Restricted) -> Option<String> {
 impl<C: Catalog> Planner<'_, C> {
     /// The tables that a statement reads. `None` if it may use a view, or if its conditions are not understood.
     pub(crate) async fn read_tables(&self, plan: &Plan) -> Option<Arc<ReadTables>> {
-        // Use the cached table plan if its tables are unchanged. This plan does not depend on the isolation level, so it is
-        // always stored under `Unknown`.
+        // Use the cached table plan if its tables are unchanged. Otherwise build it, and `keep` it in the slot. This plan does
+        // not depend on the isolation level, so it is always stored under `Unknown`.
         let slot = &plan.tables.read_tables;
         if let Some(current) = slot.current(self.catalog, IsolationLevel::Unknown).await {
             return current;
@@ -69,6 +69,8 @@ impl<C: Catalog> Planner<'_, C> {
             if !place.is_only_read() || place.skips_locked() && place.is_locked() {
                 continue;
             }
+
+            // The path is the parts of the name as it is written, as in `shop.stock`.
             let mut path = place.path();
             let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
             let is_servers = |schema: &str| SERVER_SCHEMAS.iter().any(|own| schema.eq_ignore_ascii_case(own));
@@ -79,7 +81,7 @@ impl<C: Catalog> Planner<'_, C> {
                 Ok(entry) if !entry.is_view() => uses.push((place, entry)),
                 // The name is that of a common table expression, whose own tables are uses too.
                 Err(NoPlan::NoTable(_)) if place.may_be_common_table() => {}
-                // The caller then checks all rows of the tables that the statement can reach.
+                // A view, or a failed lookup. The caller then checks all rows of the tables that the statement can reach.
                 Ok(_) | Err(_) => return None,
             }
         }

@@ -73,6 +73,7 @@ pub(crate) struct Plan {
     _memory: Charge,
     /// The length of the text without the semicolon or comment after its last token.
     body_length: usize,
+    /// The settings that the lexer needs, such as ANSI_QUOTES. They are the defaults if the session's are not known.
     mode: SqlMode,
     /// All settings that the plan depends on, as one string. `None`: the session's settings were not known.
     context: Option<Arc<str>>,
@@ -84,7 +85,7 @@ pub(crate) struct Plan {
     pub(super) tables: TablePlans,
 }
 
-/// Each part is explained at its method of [`Plan`].
+/// The parts that are computed on first use. Each is explained at the method of [`Plan`] that has its name.
 #[derive(Default)]
 struct LazyParts {
     sql: OnceLock<Option<Box<str>>>,
@@ -156,7 +157,7 @@ impl Plan {
         &self.text()[..self.body_length]
     }
 
-    /// The body, if queries can be built from it.
+    /// The body as a string, from which the proxy builds its own queries. It fails if the body is not UTF-8.
     pub(crate) fn sql(&self) -> Result<&str, Unsupported> {
         let checked = || std::str::from_utf8(self.body()).ok();
         let sql = match self.text {
@@ -199,6 +200,7 @@ impl Plan {
         self.words.is_write
     }
 
+    /// Whether the text has a semicolon before its end.
     pub(crate) fn may_be_multi_statement(&self) -> bool {
         self.words.may_be_multi_statement
     }
@@ -254,8 +256,8 @@ impl Plan {
         self.words.effect
     }
 
-    /// How closely it must be inspected outside a global transaction. `is_open`: the session has writes, savepoints or table
-    /// locks.
+    /// How closely it must be inspected outside a global transaction: not at all, only for the functions that it calls, or in
+    /// full. `is_open` says that the session has writes, savepoints or table locks.
     pub(crate) fn inspection(&self, is_open: bool) -> Inspection {
         self.words.inspection[usize::from(is_open)]
     }
@@ -282,12 +284,14 @@ impl Plan {
         self.lazy.facts.get_or_init(|| Facts::of_outline(self.outline(), self.mode))
     }
 
-    /// What the statement means for the binding of its local transaction.
+    /// Whether the statement reads, writes, or begins or ends a transaction. That decides what a tag does to its local
+    /// transaction.
     pub(crate) fn role(&self) -> Role {
         *self.lazy.role.get_or_init(|| classify::role_of(self.text(), self.mode))
     }
 
-    /// What the statement wants of the proxy itself. `None` if `atone` occurs nowhere outside its comments.
+    /// How the statement addresses the proxy itself, such as by a call of `atone_begin()` or by naming the schema `atone`. `None`
+    /// if `atone` occurs nowhere outside its comments.
     pub(crate) fn mentions(&self) -> Option<&Mentions> {
         let find = || {
             let names_atone =
@@ -304,7 +308,8 @@ impl Plan {
         self.mentions().is_some()
     }
 
-    /// All words and quoted names in the statement, including its keywords. `None` if one cannot be read.
+    /// All words and quoted names in the statement, including its keywords. `called` has those that may be calls of stored
+    /// functions. `None` if one cannot be read.
     pub(crate) fn names(&self) -> Option<&Names> {
         let read = || {
             let names = names_in(self.text(), self.mode)?;
@@ -360,6 +365,8 @@ impl Plan {
         if self.calls_only_built_ins() {
             return true;
         }
+
+        // These functions are built into this kind of server, although `names` lists them as `called`.
         let native = if is_mariadb { &["sleep"][..] } else { &["sleep", "uuid_to_bin"] };
         if !self.names().is_some_and(|names| names.called.iter().all(|name| native.contains(&name.as_str())))
         {
@@ -427,7 +434,7 @@ impl Plan {
         self.outline().map_or(Locks::Unclear, |outline| Locks::of(outline, known))
     }
 
-    /// Whether the statement definitely locks nothing, although [`Self::may_lock`] holds.
+    /// Whether the lexer shows that the statement locks nothing. This rules out false positives of [`Self::may_lock`].
     pub(crate) fn is_surely_free(&self) -> bool {
         *self.lazy.is_surely_free.get_or_init(|| classify::surely_free(self.text()))
     }
@@ -469,10 +476,12 @@ impl Plan {
             let may_query = || self.says(b"SELECT") || self.says(b"TABLE");
             let may_write_from_query = match self.role() {
                 Role::Neutral | Role::Begin | Role::Commit | Role::Rollback | Role::Read => false,
-                // A bulk insert has no template, and is not worth another pass of the lexer.
+                // An INSERT, REPLACE or LOAD has sources only if it has a query. That spares a bulk insert, which has no
+                // template, another pass of the lexer.
                 Role::Write | Role::Excluded => {
                     may_query() || !self.starts_with(&["INSERT", "REPLACE", "LOAD"])
                 }
+                // A multi-statement may have such a write among its parts.
                 Role::Other => {
                     self.may_be_multi_statement() && !self.defines_routine() && self.may_read_table()
                 }
@@ -530,7 +539,7 @@ impl Plan {
         classify::parts(self.text(), self.mode)
     }
 
-    /// Whether the text is one statement, which means the same to every version of the server.
+    /// Whether the text is one statement, and has no version comment such as `/*!80000 … */` that only some servers would run.
     pub(crate) fn is_one_statement(&self) -> bool {
         let is_one = || split(self.text(), self.mode).is_ok_and(|parts| parts.len() == 1);
         self.template().is_some() || is_one() && is_unconditional(self.text(), self.mode)

@@ -1,9 +1,9 @@
 //! The parts of a plan that depend on the catalog, and the rule for how long they hold.
 //!
-//! While such a *table plan* is built, the planner records each table that it looks up, and what it finds there. Before the table
-//! plan is used again, the same lookups are repeated in the catalog's cache. If each returns the very same entry, building it
-//! again would give the same result. The catalog replaces an entry whenever it reads a definition anew, so DDL needs no
-//! message to the plans.
+//! The *catalog* is the proxy's cache of table definitions, with an `Entry` for each table. While such a *table plan* is built,
+//! the planner records each table that it looks up, and what it finds there. Before the table plan is used again, the same
+//! lookups are repeated. If each returns the very same entry, building it again would give the same result. The catalog replaces
+//! an entry whenever it reads a definition anew, so DDL needs no message to the plans.
 
 use super::{
     locking_read::{NoReadPlan, ReadPlan},
@@ -24,8 +24,9 @@ const BYTES_PER_COLUMN: u64 = 512;
 pub(super) struct TablePlans {
     /// How a write waits for its rows.
     pub reservation: Slot<Option<Arc<Reservation>>>,
-    /// How a write is captured, by `write::Variant`: outside a global transaction, in one, and in one by comparing the rows
-    /// before and after the statement.
+    /// How a write is captured. The index is a `write::Variant`: 0 outside a global transaction, 1 in one, and 2 for a run of an
+    /// INSERT whose rows must be compared before and after the statement. An error is cached too, and says why the write cannot
+    /// be captured.
     pub writes: [Slot<Result<Arc<WritePlan>, NoPlan>>; 3],
     /// How a locking read finds its rows, outside a global transaction and in one.
     pub reads: [Slot<Result<Arc<ReadPlan>, NoReadPlan>>; 2],
@@ -36,6 +37,7 @@ pub(super) struct TablePlans {
 /// The latest version of one table plan.
 pub(super) struct Slot<T>(RwLock<Option<Arc<Built<T>>>>);
 
+/// A table plan, with what decides whether it still holds.
 struct Built<T> {
     plan: T,
     /// The lookups that it follows from.
@@ -59,7 +61,7 @@ impl<T> Default for Slot<T> {
 }
 
 impl TablePlans {
-    /// An estimate of their size.
+    /// An estimate of their size in memory.
     pub(crate) fn bytes(&self) -> u64 {
         let writes = self.writes.iter().map(Slot::columns);
         let reads = self.reads.iter().map(Slot::columns);

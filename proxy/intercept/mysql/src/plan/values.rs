@@ -2,9 +2,9 @@
 //!
 //! A value is a literal of the text, or a parameter of a prepared statement. Both kinds of statement share one plan.
 //!
-//! Parameters become typed literals in image queries, so one path serves text and prepared statements. The client's
-//! execute is forwarded unchanged. The server may convert a parameter in another way than its literal, so the rows that a literal
-//! finds are only a guess. The capture confirms them.
+//! In the proxy's own queries, each parameter becomes a typed literal, so one path serves text and prepared statements. The
+//! client's COM_STMT_EXECUTE is forwarded unchanged. The server may convert a parameter in another way than its literal, so the
+//! rows that a literal finds are only a guess. The capture confirms them.
 //!
 //! Several methods below test the parameters of a *query*. That is one of the proxy's own queries, as `Fragments`: SQL with holes
 //! for some of the statement's values. The `has_…` tests look for parameters that the server may treat differently from their
@@ -35,7 +35,8 @@ pub(crate) struct Values {
     origins: Vec<Origin>,
 }
 
-/// The values of one statement as SQL. A clone is cheap. The default has none, so that no operand with a marker is known.
+/// The values of one statement as SQL. A clone is cheap. The default has no values, so a check that gets it knows nothing about
+/// the markers in a condition.
 #[derive(Clone, Default)]
 pub(crate) struct Literals(Arc<[Literal]>);
 
@@ -45,6 +46,8 @@ impl Literals {
     }
 }
 
+/// The checks compare row images with a statement's conditions. For `n IN (?, 7)`, `items` splits the list into its operands, and
+/// `values` converts those to the form that the images of `n` have.
 impl Constants for Literals {
     fn values(&self, table: &Table, column: usize, operands: &[&str]) -> Option<Vec<Datum>> {
         operand_values(table, column, operands, &self.0)
@@ -65,7 +68,9 @@ enum Origin {
 }
 
 impl Values {
-    /// `params` are the parameters of a prepared statement's execution. The values at `counts` belong to LIMIT.
+    /// `params` are the parameters of a prepared statement's execution. `counts` has the indexes of the values that belong to
+    /// LIMIT, which must be written as plain numbers. It fails if the number of parameters is wrong, or if a literal is not
+    /// UTF-8.
     pub(crate) fn of(
         sql: &Sql,
         params: Vec<Param>,
@@ -111,8 +116,8 @@ impl Values {
     pub(crate) fn of_write(sql: &Sql, params: Vec<Param>, settings: &Settings) -> Result<Self, Unsupported> {
         let write = sql.plan.write()?;
 
-        // All values from the LIMIT on are row counts, which must be written as plain numbers. `write.limit` and `write.params`
-        // are the offsets of the LIMIT and of the markers in the plan's text.
+        // All values from the LIMIT on are row counts. `write.limit` and `write.params` are the offsets of the LIMIT and of the
+        // markers in the plan's text.
         let first_count =
             write.limit.map_or(usize::MAX, |limit| write.params.partition_point(|at| *at < limit));
         let values = Self::of(sql, params, first_count..usize::MAX, settings)?;
@@ -151,7 +156,8 @@ impl Values {
         origins.all(|origin| !matches!(origin, Origin::Parameter(param) if !param.compares_as_its_literal()))
     }
 
-    /// Whether a parameter from this index on is a string of zeros. MySQL takes that for the year 0000, and its literal for 2000.
+    /// Whether one of the values from the index `first` on is a string parameter of one to three zeros. MySQL takes that for the
+    /// year 0000, and its literal for 2000.
     pub(super) fn has_zero_as_text(&self, first: usize) -> bool {
         let is_zero = |text: &[u8]| (1..4).contains(&text.len()) && text.iter().all(|digit| *digit == b'0');
         let mut origins = self.origins.iter().skip(first);
@@ -179,8 +185,8 @@ impl Values {
         })
     }
 
-    /// A query with markers for the parameters, and literals for all other values. The values at `counts` belong to LIMIT, and are
-    /// always literals. `None` if the query has no marker.
+    /// Turns a query into a statement to prepare, with markers for the client's parameters and literals for all other values. The
+    /// values at `counts` belong to LIMIT, and are always literals. `None` if the query has no marker.
     pub(super) fn prepared(&self, query: &Fragments, counts: Range<usize>) -> Option<PreparedQuery> {
         // `filling` has the text for each value of the statement. `parameter_of` has the index of the client's parameter for each
         // value that becomes a `?`.
@@ -226,6 +232,7 @@ impl Values {
 pub(super) fn constant_key_value(sql: &str, value: &Value) -> Option<KeyValue> {
     let literal = &sql[value.span.clone()];
     match value.kind {
+        // A sign may stand apart from its digits, as in `- 5`.
         ValueKind::Number => Some(KeyValue::Number(literal.split_whitespace().collect())),
         ValueKind::Text => Some(string_value(literal)),
         ValueKind::Param(_) | ValueKind::Null | ValueKind::Default | ValueKind::Expression => None,

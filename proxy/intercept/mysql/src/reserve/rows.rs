@@ -38,7 +38,8 @@ use std::time::{Duration, Instant};
 pub(crate) enum Reserved {
     /// The statement has not had to wait, or reserves nothing.
     AtOnce,
-    /// The statement has waited. Others may have woken with it, and may change rows so that they match.
+    /// The statement has waited. Other sessions may have waited for the same transaction, and may now change rows so that they
+    /// match its condition.
     AfterWait,
     /// The wait has failed, and the client has got its error.
     Refused,
@@ -49,10 +50,11 @@ struct Waiting<'a> {
     link: &'a mut Link,
     tx: &'a mut Transaction,
     expected: &'a Expected<'a>,
-    /// The rows that its new values reference.
+    /// The keys of the *parent* rows, which its new values reference by foreign keys.
     parents: Vec<LockKey>,
     /// The statement's condition gives a unique key.
     names_rows: bool,
+    /// When the wait began. The time limit counts from here.
     begun: Instant,
     has_waited: bool,
 }
@@ -65,10 +67,14 @@ pub(crate) async fn reserve_write(
     values: &Values,
     settings: &Settings,
 ) -> Result<Reserved, End> {
-    // A write with SKIP LOCKED must not wait, and the server refuses any write in a read-only transaction.
+    // A write with SKIP LOCKED must not wait, and the server refuses any write in a read-only transaction. `may_reserve` is false
+    // under LOCK TABLES, for example.
     if plan.has_skip_locked() || !may_reserve(link, tx) || link.state.read_only() {
         return Ok(Reserved::AtOnce);
     }
+
+    // The `Reservation` is the part of the plan that says where the statement has its keys. Each of its `tables` is a catalog
+    // entry with the definition of the table's keys.
     let reservation = link.frontend.planner(settings, tx.scope()).reservation(plan).await;
     let (Some(reservation), Ok(sql)) = (&reservation, plan.sql()) else { return Ok(Reserved::AtOnce) };
     let is_counter_update = is_counter_update(&link.resource.backend, &reservation.tables[0].0, plan, values);
@@ -85,7 +91,7 @@ pub(crate) async fn reserve_expected(
     let Reservation { tables, rows, .. } = expected.reservation;
     let given_rows = expected.given_rows();
 
-    // `is_complete` says that the given keys name all rows that the statement can lock.
+    // `is_complete` says that the given keys name all rows that the statement can lock. A lock wait of zero counts as NOWAIT.
     let is_complete = rows.is_complete(&tables[0].1, &given_rows);
     let is_excluded = tables.iter().all(|(entry, _)| link.resource.rules.excludes(&entry.name));
     expected.is_nowait |= expected.settings.lock_wait == Some(Duration::ZERO);
@@ -103,7 +109,8 @@ pub(crate) async fn reserve_expected(
 
     // `locks` are the keys that the statement gives, and `names_rows` says that its condition gives a unique key.
     let Given { locks, parents, names_rows } = expected.given(link, &given_rows, with_parents).await;
-    // If the query for a key has failed, the rows are found as if the statement gave none.
+    // Some keys need a query to the server. If that has failed, `names_rows` is false, and the rows are found as if the statement
+    // gave no key.
     let is_complete = is_complete && (names_rows || rows.intent == Intent::Insert);
 
     // The further keys are unique values that only the server can compute, and the rows that cascades would reach.
@@ -121,7 +128,8 @@ pub(crate) async fn reserve_expected(
     };
     let has_waited = waiting.has_waited;
     if link.transaction_start.is_first(link.state.in_transaction()) {
-        // No statement has reached the server yet, so the transaction's snapshot comes after this wait.
+        // No statement has reached the server yet, so the transaction's snapshot comes after this wait. `snapshot_mark` is a
+        // moment that precedes the snapshot, and can move up to now.
         tx.snapshot_mark = link.resource.undecided.mark();
     }
 
@@ -159,6 +167,8 @@ impl Waiting<'_> {
         let may_spare_counter =
             mode.may_spare_counter(rows.intent) && self.tx.reservations.may_be_counter(&given);
         if is_complete && (is_nowait || !may_spare_counter) {
+            // After an UPDATE, DELETE or locking read, the named rows are checked, since it may have missed them. The wait is
+            // `Visible` because it is for rows that the statement will lock, and not for hidden ones.
             let keys = (!is_insert).then(|| named_rows(&given, &reservation.tables[0].1));
             if !is_nowait {
                 let mut locks = mode.applied_to(given);
@@ -168,7 +178,7 @@ impl Waiting<'_> {
             return Ok(keys.map(|keys| MissCheck::of_named_rows(&self.link.resource.undecided, xid, keys)));
         }
 
-        // With NOWAIT nothing is reserved, and no row can be hidden from an INSERT.
+        // An INSERT with NOWAIT needs nothing: it reserves no keys, and no row can be hidden from it.
         if is_nowait && is_insert {
             return Ok(None);
         }
@@ -205,10 +215,12 @@ impl Waiter for Waiting<'_> {
         &mut self.tx.reservations
     }
 
+    /// The keys of the rows that match now. `None` if they cannot be read before the statement.
     async fn read_keys(&mut self) -> Result<Option<Locks>, WaitError> {
         Ok(self.expected.read(self.link, self.names_rows).await?)
     }
 
+    /// The statement's error if no leader can say which rows are hidden.
     fn unavailable(&self, error: &CallError) -> WaitError {
         WaitError::Stopped(ClientError::before_statement(self.tx.xid(), error))
     }
@@ -230,6 +242,7 @@ impl Waiter for Waiting<'_> {
         }
     }
 
+    /// Reserves these keys, and waits until they are free. Returns whether it has had to wait.
     async fn reserve(&mut self, locks: Locks, kind: Wait) -> Result<bool, WaitError> {
         let wait = KeyWait {
             xid: self.tx.xid(),

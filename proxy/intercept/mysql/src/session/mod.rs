@@ -1,7 +1,10 @@
 //! The session loop: reads each command, and hands it to the stages. Only this module knows them all.
 //!
-//! `tags` lexes a command, once, which gives its tag and its plan. `dispatch` then takes three steps before the statement's route,
-//! because they may change the state that the route depends on: `joining` binds the local transaction to a tag's xid, `xa`
+//! A session has two parts. `link` has both connections and what is known of the server's session. `tx` has the local transaction
+//! and its *binding*, which is its link to an xid.
+//!
+//! `tags` lexes a command, once, which gives its tag and its plan. `dispatch` then takes three steps before the statement's
+//! route, because they may change the state that the route depends on: `joining` binds the local transaction to a tag's xid, `xa`
 //! begins or ends an XA transaction, and `read_committed` decides whether the reply is held back. `driver` follows the route, as
 //! often as the statement must run.
 
@@ -46,7 +49,8 @@ use std::sync::Arc;
 use tags::{LargeCommand, Tags, blank_attributes, inspect_large, read_tags};
 use tokio_util::sync::CancellationToken;
 
-/// Outside a global transaction, larger commands may be streamed.
+/// Outside a global transaction, a command of this many bytes or more may be *streamed*: passed on as it arrives, without being
+/// buffered.
 const WHOLE_COMMAND: usize = 1 << 20;
 
 /// One client connection and its connection to the database.
@@ -95,10 +99,14 @@ impl Session {
         self.tx.binding.activity()
     }
 
-    /// Serves the client until a side disconnects, an operator kills it, or until `stop` between local transactions.
+    /// Serves the client until a side disconnects, an operator kills it, or the proxy shuts down (`stop`). A shutdown ends the
+    /// session only between local transactions.
     #[dyn_future]
     pub async fn run(mut self, stop: CancellationToken) {
         let activity = self.tx.binding.activity().clone();
+
+        // The identity of the current primary server. After a failover, the session's connection id could be another session's,
+        // so `interrupt` acts only on this server.
         let primary = self.link.resource.backend.primary_info().primary;
         let serve = async {
             loop {
@@ -142,11 +150,12 @@ impl Session {
 
     /// Waits for the client's next command, reads it, and runs it.
     async fn next(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        // `show` tells operators what the session is doing.
         self.tx.binding.show(Phase::idle(self.link.state.in_transaction() || self.tx.branch.is_some()));
         self.wait_for_command(stop).await?;
         self.tx.binding.show(Phase::Active);
 
-        // The database was idle, so the proxy's own work for it must resume.
+        // `note_activity` returns true if the database was idle, so that the proxy's own work for it must resume.
         if self.link.resource.backend.note_activity() {
             Box::pin(self.link.resource.backend.wake()).await;
         }
@@ -157,25 +166,26 @@ impl Session {
             Box::pin(self.link.charge_command()).await?;
         }
 
-        // The previous command may have changed the settings. This one may name a prepared statement by an id of the proxy, which
-        // must become the server's id.
+        // If the previous command may have changed the settings, they count as unknown from here on. This command may name a
+        // prepared statement by a *handle*, an id of the proxy, which must become the server's id.
         self.link.settings.take_effect();
         self.link.resolve_handle(length).await?;
 
-        // A large command of an unbound session is streamed, unless it has a tag or must be analysed.
+        // A large command of an unbound session is streamed, unless it has a tag or must be analysed. `limit` is the largest
+        // command that may be buffered.
         let mut limit = STATEMENT_LIMIT;
         if length >= WHOLE_COMMAND
             && !self.tx.binding.is_bound()
             && !changes_user(&mut self.link.client).await?
         {
-            // The proxy may never look into this command, so it must assume the worst of its effect on the transaction and its
-            // tables.
+            // The proxy may never look into this command, so it assumes the worst: the transaction can no longer be begun anew,
+            // and may use any table. A BEGIN that the proxy has held back for `mode = "xa"` is sent first.
             self.link.send_deferred_begin().await?;
             self.link.transaction_start.forget();
             self.tx.used.uses_any();
             match Box::pin(inspect_large(&mut self.link, &self.tx.binding, &self.tags)).await? {
                 LargeCommand::Refused => return Ok(()),
-                // It is buffered already.
+                // The command is buffered already, so the limit does not apply.
                 LargeCommand::Inspected => limit = usize::MAX,
                 LargeCommand::Untagged => {
                     if Box::pin(self.stream_large(length)).await? {
@@ -196,6 +206,7 @@ impl Session {
         let large = classify_large(&mut self.link, length, self.reads.are_checked()).await?;
         let is_statement = self.link.client.arrived()[packet::HEADER] != command::STMT_SEND_LONG_DATA;
         if !matches!(large, Large::Held) {
+            // Overwrite any query attributes that the server would not understand.
             blank_attributes(&mut self.link.client, &self.tags);
         }
         if is_statement && !matches!(large, Large::Held) {
@@ -219,6 +230,7 @@ impl Session {
     /// the client.
     async fn wait_for_command(&mut self, stop: &CancellationToken) -> Result<(), End> {
         while self.link.client.arrived().len() < packet::HEADER {
+            // Release the reservations that the last statement has not kept, or all of them if the local transaction has ended.
             release_if_ended(&self.link, &mut self.tx);
             let idle = !self.link.state.in_transaction() && self.tx.branch.is_none();
             tokio::select! {
@@ -237,7 +249,7 @@ impl Session {
                 // Like a server that shuts down, close an idle connection without a message.
                 () = self.tx.binding.may_close(stop), if idle => return Err(End::Done),
                 // The global transaction has rolled back while the client is idle. Roll its branch back now, which frees the row
-                // locks.
+                // locks. The client gets the error with its next statement.
                 () = self.tx.binding.rolled_back(), if !idle && self.tx.binding.is_bound() => {
                     self.tx.roll_back(&mut self.link).await?;
                     if let Some(failure) = self.tx.binding.acknowledge_rollback() {

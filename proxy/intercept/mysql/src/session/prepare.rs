@@ -1,8 +1,9 @@
 //! COM_STMT_PREPARE. The proxy keeps the text under the id that the server assigns, and routes each execution by it.
 //! Texts that differ only in their tags share one statement.
 //!
-//! Each such text gets a *handle*, a statement id of the proxy (`crate::link::handles`). `Carried` is what a text's comments
-//! carry, such as its tag. `Comments` is the part of that which a handle keeps.
+//! A statement that is shared in this way has the text without its tags. Each of the client's texts gets a *handle*, a statement
+//! id of the proxy (`crate::link::handles`). `Carried` is what a text's comments carry, such as its tag. `Comments` is the part
+//! of that which a handle keeps.
 
 use super::{read_committed::Reads, tags::carried_by};
 use crate::{
@@ -38,11 +39,14 @@ pub(crate) async fn prepare(
     // Copy the text: a slice would keep the whole read buffer alive.
     let mut sql = link.read_sql(Bytes::copy_from_slice(&command.payload[1..]));
     let carried = carried_by(link, &mut sql).await?;
+
+    // Remember the newest xid that the client has sent, and whether the text names `@atone_isolation`.
     tx.binding.tag_history.text_arrived(&carried);
     reads.note_mention(&sql.plan);
     let control = match control_of(&sql) {
         Ok(control) => control,
         Err(failure) => {
+            // On MariaDB the id -1 names the last prepared statement. After this refusal it must name none.
             link.statements.refused();
             return link.fail(&failure).await;
         }
@@ -52,7 +56,8 @@ pub(crate) async fn prepare(
     let comments = Comments::of(sql.text(), &carried).filter(|_| link.statements.has_room_for_handle());
 
     // The server may have to prepare another text than the client's: a placeholder for a control statement, a text with the
-    // secret of its xid masked, or one in which variables replace ROW_COUNT() and FOUND_ROWS().
+    // secret of its xid masked, or one in which variables replace ROW_COUNT() and FOUND_ROWS() (`pinned`). `instead` is the
+    // command for that text.
     let mut instead = control.as_ref().map(|control| placeholder(control, command));
     let masked = sql.masked_text(&carried.tags);
     let is_masked = masked.is_some();
@@ -66,7 +71,8 @@ pub(crate) async fn prepare(
         instead = instead.or_else(|| Some(preparing(sql.text())));
     }
 
-    // Texts that differ only in the tags around them share one statement.
+    // Texts that differ only in the tags around them share one statement. `body` leaves those comments out. A text that may still
+    // have an xid without them is not shared.
     let untagged = sql.text().slice(sql.body());
     match comments.filter(|_| sql.plan.is_one_statement() && !may_carry_xid(&untagged)) {
         Some(comments) => prepare_shared(link, tx, untagged, &sql.plan, comments).await,
@@ -100,7 +106,8 @@ async fn column_source(link: &Link, plan: &Plan) -> ColumnSource {
     for name in names {
         match planner.entry(name).await {
             Ok(entry) if !entry.is_view() => tables.push(entry),
-            // The server is then asked again after the next schema change, or within a second.
+            // With an unknown source, the server is asked again after the next schema change, which advances `generation`, or
+            // within a second.
             Ok(_) | Err(_) => return unknown(),
         }
     }
@@ -123,11 +130,14 @@ async fn relay(
     carried: Carried,
 ) -> Result<Option<u32>, End> {
     let relayed = link.relay(command).await?;
+
+    // Find out whether the error has rolled the local transaction back.
     if let Some(code) = relayed.outcome.error {
         tx.check_after_error(link, code).await?;
     }
     let Some((id, params)) = relayed.outcome.prepared else { return Ok(None) };
-    // After a billion statements the server's ids reach the handles.
+    // After a billion statements the server's ids reach the range of the handles. The session ends, because an id would be
+    // ambiguous.
     if link.statements.is_handle(id) {
         return Err(End::Done);
     }
@@ -177,8 +187,8 @@ async fn prepare_shared(
     Ok(link.client.write(&reply).await?)
 }
 
-/// The placeholder that is prepared on the server for a control statement: it has the same number of parameters and one
-/// column.
+/// The placeholder that is prepared on the server for a control statement: it has the same number of parameters and one column.
+/// `SET @atone_xid` needs none, because the server runs that too.
 fn placeholder(control: &Control, command: &Command) -> Command {
     if control.function == Function::SetXid {
         return command.clone();

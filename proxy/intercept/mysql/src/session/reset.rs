@@ -1,5 +1,5 @@
-//! COM_RESET_CONNECTION and COM_CHANGE_USER. The proxy resets its session state once the server has reset its
-//! own.
+//! COM_RESET_CONNECTION and COM_CHANGE_USER. Both functions return whether the server has reset the session. The caller then
+//! resets the proxy's own state.
 
 use crate::{
     error,
@@ -27,8 +27,10 @@ pub(crate) async fn reset_connection(
     tx: &mut Transaction,
     command: &Command,
 ) -> Result<bool, End> {
-    // Turn multi-statements off again if only the proxy has turned them on. The reset rolls back any open transaction.
+    // Turn multi-statements off again if only the proxy has turned them on.
     link.server.give_back_multi_statements().await?;
+
+    // The reset rolls back any open transaction, so a global commit need no longer wait for it.
     tx.binding.open_branch.roll_back(&mut link.client);
     let was_reset = tx.relay(link, command).await?;
 
@@ -40,7 +42,7 @@ pub(crate) async fn reset_connection(
 }
 
 /// Relays a COM_CHANGE_USER with its authentication. Returns whether the server has reset the session, which MariaDB does even if
-/// it refuses the new account.
+/// it refuses the new account. `last` is the previous authentication, and is updated.
 pub(crate) async fn change_user(
     link: &mut Link,
     binding: &Binding,
@@ -63,6 +65,8 @@ pub(crate) async fn change_user(
     }
     last.method = method;
     link.server.give_back_multi_statements().await?;
+
+    // The command has the sequence id 0, so the next packet in either direction has 1. The user name follows the command byte.
     let exchange = AuthExchange {
         frontend: &link.frontend,
         origin: last.origin,
@@ -75,6 +79,7 @@ pub(crate) async fn change_user(
         method: &mut last.method,
     };
     match Box::pin(exchange.run(&command.frames, &command.payload[1..])).await? {
+        // Note the server's status flags, and show the new account to operators.
         AuthOutcome::Accepted(status) => {
             link.state.server_replied(status);
             binding.activity().set_account(&command.payload[1..]);
@@ -83,13 +88,14 @@ pub(crate) async fn change_user(
         AuthOutcome::Failed => return Err(End::Done),
     }
 
+    // The former settings say nothing about the new ones, so they must not serve as a prediction either.
     link.settings.forget();
     link.settings.note_effect(scan::Effect::Everything, None);
     Ok(true)
 }
 
-/// After a failed COM_CHANGE_USER, MariaDB keeps the old account with a reset session, and MySQL
-/// disconnects. ERR packets carry no status flags.
+/// The server's status flags after a failed COM_CHANGE_USER. ERR packets carry none, so a ping asks for them. MariaDB keeps the
+/// old account with a reset session. MySQL disconnects, and the session then ends, as it does if a transaction is still open.
 async fn status_when_refused(server: &mut ServerConnection) -> Result<u16, End> {
     match server.ping().await {
         Ok(QueryResult::Ok(ok, _)) if ok.status & capability::IN_TRANS == 0 => Ok(ok.status),

@@ -3,8 +3,8 @@
 //! The session itself asks for each definition, so it learns nothing that its account may not see. The expanded read runs with that
 //! account's privileges. If those do not cover the tables, the server rejects it, and the read waits for the decision.
 //!
-//! For example, `SELECT n FROM v` becomes `SELECT n FROM (SELECT … FROM stock) v`. The word lists below are for `has` and `is`,
-//! which match any one of their words.
+//! For example, `SELECT n FROM v` becomes `SELECT n FROM (SELECT … FROM stock) v`. Such a subquery is a *derived table*. The word
+//! lists below are for `has` and `is`, which match any one of their words.
 
 use crate::{
     global::is_temporary,
@@ -28,7 +28,7 @@ const VIEW_WORDS: &str = "ORDER WITH CURRENT_USER CURRENT_ROLE";
 /// the collation under which a view was defined.
 const WITHOUT_COLLATION: &str = "SUM COUNT MIN MAX AVG SELECT FROM WHERE AND OR NOT ON JOIN IN HAVING BY";
 
-/// The same read without views, and the rows that it uses. `None` if it has no view, or one that cannot be expanded.
+/// The same read without views, and its tables with their conditions. `None` if it has no view, or one that cannot be expanded.
 pub(super) async fn expand_views(
     link: &mut Link,
     read: &Statement,
@@ -37,6 +37,8 @@ pub(super) async fn expand_views(
     let mut read = read.clone();
     for _ in 0..MAX_VIEW_DEPTH {
         let Some(text) = expand_once(link, &settings, &read).await? else { break };
+
+        // A COM_STMT_EXECUTE has no text, so only the `Statement` gets the new one.
         let command = match read.command.is_query() {
             true => read.command.with_text(read.sql.text(), &text),
             false => read.command.clone(),
@@ -46,7 +48,8 @@ pub(super) async fn expand_views(
         // `None` means that the read may still use a view or a stored function, so try the next level.
         let Some(rows) = RowsRead::of(link, &settings, &read).await? else { continue };
 
-        // A temporary table would take the place of its namesake in the expanded read.
+        // A view reads the base table even if the session has a temporary table of the same name. The expanded read would read
+        // the temporary one, so it is given up then.
         let tables = rows.rows.restricted().filter_map(Restricted::table);
         let shows = Vec::from_iter(tables.map(|table| show_create(&table.schema, &table.name)));
         let is_shadowed = shows.is_empty() || link.server.query(&shows).await?.iter().any(is_temporary);
@@ -62,6 +65,9 @@ async fn expand_once(link: &mut Link, settings: &Settings, read: &Statement) -> 
         return Ok(None);
     };
     let mut edits = Vec::new();
+
+    // Each `place` names a table or view. A view is not `is_expandable` if its query could mean something else there, as under a
+    // WITH clause.
     for place in conditions.uses() {
         let mut path = place.path();
         let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
@@ -73,10 +79,12 @@ async fn expand_once(link: &mut Link, settings: &Settings, read: &Statement) -> 
         let Some(query) = query_of_view(link, settings, &name).await? else { return Ok(None) };
         edits.extend(place.replace(&query));
     }
+
+    // The edits refer to the template. `source_of` finds their places in the client's text.
     Ok((!edits.is_empty()).then(|| edited(sql.text(), outline, |bytes| sql.source_of(bytes), edits)))
 }
 
-/// A view's query, if it means the same as a derived table in this session.
+/// A view's query, if this session gets the same result from it as a derived table as from the view.
 async fn query_of_view(
     link: &mut Link,
     settings: &Settings,

@@ -1,10 +1,13 @@
 //! Predicts a session's settings after a SET, a USE or a new connection.
 //!
-//! Pools send the same statements on every connection, so the last result is usually right. A local write is planned with the
-//! prediction and confirms it in its own round trip. The check of reads uses a prediction only if its default schema is certain.
+//! Pools send the same statements on every connection, so the last result is usually right. A write outside a global transaction
+//! is planned with the prediction, and confirms it in its own round trip. The check of `read_committed` uses a prediction only if
+//! its default schema is certain.
 //!
 //! The *fingerprint* of some settings is their values in one string. The cache maps a fingerprint, and the statements that have
-//! run since, to the settings that resulted.
+//! run since, to the settings that resulted. For example, if one session with the default settings has run `SET NAMES latin1` and
+//! queried the result, the next such session needs no query of its own. All sessions share the `SettingsCache`, and each has a
+//! `ChangeLog`.
 
 use super::Settings;
 use atone_proxy_io::wire::{mysql::command::INIT_DB, text::mentions};
@@ -13,6 +16,7 @@ use std::sync::Arc;
 
 /// The most bytes in a history, which is the texts of some statements in one string. A longer one is not cached.
 const MAX_LENGTH: usize = 1 << 10;
+/// The most entries in the cache.
 const CAPACITY: usize = 1_000;
 
 /// Settings by the previous fingerprint and the statements run since.
@@ -29,7 +33,8 @@ impl Default for SettingsCache {
 pub(crate) struct ChangeLog {
     /// The last known settings.
     before: Option<Arc<Settings>>,
-    /// The statements that may have changed them. `None`: unknown.
+    /// The texts of the statements that may have changed them, each followed by a NUL. `None` if one is unknown, or if they are
+    /// too long.
     history: Option<Vec<u8>>,
     /// One of those statements may have chosen another schema.
     may_have_moved: bool,
@@ -53,6 +58,7 @@ impl ChangeLog {
         self.history = joined(self.history.take(), text);
     }
 
+    /// The key in the cache. `None` if the history is unknown.
     fn key(&self) -> Option<(Vec<u8>, Vec<u8>)> {
         Some((
             self.before.as_ref().map(|before| before.fingerprint()).unwrap_or_default(),
@@ -64,8 +70,8 @@ impl ChangeLog {
     pub(crate) fn predicted(&self, settings_cache: &SettingsCache) -> Option<Arc<Settings>> {
         let found = self.key().and_then(|key| settings_cache.0.get(&key));
 
-        // The last known settings must not serve as a prediction if the schema may have changed. A write would look in the former
-        // schema, which may be another tenant's, for the rows that undecided changes hide from it.
+        // The last known settings must not serve as a prediction if the schema may have changed. A write would then look for
+        // undecided rows in the former schema, which may be another tenant's.
         found.or_else(|| self.before.clone().filter(|_| !self.may_have_moved))
     }
 

@@ -20,7 +20,7 @@ use atone_sql::{
 };
 use std::{io, sync::Arc, time::Duration};
 
-/// The variable for the session's lock wait.
+/// The user variable that says how long the session waits for a global lock.
 pub(crate) const WAIT: &str = "@atone_lock_wait_ms";
 /// The variable for the session's isolation from global transactions.
 pub(crate) const SETTING: &str = "@atone_isolation";
@@ -28,14 +28,16 @@ pub(crate) const SETTING: &str = "@atone_isolation";
 /// The settings' values at the last query.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
-    /// The lexer mode.
+    /// What the lexer must know of the settings: how quotes, backslashes and double-byte characters are read.
     pub(crate) mode: SqlMode,
+    /// `sql_mode`, in upper case.
     pub(crate) sql_mode: String,
     /// The session's time zone. It is not part of the fingerprint, so predicted settings may have another.
     pub(crate) time_zone: Arc<str>,
+    /// `sql_mode` has NO_AUTO_VALUE_ON_ZERO, so an AUTO_INCREMENT column stores 0 instead of generating a number.
     pub(crate) no_auto_value_on_zero: bool,
     pub(crate) foreign_key_checks: bool,
-    /// By `completion_type`, a plain COMMIT neither begins the next transaction nor closes the connection.
+    /// `completion_type` is NO_CHAIN, so a plain COMMIT neither begins the next transaction nor closes the connection.
     pub(crate) commits_plainly: bool,
     /// `character_set_client`.
     pub(crate) charset: String,
@@ -43,12 +45,14 @@ pub(crate) struct Settings {
     pub(crate) max_allowed_packet: usize,
     /// CURRENT_USER().
     pub account: String,
+    /// The default schema, if the session has one.
     pub(crate) schema: Option<String>,
     /// `@atone_lock_wait_ms`, if it is set.
     pub lock_wait: Option<Duration>,
     /// Why the proxy cannot capture rows under these settings, such as `sql_mode = ORACLE`. `None` if it can.
     pub(crate) unreadable: Option<Unsupported>,
-    /// The names of the settings that are changed so that stored code may run which the proxy would not find. See `hidden_code!`.
+    /// Some settings make the server run stored code that the proxy would not find (`hidden_code!`). This has the names of those
+    /// that the session has changed, with commas in between. It is usually empty.
     hidden_code: String,
     /// `sql_select_limit`.
     select_limit: String,
@@ -70,8 +74,9 @@ pub(crate) enum IsolationLevel {
     Unknown,
 }
 
-/// The names of the settings under which a statement runs stored code that the proxy would not find, as SQL. MariaDB 12.3 looks for
-/// routines in the schemas of `path`. With `enable_cascade_triggers`, a cascade of MySQL 9.7 fires the child's triggers.
+/// An SQL expression that lists the changed settings under which a statement may run stored code that the proxy would not find.
+/// MariaDB 12.3 looks for routines in the schemas of `path`. With `enable_cascade_triggers`, a cascade of MySQL 9.7 fires the
+/// child's triggers.
 macro_rules! hidden_code {
     () => {
         "CONCAT_WS(',', NULL /*M!120301 , IF(@@path = 'CURRENT_SCHEMA', NULL, 'path') */ \
@@ -95,8 +100,8 @@ impl Settings {
     /// The number of columns of [`SETTINGS_QUERY`].
     pub(crate) const COLUMNS: usize = 13;
 
-    /// The settings that decide a write's plan, in one string. The server can compute the same string, and so confirm predicted
-    /// settings.
+    /// The settings that decide how a write is captured, in one string. The server can compute the same string, and so confirm
+    /// predicted settings.
     pub(crate) fn fingerprint(&self) -> Vec<u8> {
         let schema = self.schema.as_deref().unwrap_or_default();
         let modes = &self.sql_mode;
@@ -109,7 +114,8 @@ impl Settings {
         format!("{modes}|{charset}|{connection}|{}|{rest}", self.results).into_bytes()
     }
 
-    /// The same settings with another value of `sql_select_limit`.
+    /// The same settings with another value of `sql_select_limit`, for a statement that sets its own. They get another plan
+    /// context, because plans depend on that limit.
     pub(crate) fn with_select_limit(&self, limit: &str) -> Self {
         let plan_context = format!("{}|{limit}", self.plan_context).into();
         Self { select_limit: limit.to_owned(), plan_context, ..self.clone() }
@@ -120,7 +126,7 @@ impl Settings {
         self.select_limit.parse().ok().filter(|limit| *limit < u32::MAX)
     }
 
-    /// The default schema, as the catalog's lists of routines spell it.
+    /// The default schema in lower case, as the catalog's lists of routines spell it.
     pub(crate) fn lowercase_schema(&self) -> Option<&str> {
         self.lowercase_schema.as_deref()
     }
@@ -195,6 +201,7 @@ impl Settings {
 /// The reason why the proxy's own queries would give wrong results under these settings, if they would. `charsets` are those of
 /// the client and of the connection.
 fn unreadable(modes: &str, charsets: [&str; 2], results: &str) -> Option<Unsupported> {
+    // A *wide* character set has several bytes for each ASCII character.
     let wide = |c: &str| ["ucs2", "utf16", "utf32"].iter().any(|w| c.starts_with(w));
     let of_statements = charsets.into_iter().find(|c| wide(c));
     if let Some(charset) = of_statements.or(wide(results).then_some(results)) {

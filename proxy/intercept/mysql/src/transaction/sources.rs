@@ -1,7 +1,11 @@
 //! The check of the rows that a write reads at `read_committed`, such as those of its subqueries.
 //!
-//! Those rows are the write's *sources*. A *mark* is a moment in the lock view's history. The one from before the write shows
-//! whether a writer of its sources was undone while it ran.
+//! Those rows are the write's *sources*. For example, `INSERT INTO report SELECT n FROM stock` must not keep an `n` that a global
+//! transaction has written and then undoes. So `await_writers` waits for the decisions of the sources' writers, once before the
+//! write and once after it.
+//!
+//! A *mark* is a moment in the history of the proxy's copy of the global locks. The one from before the write shows whether a
+//! writer of its sources was undone while it ran.
 //!
 //! `tx.sources` has the state of the check. It is `None` if the write has no sources to check, and otherwise one of these:
 //!
@@ -32,7 +36,8 @@ pub(crate) async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Resu
     let mut since = link.resource.undecided.mark();
     let mut waited = ReadVerdict::Stands;
 
-    // A check that reports an earlier undo has not waited for any of the writers. So it is made once more, from a new mark.
+    // `Undone` reports an undo since the mark, and the check has then not waited for any of the writers. So it is made once more,
+    // from the new mark. `RowLocks::None` says that the write holds no row locks yet.
     for _ in 0..2 {
         match rows.await_writers(link, xid, Window::since(since), RowLocks::None, link.lock_wait()).await? {
             ReadVerdict::Undone(mark) => since = mark,
@@ -43,7 +48,8 @@ pub(crate) async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Resu
         }
     }
 
-    // The write has not run yet, so the undos that it has waited for must not count as its failures.
+    // `link.turn` notes the undos that have failed a statement, so that it does not starve. The write has not run yet, so the
+    // undos that it has waited for must not count.
     link.turn.forget_undos();
     tx.sources = Some(Sources::Unchecked(rows, link.resource.undecided.mark()));
     Ok(waited)
@@ -67,7 +73,8 @@ pub(crate) async fn check_sources(link: &mut Link, tx: &mut Transaction) -> Resu
             Ok(Check::Failed(ClientError::undone(SETTING, link.state.autocommits())))
         }
         ReadVerdict::Failed(error) => {
-            // The write holds row locks, so it could not wait for that undo. `Undone` lets the caller run it again.
+            // The wait may have failed only because a writer is rolling back (`is_being_undone`). The write holds row locks, so
+            // it could not wait for that undo. `Undone` then lets the caller run it again.
             tx.sources = is_being_undone(&error).then_some(Sources::Undone);
             Ok(Check::Failed(read_failure(xid, &error)))
         }

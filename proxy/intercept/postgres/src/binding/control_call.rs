@@ -83,9 +83,9 @@ impl ControlSession for ControlCall<'_> {
         }
         self.check_unwritten().await?;
 
-        // `reported_identity` is the server's answer to the identity query at the start of the session. `identity` is the name
-        // under which the proxy knows that server, and is looked up once. The two differ only after a reset of the server's
-        // statistics.
+        // An *identity* is a text that tells one server from another, so that a failover is noticed. `reported_identity` is the
+        // server's answer to the identity query at the start of the session. `identity` is the name under which the proxy knows
+        // that server, and is looked up once. The two differ only after a reset of the server's statistics.
         if self.link.server.identity.is_empty() {
             self.link.server.identity =
                 Box::pin(self.link.resource.backend.name_of_server(&self.link.server.reported_identity))
@@ -122,12 +122,13 @@ impl ControlSession for ControlCall<'_> {
             self.txn.announce_branch(&mut self.link.client, true);
         }
 
-        // Run the insert. Without an xid, it counts as an unchecked local write.
+        // Run the insert. Without an xid, it counts as an unchecked local write. It has returned a row (`kept`) if it has added
+        // one.
         let ran = self.link.query_with_sync(sql).await.map_err(|error| ControlError::End(error.into()))?;
         let Some(FirstError { message: error, .. }) = ran.error else {
             if self.link.block.is_explicit() && self.txn.binding.joined().is_none() {
-                // `None`: the write keeps no admission to a table that is not enlisted. 0: no earlier ReadyForQuery is
-                // outstanding.
+                // An unchecked write may hold an *admission*, its permission to write a table that is not enlisted. This one has
+                // none (`None`). The 0 says that no earlier ReadyForQuery is outstanding.
                 self.txn.unchecked.sent(None, 0);
             }
             return Ok(ran.kept.first().is_some_and(|rows| !rows.is_empty()));

@@ -29,7 +29,7 @@ pub(crate) enum Relaying {
     Pass(Option<Tag>),
 }
 
-/// Decides whether a Query, Parse or Bind can be relayed, as far as tags and control statements go.
+/// Decides whether a Query, Parse or Bind can be relayed. `body` is the message's body.
 pub(crate) fn relaying(
     link: &Link,
     txn: &Transaction,
@@ -63,17 +63,20 @@ pub(crate) fn relaying(
                 let assigns_xid = bound.carried().names_atone && !bound.carried().settings.is_empty();
                 assigns_xid || matches!(bound.class(), Class::Control(_))
             };
-            // The name of a setting may be a parameter.
+            // A parameter may name the setting too, as in `set_config($1, $2, true)`.
             if bound.is_some_and(concerns_proxy) || mentions_atone(body) {
                 return Relaying::Intercept;
             }
             bound.map_or(Ok(None), |bound| tag::read(bound.carried(), &[]))
         }
     };
+
+    // `xid` is the message's tag, and `joined` the xid that the transaction has already. A tag that cannot be read is
+    // intercepted.
     let (Ok(xid), joined) = (xid, txn.binding.joined()) else { return Relaying::Intercept };
 
-    // Outside a global transaction, only a write that may have lost its tag is intercepted. That is a write without an xid whose
-    // trace a gateway has started for a global transaction.
+    // Outside a global transaction, only a write that may have lost its tag is intercepted. Such a write has no xid, but its
+    // trace shows that the proxy's HTTP gateway has begun a global transaction for its request.
     if xid.is_none() && joined.is_none() {
         let may_have_lost_tag = trace_of_untagged_write(link, about).is_some();
         return if may_have_lost_tag { Relaying::Intercept } else { Relaying::Pass(None) };
@@ -108,10 +111,9 @@ pub(crate) fn relaying(
     }
 }
 
-/// Whether a message may write unseen, in a transaction that could try to join later.
+/// Whether a message may write without being captured, in a transaction that could try to join later.
 ///
-/// A write is *unseen* if the proxy does not capture it. A transaction with such a write must not join, since an undo would miss
-/// it.
+/// A transaction with such a write must not join, since an undo would miss it.
 pub(crate) fn writes_unchecked(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject) -> bool {
     match about {
         // The session captures its writes, either for a branch or for the lock check.

@@ -58,8 +58,8 @@ pub(crate) async fn join_by_tag(
         return Err(why.clone().into());
     }
 
-    // Remember the xid of the newest text. `carried()` gives the tags and assignments in it. That later reveals a prepared
-    // statement whose comment has an outdated xid.
+    // `carried()` gives what a text carries: its `tags` in comments, and in `settings` its assignments to `atone.xid`. Remember
+    // the xid of the newest text, which later reveals a prepared statement whose comment has an outdated xid.
     about.carried().into_iter().for_each(|carried| txn.binding.tag_history.text_arrived(carried));
     match (tag, about) {
         (_, Subject::Query(query)) => {
@@ -79,6 +79,7 @@ pub(crate) async fn join_by_tag(
         {
             return Err(error::unprotected("a statement that is not UTF-8").into());
         }
+        // The statement has joined at its Bind. The first field of an Execute is the name of its portal.
         (b'E', _) => {
             return Ok(link
                 .portals
@@ -134,15 +135,18 @@ pub(crate) fn release_binding(link: &Link, txn: &mut Transaction, tag: u8, ends:
     }
 }
 
-/// Records the statement of a message that is refused before it runs, with the xid of its tag.
+/// Notes the statement of a message that is refused before it runs, with the xid of its tag. The session's `write_log` can then
+/// report to the coordinator which statement has failed.
 pub(crate) fn note_refused(link: &Link, txn: &Transaction, message: &Message, about: &Subject) {
     let Some(statement) = link.statements.all_of(about, message.body()).first() else {
-        // The statement that ran last is not the one that fails.
+        // The Bind names an unknown statement. The log must not blame the statement that ran before it.
         if let Subject::Bind(None) = about {
             txn.binding.write_log.statement_ended();
         }
         return;
     };
+
+    // A Bind has no text, so its tag is found by the name of its statement.
     let of_name = || link.statements.carried(subject(b'B', message.body()));
     let carried = about.carried().map(Cow::Borrowed).or_else(of_name).unwrap_or_default();
     let tagged = tag::read(&carried, &[]).ok().flatten().map(|tag| tag.xid);
@@ -159,7 +163,8 @@ fn fails_in_failed_block(about: &Subject) -> bool {
         && about.statements().iter().any(|statement| !is_accepted(statement.class()))
 }
 
-/// Applies the shared rules for a statement with this tag and this kind of `access`.
+/// Applies the rules that both dialects share to a statement with this tag and this kind of `access`. `requires_xid` says that
+/// the session may write only under an xid.
 async fn follow_tag(
     link: &mut Link,
     txn: &mut Transaction,
@@ -181,7 +186,11 @@ async fn join_bind(
     // `subject` takes the statement's name from the Bind.
     let of_handle = link.statements.comments_of_handle(subject(b'B', body)).map(Comments::carried);
     let own = of_handle.as_ref().unwrap_or(statement.carried());
+
+    // Show the statement's trace to operators.
     own.traceparent.iter().for_each(|trace| txn.binding.activity().note_trace(trace));
+
+    // If this is an untagged first write, the rest of the batch may have its tag, which is then `later`.
     let later = match trailing_tag::may_follow(txn, statement, own) {
         true => trailing_tag::await_next(link).await?,
         false => None,
@@ -197,6 +206,8 @@ async fn join_bind(
     {
         return Ok(());
     }
+
+    // An assignment to `atone.xid` may take its value from a parameter.
     let bind = (!carried.settings.is_empty()).then(|| Bind::read(body)).flatten();
     let assigned = assigned(carried, |at| {
         Some(String::from_utf8_lossy(bind.as_ref()?.values.get(at)?.as_deref()?).into_owned())
@@ -228,9 +239,9 @@ async fn join_bind(
 
 /// Follows the tag of a simple Query. Returns whether the binding ends with the Query, even if a block is open afterwards.
 ///
-/// That is so if the Query has a COMMIT or ROLLBACK, with two exceptions. A Query that has no xid, in a transaction that has not
-/// joined by itself, has no binding to end. And a comment's tag covers the whole text, so it also binds the new block in `COMMIT;
-/// BEGIN; … /*atone_xid='XID'*/`.
+/// That is so if the Query has a COMMIT or ROLLBACK, with two exceptions. A Query without an xid has no binding to end, unless
+/// its local transaction has joined earlier. And a comment's tag covers the whole text, so it also binds the new block in
+/// `COMMIT; BEGIN; … /*atone_xid='XID'*/`.
 async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Result<bool, Stop> {
     let statements = &query.statements;
     let carried = query.carried();
@@ -252,8 +263,8 @@ async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Re
     // Without a comment, the xid comes from an assignment in this Query or from an earlier statement. It then covers only one
     // local transaction.
     if carried.tags.is_empty() && (xid.is_some() || txn.binding.is_local()) {
-        // The session cannot change its mode in the middle of a Query. So each statement that enters must lie between `first`,
-        // the assignment of the xid, and `end`, the first COMMIT or ROLLBACK.
+        // The session cannot join or leave in the middle of a Query. So each statement that enters must lie between `first`, the
+        // assignment of the xid, and `end`, the first COMMIT or ROLLBACK.
         let first_setting = statements.iter().position(|statement| !statement.carried().settings.is_empty());
         let first = first_setting.filter(|_| txn.binding.joined().is_none()).unwrap_or(0);
         let is_outside = |at: &usize| *at < first || end.is_some_and(|end| *at > end);
@@ -280,8 +291,8 @@ async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Re
 
 /// Whether an autocommit write can be tried as a branch, and run again as a local write, without the client noticing.
 ///
-/// Returned rows might reach the client before a refusal. The session must have captured the table before, so that the attempt
-/// neither enlists it nor lacks a privilege.
+/// The write must have no RETURNING, because its rows might reach the client before a refusal. The session must have captured the
+/// table before, so that the attempt neither enlists it nor lacks a privilege.
 ///
 /// Such a write need not ask the coordinator first whether its trace's transaction has committed. The shortcut is only for the
 /// mode AT. `may_prepare()` is true in the modes XA and auto, where the write may become an XA branch.
@@ -323,7 +334,7 @@ fn enters(link: &Link, statement: &Statement) -> bool {
     }
 }
 
-/// The xids that a statement assigns to `atone.xid`. `parameter` gives the text of the Bind's parameter with an index.
+/// The xids that a statement assigns to `atone.xid`. `parameter(n)` gives the text of the Bind's parameter at the index `n`.
 fn assigned(
     carried: &Carried,
     parameter: impl Fn(usize) -> Option<String>,

@@ -4,8 +4,9 @@
 //! for the server are queued in `link.pipeline`, and `send` runs the queue. After an error the client's messages are skipped
 //! until its Sync. `link.skips()` is then true, and `link.proceed()?` stops.
 //!
-//! `link.open` queues the messages that precede an Execute, and `frame` is that Execute. `admit_statement` fails if the proxy has
-//! aborted the transaction block. `chain` stands for `AND CHAIN`.
+//! `link.open` queues the messages that precede the client's Execute. `frame` is that Execute, which `pipeline.pass` queues. A
+//! *block* is a transaction that began with BEGIN, and `admit_statement` fails if the proxy has aborted it. `chain` stands for
+//! `AND CHAIN`.
 //!
 //! The *row counters* are the server's counts of changed rows for each table. The proxy compares them with an earlier reading,
 //! the *baseline*, to find writes that it has not captured.
@@ -37,6 +38,8 @@ pub(crate) async fn run_command(
         Command::Setting => set(link, txn, statement, frame).await,
         Command::ResetAll => reset_all(link, txn, statement, frame).await,
         Command::DiscardAll => discard_all(link, txn, statement, frame).await,
+        // DDL in a global transaction that seems to concern only a temporary object. If it may reach beyond the session, the
+        // client gets `refusal`.
         Command::OnSessionObject(object, refusal) => {
             Box::pin(run_on_session_object(link, txn, object, refusal, execution)).await
         }
@@ -55,7 +58,8 @@ pub(crate) async fn run_command(
         Command::Release(name) => run_savepoint(link, txn, frame, |branch| branch.release_nested(name)).await,
         Command::RollbackTo(name) => roll_back_to(link, txn, frame, name).await,
     };
-    // This comes last, because the checks of a COMMIT still resolve names in its transaction.
+    // Note the statement's effect on what names mean. That comes last, because the checks of a COMMIT still resolve names in its
+    // transaction.
     txn.targets.statement_sent(&link.resource, statement, &execution.bind.values);
     ran
 }
@@ -72,7 +76,7 @@ async fn set(
     txn.targets.forget(statement);
     link.pipeline.pass(frame, Expected::Execute);
 
-    // It may drop the proxy's own prepared statements too.
+    // DEALLOCATE may drop the proxy's own prepared statements too, so the proxy forgets that it has prepared them.
     if statement.starts_with(&["DEALLOCATE"]) {
         send(link, txn).await?;
         link.statements.own.forget_all();
@@ -89,14 +93,15 @@ async fn reset_all(
 ) -> Result<(), Stop> {
     txn.targets.forget(statement);
 
-    // The baseline of the row counters is stored in a setting, which this clears. So compare them with it first.
+    // The baseline of the row counters is stored in a setting, which this clears. So the counters are compared with the baseline
+    // first, and `forget_within` drops it afterwards.
     check_counters(link, txn).await?;
     link.proceed()?;
     link.pipeline.pass(frame, Expected::Execute);
     send(link, txn).await?;
     txn.writes.counters.forget_within();
-    // A pool sends `RESET ALL` before it reuses a connection. So outside a block, and without a branch, it ends the session's
-    // binding to its global transaction. That transaction itself continues.
+    // A pool sends `RESET ALL` before it reuses a connection. So if the client has no block and no uncommitted branch, it ends
+    // the session's binding to its global transaction. That transaction itself continues.
     if !link.skips() && !link.block.is_explicit() && txn.writes.branch.is_none() {
         txn.binding.unbind();
     }

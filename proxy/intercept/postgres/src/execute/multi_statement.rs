@@ -1,8 +1,8 @@
 //! Makes a multi-statement query outside BEGIN … COMMIT behave as on a direct connection, although the proxy splits it.
 //!
 //! The server treats such a query as an implicit block: VACUUM is refused, LOCK TABLE and DECLARE CURSOR work, and a procedure
-//! cannot commit. The proxy runs the statements one by one in the extended protocol, where they form no block. So it opens one
-//! where the difference could show.
+//! cannot commit. The proxy runs the statements one by one in the extended protocol, where they form no block. So it opens a
+//! *block*, a transaction with BEGIN, where the difference could show.
 //!
 //! That block is *internal*: the client does not see its `BEGIN` and `COMMIT`. The query may also have transaction control of its
 //! own, as in `INSERT …; COMMIT; SELECT …`. On a direct connection that `COMMIT` commits the `INSERT`, with the notice "there is
@@ -36,7 +36,7 @@ pub(crate) enum Step {
     Done,
 }
 
-/// The internal blocks of one query.
+/// What the proxy remembers between the statements of one query.
 #[derive(Default)]
 pub(crate) struct MultiStatement {
     /// The server's "no transaction in progress" notice, saved for a PREPARE TRANSACTION that ends the internal block.
@@ -44,8 +44,9 @@ pub(crate) struct MultiStatement {
 }
 
 impl MultiStatement {
-    /// Prepares for the first statement in `rest`. It is called at the start of the query and around each transaction control
-    /// statement.
+    /// Opens or ends the internal block as the first statement in `rest` needs it. `rest` has the query's remaining statements.
+    /// Nothing is needed while the client has a block of its own (`is_explicit`). It is called at the start of the query and
+    /// around each transaction control statement.
     pub(crate) async fn next_step(
         &mut self,
         link: &mut Link,
@@ -65,7 +66,8 @@ impl MultiStatement {
             self.open_for_prepare(link, txn).await?;
         }
         match next.class() {
-            // The internal block becomes the client's, unless it has failed.
+            // The client's BEGIN will take over the internal block, unless that has failed. Running the queue shows whether it
+            // has.
             Class::Begin if link.block.is_internal() => send(link, txn).await?,
             Class::Rollback { chain: false } => roll_back_without_block(link, txn).await?,
             Class::Commit { chain: false } => {
@@ -102,7 +104,8 @@ impl MultiStatement {
         }
         send(link, txn).await?;
         link.proceed()?;
-        // After other statements of a pipeline, provoking the notice would commit them.
+        // Provoke the notice now, and take it out of the client's reply until the PREPARE TRANSACTION. That is skipped if earlier
+        // statements of a pipeline have left a transaction open, because provoking the notice would commit them.
         if !link.batch.is_implicit() && txn.writes.branch.is_none() {
             let at = link.reply.bytes.len();
             provoke_notice(link, false).await?;
@@ -138,6 +141,7 @@ async fn roll_back_without_block(link: &mut Link, txn: &mut Transaction) -> Resu
 /// A COMMIT without a block: commits the earlier statements, then provokes the server's notice.
 async fn commit_without_block(link: &mut Link, txn: &mut Transaction) -> Result<(), Stop> {
     // Run a `COMMIT` of the proxy's own, without `AND CHAIN`. Marking the block as internal hides its result from the client.
+    // `run_commit` takes an Execute message, so one is built here, and the statement (`S`) is closed afterwards.
     link.block.begun_internally();
     let name = link.pipeline.bind_own("COMMIT", &[]);
     let mut frame = BytesMut::new();
@@ -150,8 +154,9 @@ async fn commit_without_block(link: &mut Link, txn: &mut Transaction) -> Result<
     Ok(provoke_notice(link, true).await?)
 }
 
-/// Sends COMMIT as the second of two statements. The notice must come from a multi-statement query, because it names its source
-/// location. `tagged`: the client also gets the command tag.
+/// Makes the server send the notice "there is no transaction in progress", by a COMMIT that is the second of two statements. The
+/// notice names the place in the server's source code that has raised it, so it must come from a multi-statement query. With
+/// `tagged`, the client also gets the CommandComplete of that COMMIT.
 async fn provoke_notice(link: &mut Link, tagged: bool) -> Result<(), End> {
     // The closure selects the messages to forward: only the second CommandComplete (`C`), which is that of the `COMMIT`.
     let mut is_first = true;
@@ -161,8 +166,8 @@ async fn provoke_notice(link: &mut Link, tagged: bool) -> Result<(), End> {
     .await
 }
 
-/// Runs a statement that the server refuses outside a block, in the simple protocol so that the error has the same source location.
-/// The earlier statements of the query are rolled back.
+/// Runs a statement that the server refuses outside a block, in the simple protocol, so that the error names the same place in
+/// the server's source code as on a direct connection. The earlier statements of the query are rolled back.
 async fn out_of_block(link: &mut Link, txn: &mut Transaction, text: &str) -> Result<(), Stop> {
     send(link, txn).await?;
     link.proceed()?;

@@ -5,6 +5,8 @@
 //! or prove that it writes nothing. `begin_counting` takes the baseline. `rely_on_counts` also notes that only the counters will
 //! show this statement's writes. Its last argument says that the statement is a `CALL` or `DO`, which may commit.
 //!
+//! A *block* is a transaction that began with BEGIN. A *local* statement is one outside any global transaction.
+//!
 //! `Watch` says how the writes are found:
 //!
 //! * `Untracked`: not at all.
@@ -32,7 +34,7 @@ use atone_sql::{
 };
 
 /// Call it before a statement is queued. It fails if an earlier message has failed. It also fails if the proxy has aborted the
-/// transaction *block*, unless the statement ends that block. Otherwise it notes the statement's effect on the settings.
+/// block, unless the statement ends that block. Otherwise it notes whether the statement may change the client encoding.
 pub(crate) fn admit_statement(link: &mut Link, statement: &Statement) -> Result<(), Stop> {
     link.proceed()?;
     if statement.ends_transaction() {
@@ -72,12 +74,12 @@ pub(crate) async fn run_watched(
     }
     match watch {
         // `proves_read` exempts SHOW, and a harmless SELECT in a transaction that has joined by a tag. `reached.local.writes`
-        // says that the read's functions or views may write.
+        // says that the read's functions or views may write. `has_written` then makes a global commit wait for this local
+        // transaction.
         Watch::Read if proves_read(link, txn, statement) => {
             txn.binding.open_branch.has_written |= link.effects_of(statement).reached.local.writes;
             begin_counting(link, txn);
         }
-        // The last argument of `rely_on_counts` says whether the statement is a CALL or DO.
         Watch::LockingRead if statement.calls() => rely_on_counts(link, txn, false),
         Watch::Untracked | Watch::Read | Watch::LockingRead => {}
         // `show_statement` only records the statement for operators.
@@ -90,7 +92,8 @@ pub(crate) async fn run_watched(
         Watch::Unparsed => prepare_unparsed(link, txn, statement).await,
     }
 
-    // A counted write that names its rows is checked afterwards for rows that it has missed.
+    // A counted write returns no keys. If it is a local one and its text gives them, they are checked for global locks once it
+    // has run (`to_check`). That also reveals a row that it has missed because of an undecided change.
     let mut named = None;
     if let (Watch::Counted(_), Class::Write(write)) = (watch, statement.class()) {
         let rows = Box::pin(rows_named_by(link, txn, execution)).await?;
@@ -103,7 +106,7 @@ pub(crate) async fn run_watched(
         txn.writes.to_check.push(PendingCheck { execution: execution.clone(), position, rows });
     }
     txn.targets.statement_sent(&link.resource, statement, &execution.bind.values);
-    // The client sends the rows of a COPY next.
+    // The client sends the rows of a COPY next, so the queue must run now.
     if *statement.class() == Class::Counted(Counted::Copy) { Ok(send(link, txn).await?) } else { Ok(()) }
 }
 
@@ -151,7 +154,8 @@ async fn prepare_counted(
         _ if may_commit && !is_global && link.settings.requires_xid => {
             return Err(ClientError::xid_required(None).into());
         }
-        // Where XA is allowed, the procedure runs in a block of the proxy. Otherwise it is refused.
+        // Where XA is allowed (`may_prepare`), the procedure runs in a block of the proxy, so that it cannot commit. Otherwise it
+        // is refused.
         _ if may_commit && is_global && link.resource.backend.mode().may_prepare() => link.ensure_block(),
         _ if may_commit && is_global => {
             return Err(error::unprotected(
@@ -169,7 +173,8 @@ async fn prepare_counted(
     link.proceed().map(|()| rely_on_counts(link, txn, *how == Counted::Procedure))
 }
 
-/// SQL's EXECUTE can also run a statement prepared by the protocol, which may be of any kind. The error says which is refused.
+/// Checks that a global transaction may EXECUTE the prepared statement `name`. SQL's EXECUTE can also run a statement that the
+/// protocol has prepared, which may be of any kind. The error describes what is refused.
 fn check_executed(link: &Link, name: &str) -> Result<(), &'static str> {
     match link.statements.get(name.as_bytes()).as_deref().map(Statement::class) {
         _ if link.statements.locks(name) => Err("EXECUTE of a read that locks rows (FOR UPDATE, FOR SHARE)"),
@@ -205,6 +210,8 @@ async fn prepare_unparsed(link: &mut Link, txn: &mut Transaction, statement: &St
         branch.specific.altered_tables.extend(definition.altered_table().map(str::to_owned));
         branch.specific.created_foreign_keys |= definition.adds_reference;
     }
+
+    // Note that the transaction may have run DDL, after which a name may mean another table.
     txn.targets.note_ddl(statement);
     txn.targets.forget(statement);
 }

@@ -30,7 +30,8 @@ pub(crate) struct Endpoint<'a> {
 pub(crate) enum Access {
     /// Whatever the server grants.
     Free,
-    /// A session, if the server asks for credentials.
+    /// A session, but only if the server asks for credentials. If the server trusts the proxy without any, the caller refuses the
+    /// client.
     WithCredentials,
     /// Only this ErrorResponse.
     Refused(Vec<u8>),
@@ -54,6 +55,9 @@ pub(crate) async fn check_access(
     if !masking.any() {
         return Ok(Access::Free);
     }
+
+    // Describe the connection that the client would have made directly. Without an `address`, it counts as coming from the
+    // proxy's own.
     let attempt = Attempt {
         address: masking.address.then_some(origin.address),
         tls: endpoint.route.is_encrypted(origin, client) && (database.is_tls() || database.is_socket()),
@@ -96,6 +100,7 @@ pub(crate) async fn check_access(
         HbaVerdict::Unknown if masking.encryption && database.is_tls() => {
             try_plaintext(endpoint, applicant, masking).await?
         }
+        // The proxy has no ground for a refusal. The server decides, but it must not admit the client on the proxy's trust alone.
         HbaVerdict::Challenged | HbaVerdict::Refused | HbaVerdict::Unknown => Access::WithCredentials,
     })
 }
@@ -112,6 +117,7 @@ async fn try_plaintext(
     loop {
         let message = probe.message(MESSAGE_LIMIT).await?;
         match message.tag {
+            // An ErrorResponse: the server refuses the connection.
             b'E' => return Ok(Access::Refused(message.frame.into())),
             // AuthenticationOk: the server wants no password. It has decided that for the proxy's address, so a client on another
             // host must still give credentials.
@@ -120,6 +126,7 @@ async fn try_plaintext(
                 probe.close_and_wait().await;
                 return Ok(if masking.address { Access::WithCredentials } else { Access::Free });
             }
+            // Any other authentication request asks for credentials.
             b'R' => return Ok(Access::WithCredentials),
             _ => {}
         }

@@ -9,7 +9,8 @@
 //! its decision instead. Nothing here waits under `read_uncommitted`.
 //!
 //! `may_have_set` says that the session may have changed `atone.isolation`. A `Place` is the server's transaction state at the
-//! point where the proxy runs a query of its own.
+//! point where the proxy runs a query of its own. `link.can_run()` and `link.proceed()?` stop the work once an earlier message
+//! has failed.
 
 use crate::{
     link::{Link, Stop},
@@ -73,9 +74,9 @@ pub(crate) async fn await_children(
 ) -> Result<(), Stop> {
     let Class::Locking(Some(locking)) = execution.statement.class() else { return Ok(()) };
 
-    // Only a lock that waits for writers of children guards them: FOR UPDATE or FOR NO KEY UPDATE (`exclusive`), with neither
-    // NOWAIT nor SKIP LOCKED (`waits`). `weak` is FOR KEY SHARE. Without undecided branches of others there is nothing to wait
-    // for.
+    // The read guards its children if it has FOR UPDATE or FOR NO KEY UPDATE (`exclusive`), and neither NOWAIT nor SKIP LOCKED
+    // (`waits`). `weak` is FOR KEY SHARE. There is nothing to wait for unless the proxy's copy of the global locks (`view`) has a
+    // branch of another transaction.
     let locks_parents = locking.exclusive && !locking.weak && locking.waits && !locking.skips;
     let (resource, xid) = (link.resource.clone(), txn.binding.xid());
     if !(locks_parents && link.can_run() && checks_guards(link, txn))
@@ -84,14 +85,16 @@ pub(crate) async fn await_children(
         return Ok(());
     }
 
-    // The wait is rare, and its future is large.
+    // The future is boxed, because it is large and the wait is rare.
     Box::pin(async {
+        // Find the transactions that have written children of the `rows` whose keys the read has reserved.
         let mut writers = BTreeSet::new();
         for name in execution.statement.tables() {
             let Some(entry) = table_named(link, txn, name).await? else { continue };
             let rows = txn.reservations.expected().exclusive.iter();
             let mut found = child_writers(&resource.undecided, &entry, rows, xid);
-            // The server will refuse such a read, so no wait may tell the client anything of its rows.
+            // The server will refuse a read that compares a column which the client may not read. A wait before that would reveal
+            // something about the rows.
             if !found.is_empty() && compares_unreadable_column(link, txn, execution, &entry).await? {
                 return Ok(());
             }
@@ -125,10 +128,13 @@ async fn await_guard(
     let (lock_wait, statement_timeout) = timeouts(link, txn, place).await?;
     link.proceed()?;
 
-    // A session that holds row locks could block the undo that it waits for.
+    // A session that holds row locks could block the undo that it waits for, so it waits only briefly for an undo. Any earlier
+    // statement of the client's open transaction may have taken such locks.
     let may_hold_rows = txn.writes.may_have_changed_rows() || link.block.is_open() && !txn.is_at_start(link);
     let (locks, limit) = (RowLocks::held_if(may_hold_rows), lock_wait.min(statement_timeout));
     let waited = await_holders(&mut txn.lock_check(link), what, holders, locks, limit).await;
+
+    // `Err` is a failure of the wait itself. `Ok(Some(..))` is the client's error for a holder that is still undecided.
     let failure = waited.map_err(|error| txn.retryable_lock_error(&error))?;
     failure.map_or(Ok(()), |failure| Err(failure.into()))
 }
@@ -167,13 +173,16 @@ pub(crate) async fn await_advisory_locks(
         return Ok(());
     }
     let xid = txn.binding.xid();
+
+    // Outside the mode XA, the branch gets a global lock for each advisory lock. Their keys belong to the pseudo-table
+    // `AdvisoryLock::TABLE`, which is enlisted like a real one.
     if xid.is_some() && resource.backend.mode() != Mode::Xa {
         resource.enlist(AdvisoryLock::TABLE).await;
         txn.writes.open_branch().specific.advisory_locks.extend(taken.iter().map(AdvisoryLock::lock_key));
     }
 
     // The previous holder has registered before it released the lock in the database, so an up-to-date copy of the global locks
-    // has it.
+    // has it. `look` uses such a copy, and gives `None` if the table can have no global locks.
     let keys = Vec::from_iter(taken.iter().flat_map(AdvisoryLock::conflicting_keys));
     let tables = || Some(vec![AdvisoryLock::TABLE.to_owned()]);
     let holders = resource.undecided.look(tables, |view| view.holders_of_keys(&keys, xid)).await;

@@ -1,5 +1,6 @@
-//! The wait for hidden rows of writes whose matching rows cannot be read beforehand: those in routines and triggers, within WITH,
-//! through views, by EXECUTE, and MERGE.
+//! Makes a write wait for its hidden rows when the proxy cannot read its matching rows beforehand. That is so for writes in
+//! routines and triggers, within WITH, through views, by EXECUTE, and for MERGE. `rows_read` uses the same analysis to find the
+//! rows that a statement reads.
 //!
 //! A row is *hidden* if it met the statement's condition until an undecided change.
 //!
@@ -9,6 +10,11 @@
 //!
 //! A search's `Origin` is the client's `Statement`, stored `Code` that resolves names as the session does, or `CodeWithOwnPath`,
 //! which sets another `search_path`. The result is a `TableUses`, in which a `Restricted` is a resolved table with its condition.
+//! A search's `RowUse` says which undecided changes count. For `Locked` only those that hide a row do, and for `Consulted` also
+//! those that make a row match.
+//!
+//! `backend.side_effects()` is the *catalog's snapshot*: the routines, triggers and views as the service account has last read
+//! them.
 
 use super::{await_keys, compares_unreadable_column, find_table, renew_snapshot};
 use crate::{
@@ -36,6 +42,7 @@ use std::{sync::Arc, time::Instant};
 const IS_VIEW: &str =
     "SELECT 1 FROM pg_catalog.pg_class WHERE oid = pg_catalog.to_regclass($1) AND relkind = 'v'";
 
+/// The schemas that the session searches, including the implicit ones.
 const SEARCH_PATH: &str = "SELECT pg_catalog.unnest(pg_catalog.current_schemas(true))";
 
 /// Whether a statement's table may run stored code: a trigger, a default, a policy, or the trigger of a child.
@@ -57,7 +64,8 @@ pub(super) fn own_searches(
     is_prepared: bool,
     table_code: TableCode,
 ) -> Option<OwnSearches> {
-    // A guess of `Some(None)` says that the name has lately meant no table.
+    // `guess` gives what a name has lately meant. `Some(None)` says that it has meant no table, and `None` that this is not
+    // known.
     let names_no_table = || statement.tables().iter().any(|name| txn.targets.guess(name) == Some(None));
     match statement.class() {
         // These statements write rows that their text does not show, such as MERGE, CALL and COPY, so nothing was reserved for
@@ -81,7 +89,8 @@ pub(super) fn own_searches(
 #[derive(Clone, Copy)]
 pub(super) struct Searcher<'a> {
     pub execution: &'a Execution,
-    /// EXECUTE runs it, so the inserts that it skips get no check of their own.
+    /// SQL's EXECUTE runs it. An ordinary INSERT has a check afterwards for the rows that it skips as duplicates, but this one
+    /// has none.
     pub is_prepared: bool,
 }
 
@@ -106,7 +115,8 @@ pub(super) async fn wait(
         return Ok(None);
     }
 
-    // Wait for the holders of the rows that are hidden from those conditions.
+    // Wait for the holders of the rows that are hidden from those conditions. `request_again` makes the session wait even for
+    // keys that it has reserved already.
     let xid = txn.binding.xid();
     let mut check = MissCheck::of_conditions(uses, xid);
     let locks = check.hidden_now(&resource.undecided, execution).await;
@@ -145,8 +155,11 @@ pub(crate) async fn rows_read(
     Ok(uses_in_session(link, txn, searcher, &reads.found, &on_path).await?.into_reads())
 }
 
-/// The tables that a statement may use in this session. `on_path` gives its searches under a `search_path`. That path costs a query,
-/// so it is asked for only if the code of another schema may have been followed.
+/// The tables that a statement may use in this session.
+///
+/// Several schemas may have a view or routine of one name. `found` has the searches of all of them, and `on_path` gives only
+/// those under one `search_path`. Reading the session's path costs a query, so that is done only if `found` may have searches
+/// from a schema outside it.
 async fn uses_in_session(
     link: &mut Link,
     txn: &mut Transaction,
@@ -154,8 +167,8 @@ async fn uses_in_session(
     found: &FoundSearches,
     on_path: &(dyn Fn(&[String]) -> Searches + Sync),
 ) -> Result<TableUses, Stop> {
-    // `found` has the searches under any path, and `may_narrow` says that the session's path could rule some out. If only the
-    // code of one schema was followed, try without the path first.
+    // `may_narrow` says that the session's path could rule some searches out. If they all come from the code of one schema, try
+    // without the path first.
     let may_narrow = found.depends_on_path && !found.searches.is_empty();
     if !may_narrow || !found.spans_schemas {
         let uses = uses_of(link, txn, searcher, &found.searches).await?;
@@ -170,7 +183,8 @@ async fn uses_in_session(
         return uses_of(link, txn, searcher, &found.searches).await;
     };
 
-    // The session's own routine may be newer than the catalog's snapshot. Without it, the statement would seem to use no table.
+    // The snapshot may have a called routine only in schemas outside the path. The routine that the session means may then be
+    // newer, so the snapshot is read again. Without that routine, the statement would seem to use no table.
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
     if statement.plan.calls_only_namesakes(&backend.side_effects(), &path)
@@ -189,7 +203,7 @@ async fn uses_of(
     searches: &Searches,
 ) -> Result<TableUses, Stop> {
     let mut uses = TableUses::default();
-    // The service account cannot see a function that the open transaction has created.
+    // The service account cannot see a function that the open transaction has created. Such a function may use any table.
     let calls_own_function = txn.targets.has_ddl()
         && searcher.execution.statement.plan.calls_unknown(&backend_of(&link.resource).side_effects());
     match searches {
@@ -210,7 +224,8 @@ pub(crate) async fn search_path(
     txn: &mut Transaction,
     statement: &Statement,
 ) -> Result<Option<Arc<[String]>>, Stop> {
-    // The server leaves out the schemas that do not exist, so an answer holds only for one snapshot of the catalog.
+    // The server leaves out the schemas that do not exist, so an answer holds only for one snapshot of the catalog. `context` is
+    // a number that changes whenever the session may resolve names differently.
     let catalog = backend_of(&link.resource).side_effects();
     let context = txn.targets.name_context();
     if let Some(known) = txn
@@ -225,6 +240,9 @@ pub(crate) async fn search_path(
     if !may_query_before(link, txn, statement) || txn.targets.has_ddl() {
         return Ok(None);
     }
+
+    // The query has no parameters, and the limit 0 means all rows. A name outside ASCII can be read only if the session uses
+    // UTF-8.
     let rows = side_query(link, txn, Place::before_statement(link), SEARCH_PATH, &[], 0).await?;
     let names = rows
         .iter()
@@ -255,7 +273,8 @@ async fn add_search(
 ) -> Result<(), Stop> {
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
-    // The rows of a partition are locked under the name of its root.
+    // The rows of a partition are locked under the name of its root. So for a partition's name, the namesakes are all tables
+    // (`name: None`). `except` leaves out one table.
     let is_partition = backend.partition_names().has_any(std::slice::from_ref(&search.name));
     let namesakes = |except| Namesakes {
         name: (!is_partition).then(|| search.name.clone()),
@@ -268,7 +287,7 @@ async fn add_search(
     let may_query = may_query_before(link, txn, &execution.statement);
     let Some(entry) = find_table(link, txn, &search.written, may_query).await? else {
         if backend.side_effects().stored_code.may_be_view(search) {
-            // Its tables have searches of their own.
+            // The name may be a known view, whose tables have searches of their own.
         } else if search.origin != Origin::Statement {
             // The code may use a table that the client cannot.
             uses.namesakes.push(namesakes(None));
@@ -281,8 +300,8 @@ async fn add_search(
         }
         return Ok(());
     };
-    // The statement's own skipped inserts have their check once it has run. `lists_rows`: the search is that of an INSERT which
-    // lists its rows.
+    // `lists_rows` says that an INSERT lists its rows, and searches for their duplicates. If that is the client's own statement,
+    // the rows that it skips are checked once it has run, so the search is not needed.
     if search.origin == Origin::Statement
         && !is_prepared
         && search.lists_rows()

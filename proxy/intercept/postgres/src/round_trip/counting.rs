@@ -8,8 +8,11 @@
 //! The baseline is read before the first Bind that may write, because the planner runs functions too. The counts are read at each
 //! savepoint, because the counters include work that was rolled back.
 //!
-//! `txn.checks_local_writes` means that the session is outside a global transaction, and its writes are checked for global
-//! locks. `txn.captures` means that, or that it is in a global transaction.
+//! `txn.checks_local_writes` means that the session is outside a global transaction, and its writes are checked for global locks.
+//! `txn.captures` means that, or that it is in a global transaction.
+//!
+//! Messages for the server wait in a *queue*, which `send` runs. A *block* is a transaction that began with BEGIN. Nothing is
+//! counted in a failed block, where the server would refuse the query.
 
 use super::sending::{report, send, send_statements};
 use crate::{
@@ -37,6 +40,8 @@ pub(crate) fn begin_counting_in(link: &mut Link, txn: &mut Transaction, wanted: 
 
     // `tables` are those that have a baseline or a queued query for one, together with the wanted ones.
     let Some(tables) = txn.writes.counters.expected_tables().widened(wanted) else { return };
+
+    // With `Keep` the proxy gets a query's rows, and with `Drop` it discards them. The client sees neither.
     match &tables {
         CountedTables::Some(oids) => {
             link.queue_prepared(BASELINE_OF_SOME, oid_array(oids), ReplyAction::Keep)
@@ -51,7 +56,7 @@ pub(crate) fn begin_counting_in(link: &mut Link, txn: &mut Transaction, wanted: 
         }
     }
 
-    // `running` has the captured statements that are queued before this baseline.
+    // Note the query's position among the writes. `running` has the captured statements that are queued before it.
     txn.writes.counters.baseline_requested(tables, txn.writes.running.len());
 }
 
@@ -79,13 +84,14 @@ pub(crate) fn count_planning(link: &mut Link, txn: &mut Transaction, statement: 
     }
 }
 
-/// Whether the counters must prove that this read writes nothing. That is never so while the session's local writes are checked.
-/// Otherwise two kinds of read are exempt.
+/// Whether the statement is a read for which the counters must prove that it writes nothing. In a global transaction that holds
+/// for every read but these two kinds. It holds for no read while the session's local writes are checked.
 ///
-/// One is SHOW. It takes no snapshot, so the client may send SET TRANSACTION after it. A query of the proxy would prevent that.
+/// One exception is SHOW. It takes no snapshot, so the client may send SET TRANSACTION after it. A query of the proxy would
+/// prevent that.
 ///
-/// The other is a SELECT that the catalog shows to be harmless, in a local transaction that has joined by a tag. Such a SELECT
-/// was not counted before the transaction's first write either.
+/// The other is a SELECT that the catalog shows to be harmless, in a local transaction that has joined by a tag. Such a SELECT is
+/// not counted before the transaction's first write either.
 pub(crate) fn proves_read(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     // `is_local`: only the open local transaction has joined the global one, and not the whole session. `reached.local.writes`:
     // a view or function that the read names is known to write.
@@ -106,7 +112,7 @@ pub(crate) fn rely_on_counts(link: &mut Link, txn: &mut Transaction, procedure: 
         !link.block.is_open() && !txn.writes.may_have_written() && !txn.writes.counters.are_expected();
     if procedure && is_first && txn.checks_local_writes(link) {
         // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline, so no baseline query may
-        // precede it.
+        // precede it. Zero then serves as the baseline of all tables, and `begin_counting` queues nothing.
         txn.writes.counters.begin_without_baseline();
     }
     begin_counting(link, txn);
@@ -123,7 +129,8 @@ pub(crate) fn lacks_baseline(link: &Link, txn: &Transaction) -> bool {
     txn.writes.counters.relied_on() && !txn.writes.counters.are_expected() && !link.block.has_failed()
 }
 
-/// Runs the queue and compares the counters with the captured rows.
+/// Queues the query for the counts if there is a baseline, and runs the queue. `send` compares the counts with the captured rows.
+/// If a needed baseline is missing, the client gets an error instead, and the local transaction fails.
 pub(crate) async fn check_counters(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     if lacks_baseline(link, txn) {
         let failure = ClientError::internal("the row counters have no baseline for this write");
@@ -135,8 +142,8 @@ pub(crate) async fn check_counters(link: &mut Link, txn: &mut Transaction) -> Re
     send(link, txn).await
 }
 
-/// Like [`check_counters`], before a transaction control statement. Its Parse and Bind stay queued
-/// if there is nothing to compare.
+/// Like [`check_counters`], before a transaction control statement. If there is nothing to compare, `send_statements` runs the
+/// queue only if that executes a statement. The control statement's Parse and Bind may then stay queued.
 pub(crate) async fn check_before(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     match expects_counts(link, txn) || lacks_baseline(link, txn) {
         true => check_counters(link, txn).await,

@@ -1,17 +1,17 @@
 //! The end of a batch: a Sync, or the end of a simple Query. An implicit transaction commits here, and the client gets its buffered
 //! replies only afterwards, so that a failed commit can still replace them.
 //!
-//! A *batch* is the messages up to a Sync. A *block* is a transaction between BEGIN and COMMIT. The proxy opens an *internal* one
-//! where the client has none. The *row counters* are the server's counts of changed rows for each table
-//! (`transaction::counters`).
+//! A *batch* is the messages up to a Sync. A *block* is a transaction between BEGIN and COMMIT. It is *explicit* if the client
+//! has begun it, and *internal* if the proxy has. Outside a block, the statements of one batch form an *implicit* transaction. A
+//! `status` is the transaction status of a ReadyForQuery, in which `IDLE` means that no transaction is open.
 //!
 //! After an error, `link.skips()` is true: the client has that error, and nothing commits. The transaction is *poisoned* if the
-//! proxy has made it fail on the server, which then waits for a Sync. An error is *deferred* if the client gets it only with
-//! its next message.
+//! proxy has made it fail on the server, which then waits for a Sync. An error is *deferred* if the client gets it only with its
+//! next message. That has nothing to do with PostgreSQL's *deferred triggers*, which fire at the commit.
 //!
-//! Outside a block, the statements of one batch form an *implicit* transaction. A *baseline* is a reading of the row counters from
-//! before the transaction's writes, with which later readings are compared. *Deferred triggers* are PostgreSQL's own, and fire at the
-//! commit. A *prediction* is a guess at a write's table, which a query under a savepoint confirms (`transaction::targets`).
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). Later readings of them
+//! are compared with a *baseline* from before the transaction's writes. A *prediction* is a guess at a write's table, which a
+//! query under a savepoint confirms (`transaction::targets`).
 
 use super::Session;
 use crate::{
@@ -41,12 +41,14 @@ impl Session {
 
         // The client has an open block, and the batch has not left it for an implicit transaction.
         if link.block.is_explicit() && !link.skips() && !link.batch.is_implicit() {
-            // In a block it commits nothing, so it goes with the queued messages.
+            // In a block the Sync commits nothing, so it goes with the queued messages. So does the release of the prediction's
+            // savepoint.
             release_prediction(link, txn);
             return self.sync().await;
         }
 
-        // The Sync would commit. First fire the deferred triggers and read the row counters, so that all writes are known.
+        // The Sync would commit. First fire the deferred triggers and read the row counters, so that all writes are known. If a
+        // needed baseline is missing, `check_counters` makes the transaction fail.
         let commits = |link: &Link| !link.skips() && !link.block.is_explicit();
         if commits(link) && lacks_baseline(link, txn) {
             check_counters(link, txn).await?;
@@ -76,6 +78,7 @@ impl Session {
             return Box::pin(self.on_sync()).await;
         }
         if commits(&self.link) {
+            // In a global transaction, the changes to large objects belong to the branch too.
             self.txn.add_large_objects_to_branch();
         }
         match self.txn.writes.branch.take_if(|branch| commits(&self.link) && !branch.is_empty()) {
@@ -150,6 +153,8 @@ impl Session {
         link.recovery.sync_sent();
         let mut ran = txn.run_pipeline(link).await?;
         let mut status = ran.ready;
+
+        // After an error the rows are not recorded, and `observe` notes only the session's settings and prepared statements.
         match link.skips() {
             true => link.observe(&mut ran),
             false => drop(record_results(link, txn, ran).await?),
@@ -161,7 +166,7 @@ impl Session {
         }
         let link = &mut self.link;
 
-        // Clean up after a failure, and run the batch again if that is due.
+        // Clean up after a failure. If `replay` queues the batch again, the client gets none of this attempt's replies.
         if link.recovery.is_poisoned() {
             link.pipeline.sync();
             status = link.run_internal().await?.ready;
@@ -181,11 +186,13 @@ impl Session {
     async fn ready(&mut self, status: Option<u8>) -> Result<(), End> {
         let Self { link, txn, .. } = self;
         if status == Some(IDLE) && !link.skips() {
-            // A write that changes no row has no phase one, so its commit is recorded here, without a branch.
+            // `write_log` tells the coordinator which failed writes the application has repeated and committed. A write that
+            // changes no row has no phase one, so its commit is recorded here, without a branch.
             txn.binding.write_log.note_commit(None);
         }
         txn.binding.write_log.statement_ended();
         if link.skips() {
+            // The failure may have reverted a setting such as `search_path`, on which the session's table names depend.
             txn.targets.failed();
         }
         link.synchronized(status);
@@ -199,8 +206,8 @@ impl Session {
 
     /// Queues a failed autocommit batch again. Returns false if it is not to be retried.
     ///
-    /// A *late write* carried the xid of a trace whose transaction has committed meanwhile. It runs again at once, as a local
-    /// write. After a lock conflict, the batch runs again when the key is free.
+    /// A *late write* has got its xid from an inherited trace, and that global transaction has committed meanwhile. It runs again
+    /// at once, as a local write. After a lock conflict, the batch runs again when the key is free.
     async fn replay(&mut self, status: Option<u8>) -> Result<bool, End> {
         let Self { link, txn, .. } = self;
 
@@ -212,6 +219,8 @@ impl Session {
             link.replay.batch_failed().zip(txn.binding.retry.due(link.lock_wait()).map(Some))
         };
         let Some((messages, conflict)) = due else { return Ok(false) };
+
+        // Give up the failed attempt's places in the lock queues, and wait for the conflicting keys.
         txn.reservations.release();
         link.pipeline.synchronized();
         if let Some((locks, begun)) = conflict {
@@ -250,7 +259,9 @@ fn retract_results(link: &mut Link, error: &[u8]) {
     let parses = |bytes: &[u8]| messages(bytes).filter(|(tag, _)| *tag == b'1').count();
     let dropped = parses(&link.reply.bytes.split_off(kept));
     // The client does not learn that the statements of the dropped ParseCompletes were prepared, and will prepare them again. So
-    // close them. The list has the latest first, and starts with those whose ParseComplete the `error` still carries.
+    // close them. `take_parsed_late` lists the statements that were parsed after an Execute, the latest first. It starts with
+    // those whose ParseComplete the `error` still carries. If a name is the last *handle* of a shared statement, the server knows
+    // that statement under the name `shared`.
     for name in
         link.statements.take_parsed_late().skip(parses(error)).take(dropped).filter(|name| !name.is_empty())
     {
@@ -260,14 +271,15 @@ fn retract_results(link: &mut Link, error: &[u8]) {
     }
 }
 
-/// Rolls the local transaction back, because its global transaction is rolling back.
+/// Rolls the local transaction back, because its global transaction is rolling back. The session calls this while it waits for
+/// the client's next message.
 pub(crate) async fn abort_for_global_rollback(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     let Some(error) = txn.binding.acknowledge_rollback() else { return Ok(()) };
     // After a Query the client has had ReadyForQuery, and may send anything.
     let is_between = link.batch.ends_in_query();
     abandon(link, txn).await?;
     if link.block.is_explicit() {
-        // Leave a failed block, as after any error. The client ends it.
+        // The client expects a failed block, as after any error, and will end it. So begin an empty block, and make it fail.
         link.query_with_sync("BEGIN").await?;
         link.pipeline.poison();
         link.pipeline.sync();

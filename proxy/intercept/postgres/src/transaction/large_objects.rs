@@ -2,7 +2,8 @@
 //! does. It cannot restore one that existed before, so every other change is refused.
 //!
 //! Drivers use large objects through FunctionCall messages, which show their effects. The effects of SQL show in the *row
-//! counters*, the server's counts of changed rows, for the catalogs that store large objects.
+//! counters*, the server's counts of changed rows, for the catalogs that store large objects. `LargeObjectWrites` collects the
+//! effects of both. A *page* is one row of `pg_largeobject`, which holds a piece of an object.
 
 use super::{counted_writes::LargeObjectWrites, counters::UncapturedChange};
 use crate::error;
@@ -15,7 +16,8 @@ const OWNERS: u32 = 1214;
 /// The flag of `lo_open` for writing.
 const INV_WRITE: u32 = 0x0002_0000;
 
-/// The subject of the error for any other change. The rest of the sentence follows the comma.
+/// The start of the error message for a change that cannot be undone. `error::unprotected` completes the sentence after the
+/// comma.
 pub(crate) const CHANGES_EXISTING: &str = "a change to a large object that this local transaction has not created, which cannot be undone \
     (store the new content in a new large object, and delete the old one after the commit),";
 
@@ -57,6 +59,7 @@ impl LargeObjectCall {
         matches!(self, Self::Creates | Self::Writes | Self::Deletes)
     }
 
+    /// Records this call among the transaction's `writes`. `has_other_change` stands for a change that cannot be undone.
     pub(crate) fn note_in(self, writes: &mut LargeObjectWrites) {
         match self {
             Self::Reads => {}
@@ -81,8 +84,8 @@ fn two_integers(after_function: &[u8]) -> Option<[u32; 2]> {
     is_binary.then(|| [u32::from_be_bytes(*first), u32::from_be_bytes(*second)])
 }
 
-/// Notes a change that the row counters show, and returns whether it belongs to large objects. `all` are the changes of all tables in
-/// the same reading of the counters.
+/// Notes a change of one table that the row counters show, and returns whether it belongs to large objects. `all` are the changes
+/// of all tables in the same reading of the counters.
 pub(crate) fn note_counted(
     writes: &mut LargeObjectWrites,
     change: &UncapturedChange,
@@ -107,6 +110,8 @@ pub(crate) fn note_counted(
         OWNERS if all.iter().any(|other| other.oid == OBJECTS && other.counted == change.counted) => {}
         _ => return false,
     }
+
+    // A removed row version means that an object or its owner was deleted or altered.
     writes.has_other_change |= change.versions.removed > 0;
     true
 }

@@ -45,7 +45,7 @@ impl Setting {
 pub(crate) enum Value {
     /// The value with which the session has started.
     Initial,
-    /// The hash of a value that the statement gives.
+    /// The hash of a value that the statement gives. The cache only needs to know whether two values are the same.
     Given(u64),
     /// Only the server knows the value.
     Unknown,
@@ -85,11 +85,12 @@ pub(crate) fn unknown_changes() -> Vec<Change> {
     for_session(&Setting::ALL, Value::Unknown)
 }
 
-/// The changes that a statement's own text makes. `standard` is `standard_conforming_strings`.
+/// The changes that a statement's own text makes. `standard` is `standard_conforming_strings`. A DO block may assign anything if
+/// its body may change the role or the search path, or create a temporary table (`may_choose_names`).
 pub(crate) fn changes_in(text: &str, standard: bool, parameters: &Parameters) -> Vec<Change> {
     let Ok(list) = token_list(text, standard) else { return unknown_changes() };
     let words = list.cursor().without_semicolons();
-    // The proxy could not split this text into its statements.
+    // A text has several statements here only if the proxy could not split it. Their effects are then not followed.
     if words.statements().len() > 1 {
         return unknown_changes();
     }
@@ -143,7 +144,7 @@ fn assignment(statement: Cursor<'_>) -> Option<Vec<Change>> {
 /// `WHERE`, or inside a `CASE`, it may not run at all.
 fn calls(statement: Cursor<'_>, parameters: &Parameters) -> Option<Vec<Change>> {
     // If the statement selects nothing but such calls, each of those at its top level runs exactly once. `run_once` then has the
-    // indexes of the top-level tokens, and is empty otherwise.
+    // indexes of the tokens outside all parentheses, and is empty otherwise.
     let belongs_to_call = |at: usize| {
         statement.is_any_punct(at, b"(,.")
             || statement.spells(at, "set_config pg_catalog AS")
@@ -173,7 +174,8 @@ fn calls(statement: Cursor<'_>, parameters: &Parameters) -> Option<Vec<Change>> 
     Some(changes)
 }
 
-/// The value of an argument that is a plain string or a parameter.
+/// The value of an argument that is a parameter, or a string without quotes or backslashes in it. `None` for any other, and for
+/// NULL.
 fn constant<'a>(argument: Cursor<'a>, parameters: &'a Parameters) -> Option<&'a [u8]> {
     // Only a cast that leaves the value as it is may follow, as in `$1::text`.
     let keeps_value = |at: usize| argument.is_punct(at, b':') || argument.is(at, "text varchar bool boolean");

@@ -17,11 +17,12 @@ use atone_sql::mysql::{
 /// the greatest among its parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
-    /// The statement touches no protected row.
+    /// The statement neither reads nor writes the application's rows. Examples are USE and SAVEPOINT.
     Neutral,
-    /// The statement writes only a table in `exclude_tables`, and is relayed.
+    /// The statement writes only a table in `exclude_tables`, and is relayed. `role_of` gives `Write` for it, and the session
+    /// changes that.
     Excluded,
-    /// A read or SET. It may lock, or call a function that writes.
+    /// A read, a SET, or the definition of a temporary table. It may lock, or call a function that writes.
     Read,
     Begin,
     Commit,
@@ -39,7 +40,8 @@ pub(crate) fn role_of(text: &[u8], mode: SqlMode) -> Role {
     if may_be_multi_statement(text) {
         let Ok(parts) = split(text, mode) else { return Role::Write };
         if parts.len() > 1 && !defines_routine(text, mode) {
-            // The server may skip a version comment together with its semicolons, and so find other statements.
+            // The server may skip a version comment such as `/*!80000 … */` together with its semicolons, and so find other
+            // statements. `is_unconditional` says that the text has none.
             if !is_unconditional(text, mode) {
                 return Role::Write;
             }
@@ -70,7 +72,8 @@ pub(crate) fn role_of(text: &[u8], mode: SqlMode) -> Role {
         Class::Commit(_) => Role::Commit,
         Class::Rollback(_) => Role::Rollback,
         Class::Write => Role::Write,
-        // A temporary table has no protected rows. An unparsed statement, such as CALL, may write any.
+        // `Unsupported` is what a global transaction cannot capture. A temporary table has no rows to protect. An unparsed
+        // statement, such as CALL, may write any.
         Class::Unsupported(_) if facts.defines_temporary_table => Role::Read,
         Class::Unsupported(_) if facts.kind == Kind::Unparsed => Role::Write,
         Class::Unsupported(_) => Role::Other,
