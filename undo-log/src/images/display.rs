@@ -21,9 +21,10 @@ pub enum Formatted {
     Printed(String, bool),
 }
 
-/// Formats a value of a column of this kind.
+/// Formats a `value` as a row image has it. `kind` is that of its column. Every kind but `Postgres` belongs to MySQL and MariaDB.
 pub fn formatted(kind: &ColumnKind, value: &[u8]) -> Formatted {
     match kind {
+        // `Ordinal` is the number of a BIT, and `Labels` that of an ENUM or SET.
         ColumnKind::Number | ColumnKind::Float | ColumnKind::Ordinal => Formatted::Ready(bare(&lossy(value))),
         ColumnKind::Labels(full_type) => {
             let labels = labelled(full_type, value).map(|labels| text(&labels));
@@ -34,6 +35,7 @@ pub fn formatted(kind: &ColumnKind, value: &[u8]) -> Formatted {
             _ if value.len() > MAX_SERVER_BYTES => Formatted::Ready(bytes(value)),
             _ => Formatted::Computed(format!("CONVERT(_{charset} {} USING utf8mb4)", hex(value))),
         },
+        // `Name` is a UUID or an IP address. The image of a TIMESTAMP has the seconds since 1970, which the server must convert.
         ColumnKind::Temporal | ColumnKind::Name => Formatted::Ready(text(&lossy(value))),
         ColumnKind::Timestamp => match kind.literal(value) {
             Some(literal) => Formatted::Computed(format!("CAST({literal} AS CHAR)")),
@@ -42,6 +44,7 @@ pub fn formatted(kind: &ColumnKind, value: &[u8]) -> Formatted {
         // A leading zero byte is no part of the text. It marks an image whose text would not give the same document again.
         ColumnKind::Json => Formatted::Ready(text(&lossy(value.strip_prefix(&[0]).unwrap_or(value)))),
         ColumnKind::Binary | ColumnKind::Geometry => Formatted::Ready(bytes(value)),
+        // The image is in the type's binary format, which is readable only for the text types.
         ColumnKind::Postgres(name) => match name.strip_prefix("pg_catalog.").unwrap_or_default() {
             "bytea" => Formatted::Ready(bytes(value)),
             "text" | "varchar" | "bpchar" | "name" | "json" => Formatted::Ready(text(&lossy(value))),
@@ -54,7 +57,7 @@ pub fn formatted(kind: &ColumnKind, value: &[u8]) -> Formatted {
     }
 }
 
-/// The label of an ENUM number, or the labels of a SET.
+/// The label of an ENUM number, or the labels of a SET. For example, the value 3 with the `full_type` `set('a','b')` gives `a,b`.
 fn labelled(full_type: &str, value: &[u8]) -> Option<String> {
     let number: u64 = std::str::from_utf8(value).ok()?.parse().ok()?;
     let (word, list) = full_type.split_once('(')?;

@@ -63,14 +63,15 @@ pub(crate) async fn run_write(
     let unterminated = unterminated.map(|command| Statement { command, ..statement.clone() });
     let statement = unterminated.as_ref().unwrap_or(statement);
 
-    // Read its values. After a SET, predicted settings spare a local write the round trip for the real ones.
+    // Read its values, whose meaning depends on the session's settings. After a SET, the proxy may be able to predict those,
+    // which spares a local write the round trip for the real ones.
     let settings = match link.predicted_settings() {
         Some(predicted) if scope == Scope::Local => predicted,
         Some(_) | None => link.settings().await?,
     };
     let mut input = WriteInput::new(link, statement, settings);
 
-    // Wait for its rows.
+    // Wait for its rows. `reserved` says whether it has got them at once, after a wait, or not at all.
     let mut reserved = reserve(link, tx, &input).await?;
     if is_first_run && reserved == Reserved::AtOnce && has_overtaken_ddl(link, tx, statement.plan()) {
         // The write has no row lock yet, so it gives up its reservations by keeping none of them. It waits for the DDL as a
@@ -100,7 +101,8 @@ pub(crate) async fn run_write(
     }
 
     // Run it, and keep the reservations of the rows that it has changed. `write_mark` is the moment before the write, which the
-    // check of a duplicate-key error needs.
+    // check of a duplicate-key error needs. After such an error (`Duplicate`), InnoDB keeps a shared lock on the existing row, so
+    // that reservation may stay too.
     let recorded_before = tx.recorded();
     tx.write_mark = link.resource.undecided.mark();
     let attempt = match scope {
@@ -137,11 +139,11 @@ async fn restart_for(
     reserved: Reserved,
 ) -> Result<Option<Restart>, End> {
     let is_wanted = if link.state.autocommits() {
-        // In a global transaction, a failed phase one has rolled the run back already.
+        // A global write needs no restart, because its failed phase one rolls the run back.
         tx.scope() == Scope::Local
     } else {
-        // In a transaction, a second run needs a check right after the first. That pays only after a wait, when others that have
-        // waited too may change rows so that they match.
+        // Within a transaction, a write can run again only if it is checked at once, and not just at the commit. That cost pays
+        // only after a wait. Other sessions may have woken with this one, and may change further rows so that they match.
         reserved == Reserved::AfterWait
     };
 

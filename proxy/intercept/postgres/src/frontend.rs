@@ -24,6 +24,7 @@ use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 
 /// State shared by all sessions of one PostgreSQL database.
 pub struct Frontend {
+    /// The protected database, with its service account, its rules and its connection to the coordinator.
     pub resource: Arc<Resource>,
     /// The keys by which cancel requests find their sessions.
     pub cancels: Arc<Cancels>,
@@ -42,7 +43,8 @@ impl Frontend {
         Self { resource, cancels, name_cache: Arc::default(), plans, route }
     }
 
-    /// Reads what a client of this listener asks for. The ticket counts it until it is handed on.
+    /// Reads what a client of this listener asks for. The ticket counts the client against this listener's limits. The caller
+    /// drops it before it calls `accept`, which issues a ticket of the chosen database.
     #[dyn_future]
     pub async fn request(&self, mut client: TcpStream, origin: Origin) -> Option<(Request, Ticket)> {
         let ticket = match self.route.admission.arrive(origin.address) {
@@ -60,10 +62,13 @@ impl Frontend {
         Some((request, ticket))
     }
 
-    /// Connects a client to this database and relays its authentication. It may come from another listener.
+    /// Connects a client to this database and relays its authentication. The client may come from another listener, so the access
+    /// rules and limits of this one are applied first.
     #[dyn_future]
     pub async fn accept(&self, applicant: Box<Applicant>, origin: Origin) -> Option<(Session, Ticket)> {
         let applicant = self.screen(applicant, origin).await?;
+
+        // Count the client, and wait until the limit on unauthenticated clients lets it open a server connection.
         let admitted = async {
             let mut ticket = self.route.admission.arrive(origin.address)?;
             ticket.start_handshake().await.map(|()| ticket)
@@ -122,7 +127,7 @@ impl Frontend {
     pub fn shares_server_with(&self, other: &Self) -> bool {
         let [ours, theirs] = [self, other].map(|frontend| {
             let backend = &frontend.resource.backend;
-            // The identity of a primary ends with the name of the database.
+            // An *identity* is a text by which the proxy tells primary servers apart. It ends with the name of the database.
             let identity = backend.primary_info().primary.strip_suffix(backend.database()).map(str::to_owned);
             ((backend.account().host.clone(), backend.account().port), identity)
         });

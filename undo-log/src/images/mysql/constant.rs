@@ -89,7 +89,8 @@ pub(super) fn image_of_constant(table: &Table, column: usize, sql: &str) -> Opti
     }
 }
 
-/// The characters of a constant that is a string of ASCII.
+/// The characters of a constant that is a string of ASCII. Unlike `image_of_constant`, this accepts any such text, although a
+/// column's collation may take other texts for equal to it.
 pub(super) fn text_of_constant(sql: &str, builtins: Builtins) -> Option<Datum> {
     if sql.len() > MAX_LENGTH || sql.contains('\\') {
         return None;
@@ -99,7 +100,8 @@ pub(super) fn text_of_constant(sql: &str, builtins: Builtins) -> Option<Datum> {
     Some(text.into())
 }
 
-/// Whether an expression uses no other functions than those that [`image_of_constant`] evaluates.
+/// Whether an expression has only literals, parameters and the functions that [`image_of_constant`] evaluates, as `UNHEX(?)`
+/// does.
 pub(super) fn is_conversion(sql: &str, mode: SqlMode) -> bool {
     const WORDS: [&str; 6] = ["UNHEX", "UUID_TO_BIN", "REPLACE", "TRUE", "FALSE", "_binary"];
     let sql = sql.as_bytes();
@@ -206,6 +208,8 @@ fn moment(text: &str, storage: Storage) -> Option<Datum> {
     const ZERO: &str = "0000-00-00 00:00:00.000000";
     const DATE: usize = 10;
     const SECONDS: usize = 19;
+
+    // `Both` is a date with a time. The number beside it is the column's count of fractional digits.
     let length = match storage {
         Storage::Moment(Moment::Day, _) => DATE,
         Storage::Moment(Moment::Both, 0) => SECONDS,

@@ -40,7 +40,7 @@ pub(crate) struct Batch {
     begins: bool,
     /// The batch first reads FOUND_ROWS(), which the proxy's queries would overwrite.
     reads_found_rows: bool,
-    /// The batch reads the session's settings.
+    /// The batch reads the session's settings, because the proxy does not know them for certain.
     reads_settings: bool,
 }
 
@@ -78,8 +78,8 @@ impl Batch {
         let rest = results.split_off(self.leading.min(results.len()));
         let at = usize::from(self.begins);
         if self.reads_found_rows && matches!(results.get(at), Some(QueryResult::Rows(_))) {
-            // This result replaces any value from a FOUND_ROWS() query behind the write, which has counted the rows of the
-            // proxy's own queries.
+            // This is the client's value. A FOUND_ROWS() query behind the write would have counted the rows of the proxy's own
+            // queries, so this result replaces any value from there.
             link.server.found.queried_first(&results.remove(at));
         }
         if self.reads_settings && matches!(results.get(at), Some(QueryResult::Rows(_))) {

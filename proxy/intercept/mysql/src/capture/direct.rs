@@ -1,9 +1,10 @@
 //! Captures a write to one table whose rows can be found before it runs. It reads the before images, runs the statement, and
 //! compares the row counts.
 //!
-//! Equal counts do not prove equal rows, because the server may compare a parameter in another way than its literal. So the branch
-//! notes how many rows the server has changed, and the commit confirms that as many of the captured rows differ. A statement that could
-//! pick other rows a second time (`LIMIT`, subqueries, variables) runs on the captured keys instead.
+//! Equal counts do not prove equal rows: the query for the before images has literals in place of the client's parameters, and
+//! the server may compare those in another way. So the branch notes how many rows the server has changed, and the commit confirms
+//! that as many of the captured rows differ. A statement that could pick other rows a second time (`LIMIT`, subqueries,
+//! variables) runs on the captured keys instead.
 //!
 //! A `Job` is the planned write. For an UPDATE or DELETE, its plan has the `image` query, which locks and reads the matching
 //! rows. For an INSERT, it has the keys of the new rows in `inserted`, and the `key_expressions` that the server must evaluate
@@ -63,8 +64,9 @@ pub(crate) async fn capture_directly(
         return Ok(ran);
     }
 
-    // Read the before images into `captured`. If an UPDATE changes the key, the same query gives each row's new key, in `computed`.
-    // For an INSERT, find the `keys` of its rows instead.
+    // Read the before images into `captured`. After a `WRONG_VALUE` there are none, but the write still runs. If an UPDATE
+    // changes the key, the same query gives each row's new key, in `computed`. For an INSERT, find the `keys` of its rows
+    // instead.
     let queries = Vec::from_iter(plan.key_queries().into_iter().chain(plan.image.clone()));
     let mut results = first_queries_with_image(link, &[&plan.entry], job, queries).await?;
     let mut captured = Vec::new();
@@ -111,7 +113,8 @@ pub(crate) async fn capture_directly(
     }
 
     // The write must have found as many rows as were captured. Other rows come from a race with another session, which a retry
-    // cures, or from a parameter that the server has converted. The captured rows are locked, so no race can have taken one away.
+    // cures, or from a parameter that the server has converted. The captured rows are locked, so no race can have taken one away
+    // (`has_fewer`). `refuse_converted` fails if a race cannot be the cause. Otherwise `mismatch` reports one.
     if let Err(mismatch) = verify_count(&link.server, plan, captured.len() + plan.inserted.len(), &ran.ok) {
         let has_fewer = rows_matched(&link.server, write.verb, &ran.ok) < captured.len() as u64;
         refuse_converted(link, job, has_fewer).await?;
@@ -124,7 +127,8 @@ pub(crate) async fn capture_directly(
         ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
     }
 
-    // Add its rows to the branch. The last argument of `captured` says that they were deleted.
+    // Add its rows to the branch. The last argument of `captured` says that they were deleted. The branch also notes whether the
+    // write assigns a column on either side of a foreign key.
     let first = branch.changes.len();
     branch.may_change_references |=
         write.verb == Verb::Update && description.assigns_references(&write.assigned);

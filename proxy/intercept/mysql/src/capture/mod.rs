@@ -59,7 +59,8 @@ pub(crate) async fn capture_and_run(
     job: Job<'_>,
 ) -> Result<Ran, WriteError> {
     let first = branch.changes.len();
-    // The commit checks these tables' definitions, even if no row seems to have changed.
+    // Add the write's tables to the branch, so that the commit checks their definitions even if no row seems to have changed.
+    // `targets` are those whose rows are found by comparison, and `table` is an index into the branch's list.
     for entry in job.plan.targets().iter().map(|target| &target.entry).chain([&job.plan.entry]) {
         let table = branch.table(entry);
 
@@ -85,7 +86,8 @@ pub(crate) async fn capture_and_run(
         Method::Given(given) => Box::pin(capture_inserted(link, branch, job, given)).await?,
     };
 
-    // The write only adds to declared counter columns. Its changes are marked, because their undo subtracts and does not restore.
+    // If the write only adds to declared counter columns, its changes from the index `first` on are marked, because their undo
+    // subtracts and does not restore.
     if job.plan.is_counter_update {
         branch.note_counter_update(first);
     }

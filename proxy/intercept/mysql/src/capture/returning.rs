@@ -42,7 +42,7 @@ pub(crate) async fn run_returning(
         send_between(link, before, false, command, behind).await?.pop().and_then(|result| result.number());
 
     // Buffer the rows, and keep the last packet back. Until `release_whole`, whatever is written to the client goes into that
-    // buffer.
+    // buffer. With `job.autocommit`, the open transaction is the proxy's, which the status flags must hide.
     link.client.hold_up_to(BUFFER_LIMIT);
     let relayed = reply_but_end(&mut link.client, &mut link.server, Expect::Results, job.autocommit).await;
     let frames = link.client.release_whole();
@@ -67,7 +67,7 @@ pub(crate) async fn run_returning(
     Ok(Ran { payload: end.payload, ok, returned, diagnostics: None, step })
 }
 
-/// Like [`run_returning`], for a text that replaces the client's.
+/// Like [`run_returning`], but it runs `sql` in place of the client's statement.
 pub(crate) async fn run_returning_instead(
     link: &mut Link,
     job: Job<'_>,
@@ -99,8 +99,8 @@ pub(crate) async fn read_last_id(server: &mut ServerConnection) -> io::Result<Op
     Ok(result.number())
 }
 
-/// Replies to an autocommit statement as if it had committed by itself. `commit` is the server's reply to the proxy's COMMIT, if
-/// there is one.
+/// Replies to any autocommit write, with or without RETURNING, as if it had committed by itself. `ran` is the server's reply to
+/// the write. `commit` is the server's reply to the proxy's COMMIT, if there is one.
 pub(crate) async fn send_autocommit_reply(
     link: &mut Link,
     ran: &Ran,

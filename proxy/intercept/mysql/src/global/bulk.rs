@@ -52,6 +52,7 @@ pub(crate) async fn run_bulk(
     let settings = link.settings().await?;
 
     // The text must still mean what it did when it was prepared, which a change of the schema or of `sql_mode` may have altered.
+    // It must also be a write, which `show_statement` lists for operators among the branch's statements.
     if !link.reads_as(command, &settings) {
         return link.unsupported(PREPARED_BEFORE).await;
     }
@@ -66,7 +67,8 @@ pub(crate) async fn run_bulk(
         return link.fail(&ClientError::too_large(&what)).await;
     }
 
-    // Plan every row before any of them runs.
+    // Plan every row before any of them runs. Each row gets a statement and a `plan` with its own values. `input.sql.plan` is the
+    // analysis of the text, which all rows share.
     let mut planned = Vec::with_capacity(rows.len());
     for payload in rows {
         let row = Statement::derived(Command::new(payload), sql.clone());
@@ -81,7 +83,8 @@ pub(crate) async fn run_bulk(
         }
     }
 
-    // Run them as one statement, which takes effect wholly or not at all.
+    // Run them as one statement, which takes effect wholly or not at all. No single row autocommits, because `run_atomically`
+    // begins one transaction for all. `place` says whether the execution autocommits, opens the branch or extends it.
     let autocommit = link.state.autocommits();
     let place = Place::of(autocommit, tx);
     let mut branch = tx.take_branch();
@@ -116,8 +119,8 @@ async fn run_atomically(
                 replies.push(ran.ok.clone());
                 last = Some((ran, &job.plan.write));
             }
-            // Earlier rows have run in the client's transaction, and are taken back. In autocommit the caller rolls everything
-            // back.
+            // Earlier rows have run in the client's transaction, and are taken back. If that fails, `aborted` has the whole local
+            // transaction rolled back. In autocommit the caller rolls everything back.
             Err(error) if !matches!(error, WriteError::End(_)) && !autocommit && last.is_some() => {
                 // After a deadlock the savepoint is gone, with the whole transaction.
                 let undone = link.server.query_one(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}")).await?;
@@ -143,6 +146,8 @@ async fn run_atomically(
     let payload = summed(write, &replies, generated.unwrap_or(ran.ok.last_insert_id));
     ran.ok = OkPacket::read(&payload).ok_or_else(|| aborted("the replies cannot be added up"))?;
     ran.payload = payload.into();
+
+    // Save the warnings and the row count, which the proxy's next query would clear.
     ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
     if let Some(first) = generated.filter(|first| *first > 0) {
         // The session's LAST_INSERT_ID() must be the first number of the whole execution, and not that of its last row.
@@ -159,7 +164,7 @@ fn summed(write: &Write, replies: &[OkPacket], insert_id: u64) -> Vec<u8> {
     let warnings = replies.iter().fold(0, |sum: u16, ok| sum.saturating_add(ok.warnings));
 
     // The last two bytes of this packet are its number of warnings. An INSERT of several rows also gets the server's usual info
-    // text.
+    // text. `write.rows.count` is the number of rows after VALUES in the statement's text.
     let mut payload = packet::ok(affected, insert_id, status);
     payload.splice(payload.len() - 2.., warnings.to_le_bytes());
     if write.verb == Verb::Insert && replies.len() * write.rows.count > 1 {

@@ -59,9 +59,9 @@ pub(crate) async fn run_commit(
         return link.fail(&failure).await;
     }
     let Some(branch) = tx.branch.take() else {
-        // `relay` returns whether the server has accepted the statement. `None` says that the commit has had no branch.
+        // `relay` returns whether the server has accepted the statement.
         if tx.relay(link, command).await? {
-            // The relayed statement has succeeded. `None` says that the local transaction has committed without a branch.
+            // `None` says that the local transaction has committed without a branch. A global commit need no longer wait for it.
             tx.binding.write_log.note_commit(None);
             tx.binding.open_branch.complete();
         }
@@ -78,6 +78,7 @@ pub(crate) async fn run_commit(
             OkPacket::read(payload).into_iter().for_each(|ok| link.state.server_replied(ok.status));
             link.send_reply(payload).await?;
         }
+        // The branch has committed, but the server's reply was lost. The proxy makes one up.
         Ok(None) => link.send_reply(&packet::ok(0, 0, capability::AUTOCOMMIT)).await?,
         Err(failure) => {
             link.state.transaction_ended();
@@ -143,7 +144,6 @@ pub(crate) async fn commit_relayed(
             link.autocommit_left(diagnostics);
             link.client.write(&held.unwrap_or_default()).await?;
 
-            // The statement has run in a transaction of the proxy. Its last packet must look as it would after an autocommit.
             let reply = ended_outside(&end.payload, relayed.failed(), link.server.deprecates_eof());
             link.send_last_packet(&reply, end.sequence).await?;
         }
@@ -172,6 +172,7 @@ pub(crate) async fn commit_branch(
 
     // Gather what phase one needs from the session. `only_commits` is false if the statement may do more than commit, as with AND
     // CHAIN or a `completion_type`. `inherited` says that the xid came only with a trace context, and not with a tag of its own.
+    // `primary` is a text that names the server and its current run, and so changes with a restart or failover.
     let settings = link.settings().await?;
     let max_allowed_packet = settings.max_allowed_packet;
     let primary = link.server.identity().cloned().unwrap_or_default();

@@ -47,7 +47,8 @@ pub(super) struct FinishedWrite {
 }
 
 impl FinishedWrite {
-    /// Keeps or commits the branch, and replies. With `rerun`, an autocommit write may run again after its phase one has met a global lock.
+    /// Keeps or commits the branch, and replies. `rerun` is the statement's budget of further runs. If it is given, an autocommit
+    /// write whose phase one has met a global lock may wait for the key, and return `Attempt::Repeat`.
     pub(super) async fn reply(
         self,
         link: &mut Link,
@@ -62,12 +63,14 @@ impl FinishedWrite {
                 link.state.server_replied(ran.ok.status);
                 tx.branch = Some(branch);
                 send_write_reply(link, &ran, &ran.payload).await?;
+
+                // Keep any saved diagnostics for the client's next statement. With `None`, the server still has them.
                 link.diagnostics.statement_left(ran.diagnostics);
                 Ok(Attempt::Answered)
             }
             Err(stopped) => {
                 // A failed write keeps the rows of earlier statements. If it was the first, the branch stays only if it has
-                // changes.
+                // changes. `stop_write` sends the error, and rolls the local transaction back if necessary.
                 let keeps_branch = match place {
                     Place::Autocommit => false,
                     Place::OpensBranch => !branch.is_empty(),

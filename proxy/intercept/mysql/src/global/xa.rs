@@ -2,7 +2,8 @@
 //!
 //! The server can prepare only a transaction that began with XA START. That statement needs a name, which holds the xid, and the
 //! client's `BEGIN` may come before the xid is known. So the proxy rolls the transaction back and begins it again, which it may
-//! do only while the client would lose nothing.
+//! do only while the client would lose nothing. `tx.beginning` records what the transaction has done so far: its isolation level,
+//! its savepoints, and whether it has read, written or locked.
 
 use crate::{
     link::{End, Link, OpenXa, QueryResult, ROLLBACK, ServerConnection, Stop},
@@ -26,7 +27,7 @@ pub(crate) async fn start_xa(
     let state = &link.state;
     let autocommit = link.state.autocommits();
 
-    // It is an XA transaction of this xid already, or it cannot become one.
+    // Nothing changes if it is an XA transaction of this xid already, has been aborted, is read-only, or runs under LOCK TABLES.
     if link.server.xa().is_some_and(|xa| xa.xid == xid)
         || state.aborted().is_some()
         || state.read_only()
@@ -68,6 +69,8 @@ pub(crate) async fn start_xa(
     link.transaction_start.forget();
     let results = link.server.query_pipelined(&statements).await.map_err(End::Broken)?;
     let started = own_results(link, tx, results).await;
+
+    // The client's transaction is gone after a failure. Its statements get this error until the client ends it.
     if !autocommit && let Err(Stop::Refused(failure)) = &started {
         link.state.transaction_aborted(failure.clone());
     }
@@ -90,7 +93,8 @@ async fn reads_are_protected(server: &mut ServerConnection, tx: &Transaction) ->
     Ok(is("SERIALIZABLE") || is("REPEATABLE READ") && has("ON"))
 }
 
-/// Follows the results of the proxy's statements. After an error the local transaction is rolled back.
+/// Updates the session's status flags from the results of the proxy's own statements. After an error the local transaction is
+/// rolled back.
 pub(crate) async fn own_results(
     link: &mut Link,
     tx: &mut Transaction,

@@ -72,7 +72,8 @@ enum Ending {
     Failure(ClientError),
 }
 
-/// Which of the two connections are secure. The server counts a Unix socket as secure.
+/// Which of the two connections are secure. The server counts a Unix socket as secure. `cleartext` says whether a password that
+/// has arrived under TLS may go on to the server in clear text.
 pub(crate) fn legs(frontend: &Frontend, client: &Packets, database: &Packets) -> Legs {
     match (client.is_tls(), database.is_tls() || database.is_socket()) {
         (false, true) => Legs::PlaintextClient,
@@ -96,7 +97,8 @@ impl AuthExchange<'_> {
         let needs_certificate_proof = self.client.is_tls() && frontend.mysql.is_mariadb();
 
         // Look at the accounts with this user name. That settles the check if all of them admit the client, or none does. A
-        // `Login` has an account's password hash, which the proof needs.
+        // `Login` has an account's password hash, which the proof needs. If the accounts are read only for the proof, a refusal
+        // is ignored, and the server decides.
         let precheck = if must_check_account || needs_certificate_proof {
             check.before().await
         } else {
@@ -133,7 +135,7 @@ impl AuthExchange<'_> {
             }
         }
 
-        // Give the client the server's OK.
+        // Give the client the server's OK, with any proof as its info text.
         let parsed = OkPacket::read(&ok).ok_or_else(|| malformed("a short OK packet"))?;
         let proof = logins
             .first()
@@ -215,6 +217,7 @@ impl AuthExchange<'_> {
                 result.extend(self.frontend.password_key.pem()?.as_bytes());
                 self.send_to_client(&result).await?;
             }
+            // The client has XORed its password with the nonce before it encrypted it. `mixed` reverses that.
             FromClient::Decrypt => match self.frontend.password_key.decrypt(packet)? {
                 Some(hidden) => {
                     let password = mixed(&hidden, self.method.nonce());
@@ -222,6 +225,7 @@ impl AuthExchange<'_> {
                 }
                 None => return Ok(Some(error::wrong_public_key())),
             },
+            // `word` is the byte that requests the database's public key.
             FromClient::AskKey(word) => self.send_to_database(&[word]).await?,
             FromClient::Refuse => return Ok(Some(error::cleartext_password_refused())),
         }

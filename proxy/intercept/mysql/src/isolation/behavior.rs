@@ -77,6 +77,8 @@ impl Behavior {
         let (sql, schema) = executed_in(link, &sent.plan, settings).unwrap_or((sent, &settings.schema));
         let schema = schema.as_ref().map(|schema| schema.to_lowercase());
         let plan = &sql.plan;
+
+        // `objects` are the statement's names that may be tables, views or routines.
         let Some(objects) = plan.objects() else { return Ok(Self::default()) };
         let Some(inner) = mysql.words_reached(objects, schema.as_deref()).await? else {
             return Ok(Self::default());
@@ -117,7 +119,8 @@ impl Behavior {
         let has = |any: &str| says(own, any) || says(inner, any);
         let is_single = !plan.may_be_multi_statement();
         let is = |verb| is_single && plan.starts_with(&[verb]);
-        // An UPDATE or DELETE that reads only its own table writes the rows that it selects with a lock.
+        // An UPDATE or DELETE that reads only its own table writes the rows that it selects with a lock. So count the distinct
+        // names that may be tables, without those that stand before a dot (`qualifiers`).
         let has_one_table = || {
             plan.objects().is_some_and(|names| {
                 names
@@ -131,7 +134,8 @@ impl Behavior {
         };
 
         // Find its trace. `leaves_rows` says that it may lock a row exclusively and leave it unchanged, without its reply showing
-        // that. A locking read does so, and so may an UPDATE in stored code, a REPLACE and an ON DUPLICATE KEY UPDATE.
+        // that. A locking read does so (`only_locks`), and so may an UPDATE in stored code, a REPLACE and an ON DUPLICATE KEY
+        // UPDATE.
         let only_locks = plan.may_lock() && !((is("UPDATE") || is("DELETE")) && has_one_table());
         let leaves_rows = only_locks || says(inner, "update") || has("replace duplicate");
         // LOAD DATA LOCAL skips duplicates, and so may a routine's error handler.
@@ -189,7 +193,7 @@ impl Behavior {
         command: &Command,
         has_written: bool,
     ) -> Result<(), End> {
-        // An earlier run of the statement has already called `tailor` below.
+        // `tailor` below gives `rerun` the way back. An earlier run of the statement may have done that already.
         if rerun.is_tailored() {
             return Ok(());
         }
@@ -198,13 +202,16 @@ impl Behavior {
             && (self.is_claim || state.is_empty() && link.state.autocommits())
             && let Some(plain) = Restart::of(link, has_written).await?
         {
+            // `plain` restores the session after a ROLLBACK. `keeping` saves the values in `state`, so that it restores those
+            // too.
             restart = plain.keeping(link, state).await?;
         }
         rerun.tailor(restart, self.skips);
         Ok(())
     }
 
-    /// Whether the statement may fail with an error about a key, which must be checked before the client has it.
+    /// Whether the statement may fail on a duplicate key or a missing parent. An undecided change may have caused such an error,
+    /// so it must be checked before the client has it.
     pub(crate) fn may_fail_on_key(&self) -> bool {
         self.stores_rows
     }
@@ -226,7 +233,7 @@ impl Behavior {
     }
 }
 
-/// The trace of an UPDATE, from "Rows matched: 2  Changed: 1".
+/// The trace of an UPDATE, from its info text. `Rows matched: 2  Changed: 1` shows that it has left one row locked but unchanged.
 pub(crate) fn trace_of_update(ok: &OkPacket) -> Trace {
     match (ok.matched(), ok.info_number(1)) {
         (Some(matched), Some(changed)) if matched == changed => Trace::Changes,

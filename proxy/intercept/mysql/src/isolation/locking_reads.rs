@@ -32,8 +32,10 @@ pub(crate) struct Read<'a> {
     pub xid: Option<Xid>,
     pub statement: &'a Statement,
     pub plan: Arc<ReadPlan>,
+    /// The literals and parameters of this run.
     pub values: Values,
-    /// Where the client's text has its FROM, if the read runs once, with added columns.
+    /// The offset of FROM in the client's text, before which the proxy adds its columns. `None` if the read uses a key query
+    /// instead.
     pub added_at: Option<usize>,
     /// The columns that the proxy adds to the read are the whole image of its row, which is likely to be written next.
     pub takes_image: bool,
@@ -85,7 +87,7 @@ pub(crate) fn only_locks(link: &Link, command: &Command, sql: &Sql, settings: &S
         && !sql.plan.reads_more()
 }
 
-/// Finds the plan of a locking read, and its values.
+/// Finds the plan of a locking read and its values, and decides whether it runs with added columns.
 pub(crate) async fn analyze_read<'a>(
     link: &mut Link,
     xid: Option<Xid>,
@@ -108,6 +110,8 @@ pub(crate) async fn analyze_read<'a>(
         Err(NoReadPlan::NoTable) => return Err(NoRead::NoTable),
         Err(NoReadPlan::Unclear) => return Err(NoRead::Unclear),
     };
+
+    // Each marker in the plan needs a value. `counts` says which values belong to the LIMIT.
     let values =
         link.params_of(command).map(|params| Values::of(&sql, params, plan.counts.clone(), settings));
     let values = match values {
@@ -138,12 +142,12 @@ pub(crate) async fn analyze_read<'a>(
 
 impl Read<'_> {
     /// The read's tables, each as its catalog entry and a definition that has only its key columns. Empty if one of them cannot
-    /// be protected.
+    /// be protected, so that its rows never get global locks.
     pub(crate) fn tables(&self) -> &[Keyed] {
         self.plan.reservation.as_ref().map_or(&[], |reservation| &reservation.tables)
     }
 
-    /// Whether its condition gives the key of its only table.
+    /// Whether the read's condition, with the values of this run, gives the whole key of its only table.
     fn names_its_row(&self) -> bool {
         let Some(Reservation { tables, rows, .. }) = &self.plan.reservation else { return false };
         let table = &tables[0].1;
@@ -245,6 +249,7 @@ impl Read<'_> {
 /// The rows that a read has locked.
 #[derive(Default)]
 pub(crate) struct LockedRows {
+    /// Each row with its table.
     pub rows: Vec<(Arc<Entry>, Captured)>,
     /// For each result row and each table, an index into `rows`. It is `None` where an outer join has found no row, or the key
     /// cannot be read.

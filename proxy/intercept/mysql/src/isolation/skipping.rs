@@ -1,4 +1,4 @@
-//! Makes a SKIP LOCKED inside a write or routine pass the undecided rows, which the database does not see as locked.
+//! Makes a SKIP LOCKED inside a write or routine skip the undecided rows, which the database does not see as locked.
 //!
 //! For example, a worker's UPDATE picks a job with SKIP LOCKED. Another worker's undecided branch has taken job 7 and committed
 //! locally, so job 7 has a global lock but no row lock.
@@ -32,7 +32,7 @@ const MAX_EXCLUDED: usize = 5_000;
 #[derive(Default)]
 pub(crate) struct Skipped {
     tables: Vec<Lookup>,
-    /// The statement takes shared locks.
+    /// The statement takes shared locks. It would not skip a row that is only shared, so the hold must take stronger locks.
     shares: bool,
 }
 
@@ -44,12 +44,13 @@ impl Skipped {
         Self::in_tables(link, xid, reach, skips).await
     }
 
-    /// The undecided rows of other transactions in these tables.
+    /// The undecided rows in the tables of `reach`, apart from those of the session's own global transaction `xid`.
     pub(super) async fn in_tables(link: &mut Link, xid: Option<Xid>, reach: &Reach, skips: Skips) -> Self {
         let resource = link.resource.clone();
         let mut scope = LockRequest::default();
         scope.reach(reach);
-        // Without the list, the check after the run finds the undecided rows.
+        // List the undecided branches of those tables, and find their rows' keys. A failure is ignored, because the check after
+        // the run finds the undecided rows too.
         let branches = resource
             .undecided
             .list_to_skip(xid, scope.scope(), MAX_LISTED_KEYS as u32)
@@ -71,7 +72,7 @@ impl Skipped {
         self.add_to(&mut hold).await.then_some(hold)
     }
 
-    /// Has the service account lock the rows. Returns false if that has failed, which releases them all.
+    /// Has the service account lock the rows. Returns false after an error, which releases them all.
     pub(super) async fn add_to(&self, hold: &mut Hold) -> bool {
         for Lookup { entry, rows, .. } in &self.tables {
             let Ok(table) = &entry.table else { continue };
@@ -111,8 +112,8 @@ impl Skipped {
         let text = sql.plan.sql().ok()?;
         let literals = values.as_ref().ok()?.literals();
 
-        // Rewrite the text for the first table whose rows can be excluded. The result must fit into one packet, with a margin of
-        // 1024 bytes.
+        // Rewrite the text for the first table whose rows can be excluded. `with_options` gives it the timeout and row limit of
+        // the client's statement. The result must fit into one packet, with a margin of 1024 bytes.
         let exclude_from = |lookup: &Lookup| {
             let keys = Vec::from_iter(lookup.rows.iter().cloned());
             let table = lookup.entry.table.as_ref().ok()?;

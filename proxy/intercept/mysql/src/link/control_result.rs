@@ -58,7 +58,8 @@ pub(crate) async fn send_control_result(
     has_joined: bool,
 ) -> Result<(), End> {
     // The end of an xid is secret, because whoever has the whole xid can join or roll back its transaction. The server's logs
-    // must not get that part, so the server renders a mask in its place.
+    // must not get that part, so the server renders a mask in its place. `one_row` makes the query return its row even if
+    // `sql_select_limit` is 0.
     let (shown, secret) = value.map(secret::split).unzip();
     let secret = secret.unwrap_or_default();
     let query = || {
@@ -78,7 +79,8 @@ pub(crate) async fn send_control_result(
         return link.relay(&Command::new(link.server.query_payload(&query()))).await.map(drop);
     }
 
-    // Take the packets of a known shape with a new row. Otherwise have the server render them, and put the secret in.
+    // Take the packets of a known shape with a new row, after dropping those that were rendered under other settings. Otherwise
+    // have the server render them, and put the secret in.
     let shape =
         Shape { column: column.to_owned(), length: value.map(str::len), status: link.state.lasting_status() };
     let known = &mut control_results.0;
@@ -95,7 +97,7 @@ pub(crate) async fn send_control_result(
             if let [.., row, end] = &mut packets[..]
                 && end.first() != Some(&ERROR)
             {
-                // In UTF-16 and UTF-32, zero bytes lie between the characters.
+                // Replace the mask byte by byte, from the end. In UTF-16 and UTF-32, zero bytes lie between the characters.
                 let masked = row.iter_mut().rev().filter(|byte| **byte == secret::MASK);
                 masked.zip(secret.bytes().rev()).for_each(|(byte, real)| *byte = real);
             }

@@ -9,7 +9,7 @@
 //! them.
 //!
 //! `Rerun` is the statement's budget of further runs, and `spend` takes one from it. `run_unparsed` is the general route for a
-//! statement of which only the names are known. Its `false` says that the statement is not an INSERT, UPDATE or DELETE.
+//! statement of which only the names are known. Its `false` forbids it to rewrite the statement's text.
 
 use super::{
     check::check_writes,
@@ -62,8 +62,8 @@ pub(crate) async fn lock_by_table(
         return run_unparsed(link, tx, statement, false, rerun).await;
     }
 
-    // The read has no xid and calls no function that writes. It can be repeated unless it has long data, which its first run uses
-    // up.
+    // The read has no xid (`None`), may use any row of its reach, and calls no function that writes (`false`). It can be repeated
+    // unless a parameter was sent as long data, which the first run uses up.
     let plain = Reading::new(None, RowsRead::whole(reach), false, !link.has_long_data(command));
     let reading =
         Reading { locks: true, nowait: statement.plan().outline().is_ok_and(Outline::is_nowait), ..plain };
@@ -112,8 +112,8 @@ pub(crate) async fn checked_autocommit_read(
 ) -> Result<Attempt, End> {
     let answered = |()| Attempt::Answered;
 
-    // Run the read in a transaction, and check it. The `window` starts before the read, so the check covers every branch that had
-    // not been undone by then.
+    // Run the read in a transaction, and check it. The `window` is the period in which the read may take its snapshot. It starts
+    // before the read, so the check covers every branch that had not been undone by then.
     let window = Window::since(link.resource.undecided.mark());
     if let QueryResult::Error(error) = link.server.query_one(BEGIN).await? {
         return link.send_reply(&error.payload).await.map(answered);
@@ -123,6 +123,9 @@ pub(crate) async fn checked_autocommit_read(
         return Ok(Attempt::Answered);
     };
     let failed = relayed.failed();
+
+    // The server's error for a locking read is passed on without a check. `RowLocks::Held` makes the check fail as soon as a
+    // writer's rollback is decided, because the undo may need this transaction's row locks.
     let mut checked = if failed && reading.locks {
         ReadVerdict::Stands
     } else {
@@ -167,6 +170,8 @@ async fn relay_buffered(
     let run = link.relay_but_end(command, ours).await;
     let held = link.client.release_whole();
     let (relayed, end) = run?;
+
+    // The read may have replaced the value of `FOUND_ROWS()` that the proxy has saved.
     link.note_counts(command, relayed.failed());
     if let Err(overflow) = held {
         stop_checked(link, tx, ClientError::result_too_large(overflow, Some(SETTING)), false).await?;
@@ -189,8 +194,8 @@ pub(crate) async fn stop_checked(
     }
 }
 
-/// Finishes a read in a transaction that stays open. `more` are entries that must first pass the lock check, and `end` is the
-/// reply's last packet.
+/// Finishes a read in a transaction that stays open, by sending `end`, the reply's last packet. `more` describes rows that must
+/// first be free of global locks. If that check fails, the transaction is rolled back, and an error replaces `end`.
 pub(crate) async fn end_read(
     link: &mut Link,
     tx: &mut Transaction,

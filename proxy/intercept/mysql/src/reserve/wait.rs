@@ -89,13 +89,14 @@ pub(crate) fn may_reserve(link: &Link, tx: &Transaction) -> bool {
 /// One wait of a statement for keys.
 pub(crate) struct KeyWait<'a> {
     pub xid: Option<Xid>,
-    /// The rows that its new values reference.
+    /// The parent rows that the statement's new values reference by foreign keys.
     pub parents: &'a [LockKey],
     /// The tables that the session must be allowed to read, because a wait would reveal that a row exists and is locked.
     pub tables: &'a [Keyed],
     /// When the statement began. Its timeouts count from then.
     pub begun: Instant,
-    /// Whether the statement sees these rows, or an undecided change hides them from it.
+    /// Whether the statement sees these rows, or an undecided change hides them from it. A wait for hidden rows lasts at least 1
+    /// ms, even with a timeout of zero.
     pub kind: Wait,
 }
 
@@ -130,8 +131,8 @@ impl KeyWait<'_> {
             Progress::Queued(queued) => Ok(queued),
         };
 
-        // Others have the keys. If the session must not wait for them, it gives up its place, and learns nothing of a refusal.
-        // The check after the statement still decides.
+        // Others have the keys. If `timeouts` says that the session must not wait for them, it gives up its place by keeping no
+        // reservation. It then learns nothing of a refusal either. The check after the statement still decides.
         let Some(timeouts) = Box::pin(timeouts(link, self.tables)).await? else {
             tx.reservations.keep(self.xid, Locks::default());
             return Ok(false);
@@ -170,7 +171,8 @@ pub(crate) async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option
     let Some(settings @ QueryResult::Rows(_)) = results.pop() else { return Ok(None) };
 
     // The columns are `@atone_lock_wait_ms`, `innodb_lock_wait_timeout` and the statement timeout. A value beyond the longest
-    // lock wait is no limit.
+    // lock wait is no limit. The session waits for the shorter of the first two, or less if the statement's own text says so
+    // (`limit_lock_wait`).
     let setting = |column| lock_wait::read("", settings.text(column).as_deref()).ok().flatten();
     let are_real =
         results.iter().all(|shown| shown.text(1).is_some_and(|text| text.starts_with("CREATE TABLE")));
@@ -194,6 +196,7 @@ pub(crate) async fn fail_wait(link: &mut Link, tx: &mut Transaction, error: Wait
         match tx.scope() {
             // `false`: this is no autocommit statement, so the later statements of the transaction get the error too.
             Scope::Global => return tx.abort(link, failure, false).await,
+            // This rolls the local transaction back.
             Scope::Local => tx.abandon_writes(link).await?,
         }
     }
@@ -272,6 +275,8 @@ pub(crate) async fn await_ddl(
     // A refusal means that the transaction has ended, which the statement finds out itself.
     Box::pin(await_keys_of(link, tx, Some(xid), keys.clone(), Instant::now())).await?;
     tx.reservations.enter_tables(xid, keys);
+
+    // Drop the cached table definitions if DDL has ended meanwhile.
     link.resource.ddl.refresh();
     Box::pin(take_metadata_locks(link, tx, &probes)).await
 }

@@ -116,7 +116,8 @@ pub(super) async fn pin_new_snapshot(
 
 /// Reads a row of one of a read's tables, so that the transaction certainly has its snapshot.
 async fn take_snapshot(link: &mut Link, tx: &mut Transaction, reading: &Reading) -> Result<(), End> {
-    // Only a read of a transactional table takes the snapshot, and a temporary table of that name would not.
+    // Only a read of a transactional table takes the snapshot, and a temporary table of that name would not. `restricted` lists
+    // the read's tables, each with its condition.
     let mut tables = reading
         .rows
         .rows
@@ -140,13 +141,14 @@ async fn records_in_snapshot(
     link: &mut Link,
     branches: &[BranchId],
 ) -> Result<BTreeSet<BranchId>, Unanswered> {
+    // The query must run in the client's session, so its account needs the right to see which branches have a record.
     let account = link.settings().await?.account.clone();
     if let Err(error) = link.mysql.allow_branch_list(&account).await {
         tracing::debug!(%error, "a read cannot examine its snapshot");
         return Err(NoImages::UNSURE.into());
     }
     let ids = Vec::from_iter(branches.iter().map(|branch| branch.as_u64().to_string())).join(", ");
-    // The LIMIT overrides the session's `sql_select_limit`.
+    // `NORMAL` leaves out guard rows and the records of undone branches. The LIMIT overrides the session's `sql_select_limit`.
     let query = format!(
         "SELECT DISTINCT branch_id FROM {UNDO_LOG} WHERE status = 'NORMAL' AND branch_id IN ({ids}) LIMIT {}",
         branches.len()
@@ -228,6 +230,7 @@ impl ImageRead<'_> {
         match snapshot {
             Snapshot::Autocommit => self.in_own_transaction(link, tx, &read, deadline).await,
             Snapshot::PerStatement => self.by_guessing(link, tx, &read, deadline).await,
+            // `may_use_images` rules out the last two.
             Snapshot::Kept | Snapshot::Locking | Snapshot::Unknown => {
                 self.in_kept_snapshot(link, tx, &read).await
             }
@@ -285,6 +288,8 @@ impl ImageRead<'_> {
             let guess = read.guess(deadline).await?;
             let rewritten = self.rewritten_text(link, tx, &guess).await?;
             let answer = self.run(link, &rewritten, Snapshot::PerStatement).await?;
+
+            // An error has no rows that could be wrong, so it needs no confirmation.
             if answer.relayed.failed() || read.confirms(&guess).await {
                 read.answered(guess);
                 return Ok(answer.send(link, tx).await?);
@@ -315,6 +320,8 @@ impl ImageRead<'_> {
             }
             found => found?,
         };
+
+        // `take_snapshot` has not succeeded, for example because a temporary table hides the read's table.
         if !tx.snapshot.is_taken() {
             return Err(NoImages::OTHER_TABLES.into());
         }
@@ -410,6 +417,7 @@ impl Answer {
     async fn send(self, link: &mut Link, tx: &mut Transaction) -> Result<(), End> {
         self.relayed.outcome.status.into_iter().for_each(|status| link.state.server_replied(status));
         if let Some(code) = self.relayed.outcome.error {
+            // Find out whether the error has rolled back the whole local transaction.
             tx.check_after_error(link, code).await?;
         }
         link.client.write(&self.frames).await?;
@@ -456,6 +464,8 @@ fn rewrite<'r>(
     for Replacement { place, entry, table, columns, rows } in
         guess.replacements(conditions, &reading.rows.rows)?
     {
+        // `limits` has each column's type, and `created` is the output of SHOW CREATE TABLE. A JSON column of MariaDB shows there
+        // as a text with a `json_valid` check.
         let described = entry.as_mysql();
         let column = |index: usize| {
             let name = &table.columns[index].name;

@@ -1,7 +1,11 @@
 //! The way of one command, from its arrival to `drive`, which runs and repeats its statement. The steps here happen once, however
 //! often the statement runs.
 //!
-//! Several steps report to the *write log*, which records what becomes of the session's writes.
+//! Several steps report to the *write log*, which records what becomes of the session's writes. `self.reads` has the session's
+//! state for `read_committed`.
+//!
+//! `binding.joined()` is the xid that the session is bound to, or that its local transaction is tagged with. `binding.reads_as()`
+//! is the xid whose undecided changes its reads may see. That is the same one, unless it is a tag that has rolled back.
 
 use super::{
     Session,
@@ -67,7 +71,8 @@ impl Session {
             _ => {}
         }
 
-        // Keep the proxy's own queries from showing in the warnings and counts that the statement may ask for.
+        // Keep the proxy's own queries from showing in the warnings and counts that the statement may ask for. The proxy either
+        // answers from what it has saved, or puts variables in place of `ROW_COUNT()` and `FOUND_ROWS()`.
         if reply_from_diagnostics(&mut self.link, &command, &sql).await? {
             return Ok(());
         }
@@ -77,11 +82,14 @@ impl Session {
         read_arguments(&mut self.link, &sql.plan).await?;
 
         // Report the statement, bind its transaction, and run it. Its `role` is what it means for the binding, such as a read, a
-        // BEGIN or a COMMIT.
+        // BEGIN or a COMMIT. `execution` is `Some` for a COM_STMT_EXECUTE, which gets any parameter types that the server has
+        // missed.
         let execution = self.link.begin_execution(&mut command);
         let mut statement = Statement { command, body, sql };
         self.tx.binding.activity().set_running(statement.sql.plan.clone());
         self.announce(&statement);
+
+        // If the statement repeats a failed read with the same values, the write log withdraws that failure.
         self.tx.binding.write_log.before_run(|| values_of(&mut self.link, &statement));
         match self.before_statement(&statement).await {
             Ok(role) => {
@@ -156,6 +164,7 @@ impl Session {
         role: Role,
         reading: Option<Box<Reading>>,
     ) -> Result<(), End> {
+        // `recorded` counts the changes that the transaction had before, so that `after_write` can tell which are new.
         let recorded = self.tx.recorded();
         self.link.client.hold();
         let driven = self.drive(statement, role, reading).await;
@@ -209,6 +218,7 @@ impl Session {
         if tx.binding.joined().is_some()
             && matches!(statement.command.code(), command::QUERY | command::STMT_EXECUTE)
         {
+            // The last argument says whether the statement may write.
             await_ddl(link, tx, plan, !plan.is_read()).await?;
         }
 
@@ -225,7 +235,8 @@ impl Session {
         }
 
         // Keep a *mark* from before the transaction's snapshot. That is a moment in the order in which this proxy learns of
-        // branches and undos.
+        // branches and undos. `snapshot_follows` needs it for MariaDB's error about a row that has changed since the snapshot:
+        // only an undo after the mark can be the cause.
         self.reads.note_mark(link, &mut tx.snapshot_mark).await;
         link.server.interrupts.snapshot_follows(&link.resource, tx.snapshot_mark);
         if !self.reads.are_checked() {

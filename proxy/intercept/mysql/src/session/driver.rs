@@ -53,13 +53,15 @@ enum Way {
 }
 
 impl Session {
-    /// Runs a statement and replies. `reading` is what `read_committed` must check before the client gets the reply.
+    /// Runs a statement and replies. `role` is its kind, such as a read, a write or a COMMIT. `reading` is what `read_committed`
+    /// must check before the client gets the reply.
     pub(super) async fn drive(
         &mut self,
         statement: &mut Statement,
         role: Role,
         reading: Option<Box<Reading>>,
     ) -> Result<(), End> {
+        // Note any timeouts that the statement's text gives, before its first wait.
         self.link.statement_begins(&statement.sql);
 
         // The way is chosen once for all runs.
@@ -180,15 +182,17 @@ impl Session {
         let command = &statement.command;
         let is_global = tx.scope() == Scope::Global;
 
-        // For `atone coverage`, an unanalysed local statement counts as a write without an xid, on its first run only. A control
-        // statement, such as `SELECT atone_commit(…)`, uses no table, so it takes no metadata lock.
+        // For `atone coverage`, an unanalysed local statement counts as a write without an xid (`false`), on its first run only.
+        // So does one that is `Fenced`, which keeps global transactions out of its tables because it may write and commit. A
+        // control statement, such as `SELECT atone_commit(…)`, uses no table, so it takes no metadata lock.
         if matches!(route, Route::Unparsed | Route::Fenced) && rerun.begin() {
             tx.binding.write_log.note_write(false);
         } else if matches!(route, Route::Control(_)) {
             tx.used.uses_only(None);
         }
 
-        // In `mode = "xa"` the proxy answers a plain BEGIN itself, since XA START may have to replace it.
+        // In `mode = "xa"` the proxy answers a plain BEGIN itself, since XA START may have to replace it. A BEGIN can have any of
+        // these three routes, because it also commits an open transaction. `defer_begin` tests whether the command is one.
         let only_begins = matches!(route, Route::Relay(_) | Route::Commit(_) | Route::CheckAndCommit(_))
             && !tx.has_written();
         if only_begins && link.defer_begin(command) {

@@ -30,17 +30,20 @@ use std::sync::Arc;
 /// The filter for the reply to a read as the client has sent it.
 pub(super) struct CheckedRows {
     resource: Arc<Resource>,
+    /// The tables that the statement reads, with their conditions.
     rows: Arc<RowsRead>,
+    /// The reader's global transaction, whose own undecided changes it may see.
     xid: Option<Xid>,
     /// The period in which the read's snapshot is taken. `None` if the rows must not pass, whatever the lock view says.
     window: Option<Window>,
     format: RowFormat,
+    /// The connection's protocol flags, on which the layout of a result depends.
     capabilities: u32,
     /// The query has one block, with no WITH clause or set operator. So any value of its tables comes from its only snapshot.
     is_one_block: bool,
     /// The number of held bytes at which the next check is due.
     due_at: usize,
-    /// The start of the reply, if it was long enough to be looked at.
+    /// A copy of the column definitions and the first row. It is empty if the reply was too short for a check before its end.
     pub start: Vec<u8>,
     /// The sequence id after the packets that the client has got, if it has any.
     pub next_sequence: Option<u8>,
@@ -61,6 +64,7 @@ impl CheckedRows {
             window,
             format: format_of(statement),
             capabilities: link.server.capabilities(),
+            // Each table must also stand in the read's own text, and not behind a view or a function.
             is_one_block: reading.rows.rows.are_all_named()
                 && statement.plan().outline().is_ok_and(|outline| outline.sole_block().is_some()),
             due_at: STREAMED_PART,
@@ -136,7 +140,8 @@ impl Filter for CheckedRows {
     }
 }
 
-/// The filter for the reply to a rewritten read, whose rows need the types of the client's.
+/// The filter for the reply to a read that was rewritten to use before images. The rewrite may change the types of its columns,
+/// so the filter converts the rows to the types of the client's own read.
 pub(super) struct RetypedRows {
     /// `None` once a row could not be converted.
     retyper: Option<Retyper>,

@@ -58,7 +58,8 @@ impl RowsRead {
         }
     }
 
-    /// What a statement reads besides the rows that it writes. `None` if it may use a view or a stored function.
+    /// What a statement reads besides the rows that it writes. `None` if it may use a view or a stored function, or if its
+    /// conditions or values are not understood.
     pub(crate) async fn of(
         link: &mut Link,
         settings: &Settings,
@@ -66,6 +67,9 @@ impl RowsRead {
     ) -> Result<Option<Self>, End> {
         let command = &statement.command;
         let sql = link.sql_under(&statement.sql, settings);
+
+        // A prepared statement's values count only if its text still means what it did when it was prepared. `unreadable` is set
+        // under settings that the proxy cannot work with, such as `sql_mode = ORACLE`.
         let params = if link.reads_as(command, settings) { link.params_of(command) } else { None };
         if settings.unreadable.is_some() || !sql.plan.calls_no_stored_function(link.mysql.is_mariadb()) {
             return Ok(None);
@@ -99,6 +103,8 @@ impl RowsRead {
         statement: &Statement,
         reach: Reach,
     ) -> Result<Self, End> {
+        // List the searches in the stored code that the statement's names (`objects`) lead to. If that is not possible, any row
+        // of its tables counts.
         let sql = link.frontend.plans.in_utf8(&statement.sql, settings);
         let is_readable = settings.unreadable.is_none() && !sql.plan.has_garbled_names();
         let (Reach::Tables(reached), Some(objects)) = (&reach, sql.plan.objects().filter(|_| is_readable))
@@ -132,6 +138,9 @@ impl RowsRead {
                     else {
                         continue;
                     };
+
+                    // As in `of`, the condition is dropped unless the session may read its columns. That test is needed only if
+                    // the table has global locks, since there is no wait to time otherwise.
                     let mut restricted = Restricted::new(&entry, restriction);
                     if link.resource.undecided.has_holders(&entry.name, None) {
                         limit_to_readable(link, &mut restricted).await?;
@@ -140,6 +149,8 @@ impl RowsRead {
                 }
             }
         }
+
+        // Take the statement's values, which the searches may use. `into_reads` makes every search count as a plain read.
         let params =
             link.params_of(&statement.command).filter(|_| link.reads_as(&statement.command, settings));
         let values = params.and_then(|params| Values::of(&sql, params, 0..0, settings).ok());
@@ -167,7 +178,8 @@ impl RowsRead {
         ReadVerdict::of(link, waited)
     }
 
-    /// Like [`Self::await_writers`] for a read that before images may answer, which waits only for the writers that have just begun.
+    /// Like [`Self::await_writers`], for a read that before images may answer. It waits for a writer only until that writer's
+    /// first branch is `read_wait_ms` old.
     pub(crate) async fn await_writers_briefly(
         &self,
         link: &mut Link,
@@ -270,7 +282,7 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
-    /// A plain read of these rows.
+    /// A read of these rows that takes no locks, at an isolation level that is not known.
     pub(crate) fn new(xid: Option<Xid>, rows: RowsRead, calls: bool, repeats: bool) -> Self {
         Self {
             xid,
@@ -290,6 +302,7 @@ impl Reading {
         if self.nowait { Duration::ZERO } else { link.lock_wait() }
     }
 
+    /// The client's error if the check fails. A locking read gets that of a lock check, and any other that of `read_committed`.
     pub(crate) fn failure(&self, error: &CheckError) -> ClientError {
         if self.locks { ClientError::lock_check(None, error) } else { read_failure(self.xid, error) }
     }

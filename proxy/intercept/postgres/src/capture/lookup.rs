@@ -8,11 +8,11 @@
 //! types have a binary format, and neither rules nor row security policies apply. `txn.targets` caches what each name means in
 //! this session.
 //!
-//! A wrong prediction is *taken back* by a `Rewind`. In a *block*, which is a transaction that began with BEGIN, that is a
-//! savepoint. Otherwise the whole implicit transaction is rolled back.
+//! The failed confirmation is a server error, so the transaction must be *taken back* to before it, by a `Rewind`. In a *block*,
+//! which is a transaction that began with BEGIN, that is a savepoint. Otherwise the whole implicit transaction is rolled back.
 //!
-//! Both queries also read `atone.lock_wait`, the session's own limit for waits on global locks. `link` has the session's sockets
-//! and the queue of messages for the server. `txn` is the state of its local transaction.
+//! The lookup and the confirmation also read `atone.lock_wait`, the session's own limit for waits on global locks. `link` has the
+//! session's sockets and the queue of messages for the server. `txn` is the state of its local transaction.
 
 use crate::{
     link::{End, Link, ReplyAction, Rewind, Stop},
@@ -25,11 +25,12 @@ use atone_proxy_io::wire::postgres::text_at;
 
 const SAVEPOINT: Rewind = Rewind::Savepoint("atone cached names");
 
-/// The OIDs of `text`, `oid` and `bool`.
+/// The parameter types of `CONFIRMED`: the OIDs of `text`, `oid` and `bool`.
 const TYPES: [u32; 3] = [25, 26, 16];
 
 /// Returns four columns for a name: its OID if its rows can be returned, the setting `atone.lock_wait`, whether it has rules, and
-/// whether policies apply to it.
+/// whether policies apply to it. `readable!` tests all that makes a table plain, except for policies. A rule of the type 1 is the
+/// definition of a view, and does not count.
 const IS_PLAIN: &str = concat!(
     "SELECT CASE WHEN ",
     readable!(),
@@ -133,7 +134,8 @@ pub(crate) fn predict_plain(
 
     // Find out how a mispredicted write could be taken back. In a block that is a savepoint, provided that no earlier captured
     // statement still awaits its reply (`running`). Otherwise the whole implicit transaction is rolled back. It must then hold
-    // only this write, and all portals must be such that they can be bound again (`may_restart`).
+    // only this write, so nothing that executes may be queued (`only_prepares`). All portals must also be such that they can be
+    // bound again (`may_restart`).
     let rewind = if link.block.is_explicit() {
         (!link.block.has_failed() && txn.writes.running.is_empty()).then_some(SAVEPOINT)
     } else {
@@ -168,12 +170,14 @@ pub(crate) fn release_prediction(link: &mut Link, txn: &Transaction) {
     }
 }
 
-/// Recovers from a misprediction once the queue has run, and returns the write to run again. `synced`: a Sync followed it.
+/// Recovers from a misprediction once the queue has run, and returns the write to run again. `None` if no prediction was wrong.
+/// `synced` says that the server has got a Sync after the write.
 pub(crate) async fn end_prediction(
     link: &mut Link,
     txn: &mut Transaction,
     synced: bool,
 ) -> Result<Option<Execution>, End> {
+    // After any error (`skips`) the prediction may be unconfirmed, so `take_prediction` then forgets the session's names.
     let Some(Prediction { execution, rewind, is_wrong: true }) = txn.targets.take_prediction(link.skips())
     else {
         return Ok(None);

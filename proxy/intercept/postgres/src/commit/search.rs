@@ -5,11 +5,12 @@
 //! service account sees, which is their committed state:
 //!
 //! * This transaction has written a row if it sees the row, and the row's creator (`xmin`) is still in progress.
-//! * It has deleted a row if the service account sees the row both before and after the query, and the transaction does not. That
+//! * It has deleted a row if it does not see the row, although the service account sees it both just before and just after. That
 //!   test needs READ COMMITTED, and a client from which no policy hides rows.
 //!
-//! The search first *guesses*: it reads only the newest rows, and those with values that the transaction has mentioned. If that
-//! finds as many row versions as the server has counted, it has found all (`super::evidence`). Otherwise it scans the table.
+//! The search first *guesses*: it reads only the newest rows, and those with *mentioned* values, which have occurred in the
+//! transaction's statements or returned rows. If that finds as many row versions as the server has counted, it has found all
+//! (`super::evidence`). Otherwise it scans the table.
 
 use super::{
     evidence::Evidence,
@@ -46,6 +47,7 @@ const ALL_ROWS: &str = "true";
 
 /// What a search has found in one table or partition.
 struct Found {
+    /// The table or partition, as the proxy's catalog describes it.
     entry: Arc<Entry>,
     /// The rows that the transaction has created.
     made: Vec<Captured>,
@@ -55,6 +57,7 @@ struct Found {
     taken: Vec<Captured>,
 }
 
+/// The two views that the search compares. `link` runs queries in the client's transaction, and `backend` as the service account.
 struct Search<'a> {
     link: &'a mut Link,
     backend: &'a Postgres,
@@ -80,7 +83,8 @@ pub(crate) async fn search_tables(
         return Ok(());
     }
 
-    // List the tables with uncaptured changes, and check that the session can read them.
+    // List the tables with uncaptured changes, and check that the session can read them. `open` has those whose changes are not
+    // found yet.
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
     let mut open = written(backend, branch).await?;
@@ -89,8 +93,8 @@ pub(crate) async fn search_tables(
     let mut search =
         Search { link, backend, newest: newest.map_err(CommitError::Backend)?, visibility: visibility? };
 
-    // `open` has the tables that are not solved yet. The rows of one table may lead to those of another, so the near guess is
-    // repeated while it succeeds somewhere. The same is then done with the far guess.
+    // The rows of one table may lead to those of another, so the near guess is repeated while it succeeds somewhere. The same is
+    // then done with the far guess.
     let mut found = Vec::new();
     let mut range = NEAR;
     while !open.is_empty() {
@@ -124,6 +128,8 @@ pub(crate) async fn search_tables(
             made.into_iter().filter(|_| !table.is_keyless()).map(|row| ((at, row.key.bytes.clone()), row)),
         );
     }
+
+    // Check the size of the images, and take the memory that the branch has not been charged for yet.
     let bytes: usize = after.values().map(|row| row.row.size()).sum();
     if needs_images && branch.rows() > resource.max_rows || bytes > BRANCH_BYTES {
         return Err(CommitError::TooLarge);
@@ -149,7 +155,7 @@ impl Search<'_> {
         }
         let mut conditions = Vec::new();
         for entry in parts {
-            // Positions are unique only within one partition.
+            // A guess selects rows by their position (`ctid`), which is unique only within one partition.
             let Some(layout) = entry.as_postgres().layout.as_ref().filter(|layout| !layout.partitioned)
             else {
                 return Ok(None);
@@ -311,7 +317,7 @@ fn table_of(entry: &Entry) -> Result<&Table, CommitError> {
     entry.restorable().map_err(|why| CommitError::Unsearchable(entry.name.clone(), why))
 }
 
-/// The tables to search by their names, each with its written partitions or else with itself.
+/// Maps the name of each table with uncaptured changes to its written partitions, or else to the table itself.
 async fn written(
     backend: &Postgres,
     branch: &Branch,

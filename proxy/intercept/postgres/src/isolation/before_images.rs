@@ -42,9 +42,9 @@ struct Rewritten {
 
 /// Gives the client the read's result without the undecided changes. If it returns [`NoImages`], the client has got nothing.
 ///
-/// `execution` is the read with its parameters. `first_run` says which rows it may read, and when it first ran. `place` is the
-/// server's transaction state before the read: idle, in a block, or in an implicit transaction. `written` has the tables that the
-/// local transaction has written.
+/// `execution` is the read with its parameters. `first_run` has the tables that it reads, with their conditions, and the moment
+/// of its arrival. `place` is the server's transaction state before the read: idle, in a block, or in an implicit transaction.
+/// `written` has the tables that the local transaction has written.
 pub(super) async fn answer_from_images(
     link: &mut Link,
     txn: &mut Transaction,
@@ -84,7 +84,8 @@ pub(super) async fn answer_from_images(
             }
         }
 
-        // Take the snapshot, and execute only if the guess has held meanwhile.
+        // Take the snapshot. Execute only if the same branches still concern the read, and none of them has ended since the
+        // guess. In either case, close the portal (`P`) and its statement (`S`), and run the queue.
         let Some(portal) = pin(link, execution, &rewritten, place).await? else {
             return Ok(Err(NoImages::REJECTED));
         };
@@ -96,6 +97,7 @@ pub(super) async fn answer_from_images(
         link.pipeline.close(b'S', &portal);
         exchange(link, txn).await?;
         if is_confirmed {
+            // Record which changes the client has not seen, so that a later write of the session cannot overwrite them unnoticed.
             read.answered(guess);
             return Ok(Ok(()));
         }
@@ -105,6 +107,7 @@ pub(super) async fn answer_from_images(
 /// Whether the local transaction may have written one of the guessed rows of a table. A write with unknown keys is checked only at the
 /// commit. Until then, an image could hide it from its own transaction.
 fn may_have_written(txn: &Transaction, table: &str, guess: &Guess) -> bool {
+    // The caller knows that the table was written. Without a branch, none of the written keys is known.
     let Some(branch) = &txn.writes.branch else { return true };
 
     // The branch's keys are complete only if every write has returned its rows. So none may have been left to the server's row
@@ -154,6 +157,8 @@ fn rewrite(guess: &Guess, uses: &TableUses, execution: &Execution) -> Result<Rew
     bind.formats =
         (0..own_count).map(|at| execution.format(at)).chain(added.values.iter().map(|_| 1)).collect();
     bind.values.extend(added.values.into_iter().map(|value| value.map(Vec::from)));
+
+    // The edits refer to the statement's template, whose tokens are in `outline`. `source_of` maps them to the client's text.
     let outline = statement.plan.outline().ok_or(NoImages::FORM)?;
     let text = edited(statement.sent(), outline, |bytes| statement.values().lexed.source_of(bytes), edits);
     Ok(Rewritten { text, bind, tables })
@@ -175,7 +180,8 @@ async fn pin(
         pipeline.describe(&name, ReplyAction::DropNoData);
     };
 
-    // The two RowDescriptions (`T`) are those of the client's portal and of the rewritten one.
+    // `bind_aside` sends these messages in such a way that an error leaves the client's transaction usable. The two
+    // RowDescriptions (`T`) are those of the client's portal and of the rewritten one.
     let replies = bind_aside(link, place, &queue).await?.unwrap_or_default();
     let descriptions = messages(&replies)
         .filter(|(tag, _)| *tag == b'T')

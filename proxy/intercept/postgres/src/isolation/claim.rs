@@ -7,7 +7,11 @@
 //! A branch may commit in between, so the rows that the claim has written are checked before the client gets its reply. If one is
 //! undecided, the claim is rolled back, which frees its row locks, and runs again.
 //!
-//! For each run the session calls `begin_run`, runs the statement, and calls `end_hold` and `check`.
+//! For each run the session calls `begin_run`, runs the statement, and calls `end_hold` and `check`. An `Execution` is the
+//! statement with its parameters. It `is_simple` if it came in a simple Query, and otherwise has a portal of the client.
+//!
+//! `send` runs the messages that are queued for the server. Once one has failed, `link.skips()` is true, and `link.proceed()`
+//! returns an error.
 
 use crate::{
     commit::{Evidence, commit_error_response, search_tables},
@@ -47,8 +51,8 @@ const UNDO_POLL: Duration = Duration::from_millis(10);
 pub(crate) struct Claim {
     /// The tables that it reads with SKIP LOCKED.
     tables: Vec<Arc<Entry>>,
-    /// How a run is taken back: by a savepoint, or by rolling back its implicit transaction. `None`: it runs once. A plain
-    /// locking read has `None`, because the check of its locked rows repeats it.
+    /// How a run is taken back: by a savepoint, or by rolling back its implicit transaction. With `None`, `check` never repeats
+    /// the claim. That is so for a `SELECT … FOR UPDATE`, which the check of its locked rows repeats.
     rewind: Option<Rewind>,
     /// The undecided rows that the service account has locked for the current run.
     pub hold: Option<Hold>,
@@ -68,7 +72,8 @@ struct Checkpoint {
     changes: Option<usize>,
 }
 
-/// The tables that a statement reads with SKIP LOCKED, as written.
+/// The tables that a statement reads with SKIP LOCKED, in its own text or in the routines that it calls. The names are not
+/// resolved.
 pub(crate) fn claimed_tables(link: &Link, statement: &Statement) -> Vec<String> {
     let mut names = match statement.class() {
         // Shared locks would not make it skip anything.
@@ -112,10 +117,11 @@ impl Claim {
         Ok((!tables.is_empty()).then(|| Self { tables, rewind, hold: None, before: Checkpoint::default() }))
     }
 
-    /// Locks the undecided rows of its tables.
+    /// Locks the undecided rows of the claim's tables. `xid` is the session's global transaction, whose own rows are left out.
     async fn hold_undecided(&self, resource: &Resource, xid: Option<Xid>) -> Option<Hold> {
         let scope = || Scope::Tables(self.tables.iter().map(|entry| entry.name.clone()).collect());
-        // The hold is only an optimization. Without it, the check after the run finds the undecided rows.
+        // The hold is only an optimization, so this function ignores all errors. Without a hold, the check after the run finds
+        // the undecided rows.
         let mut branches = resource.undecided.list_to_skip(xid, scope(), MAX_HELD_ROWS as u32).await.ok()?;
 
         // Wait briefly for the branches that are being undone.
@@ -129,7 +135,6 @@ impl Claim {
                 break;
             }
             tokio::time::sleep(UNDO_POLL).await;
-            // Without the list nothing is held, and the claim's lock check finds the undecided rows.
             branches = resource.undecided.list_to_skip(xid, scope(), MAX_HELD_ROWS as u32).await.ok()?;
         }
         branches.retain(|branch| !branch.keys.is_empty() && !undoing.contains(&branch.id));
@@ -147,7 +152,6 @@ impl Claim {
             keys.truncate(MAX_HELD_ROWS);
             if !keys.is_empty() {
                 if hold.is_none() {
-                    // Without a hold the claim skips nothing, and its lock check finds the undecided rows.
                     hold = Hold::begin(&resource.backend).await.ok();
                 }
 
@@ -166,10 +170,13 @@ impl Claim {
         txn: &mut Transaction,
         execution: &Execution,
     ) -> Result<(), Stop> {
+        // Queue the Bind and whatever else must precede the Execute, as far as the server has not got it yet.
         if !execution.is_simple() {
             link.open(execution);
         }
         self.hold = self.hold_undecided(&link.resource, txn.binding.xid()).await;
+
+        // A hold has a time limit. `during` releases the rows if the checkpoint takes longer.
         self.before = Hold::during(&mut self.hold, Box::pin(checkpoint(link, txn, self.rewind))).await?;
         Ok(())
     }
@@ -181,7 +188,8 @@ impl Claim {
         }
     }
 
-    /// Checks a run that has completed. If it has taken an undecided row, it is rolled back.
+    /// Checks a run that has completed. If it has taken an undecided row, it is rolled back, provided that the statement's
+    /// `budget` of repetitions allows another run.
     pub(crate) async fn check(
         &self,
         link: &mut Link,
@@ -198,7 +206,7 @@ impl Claim {
         if conflict.is_err() && is_unsent {
             link.reply.bytes.truncate(before.reply_length);
         }
-        // If it cannot run again, the commit waits for the row.
+        // The claim passes if it has no conflict. It also passes if it cannot run again, and its commit then waits for the row.
         let repeats = conflict?.is_some_and(|key| is_unsent && budget.spend_on_held_rows([key]).is_ok());
         if !repeats {
             rewind.release(&mut link.pipeline);
@@ -214,7 +222,8 @@ impl Claim {
             branch
         });
 
-        // The row counters' baseline within this transaction is dropped with the run.
+        // The *row counters* are the server's counts of changed rows, and a *baseline* is an earlier reading of them. The
+        // baseline that was read within this transaction is dropped with the run.
         txn.writes.counters.forget_within();
         txn.take_back(link, rewind).await?;
         rewind.release(&mut link.pipeline);
@@ -229,7 +238,8 @@ impl Claim {
         Ok(RunVerdict::RunAgain)
     }
 
-    /// A key of its tables that it has written and another global transaction holds. Its changes start at `first`.
+    /// Finds a row of the claim's tables that this run has written, and on which another global transaction has a global lock.
+    /// `first` is the index of the run's first change in the branch.
     async fn conflict(
         &self,
         link: &mut Link,
@@ -240,8 +250,10 @@ impl Claim {
         let Some(branch) = &txn.writes.branch else { return Ok(None) };
         let mut locks = locks_since(branch, first);
 
-        // The rows that a routine has written must be searched for, in a branch of their own. The search changes the client
-        // encoding to UTF-8, so it runs only if the session uses that already, and only if those tables have a global lock.
+        // No statement has returned the rows that a routine has written. Their tables are `uncaptured`, or `unexplained` if a
+        // cascade may account for the changes. `search_tables` collects those rows in the scratch branch `unknown`. The search
+        // changes the client encoding to UTF-8, so it runs only if the session uses that already, and only if those tables have a
+        // global lock.
         let mut unknown = Branch::new(branch.id);
         unknown.specific.written.clone_from(&branch.specific.written);
         unknown.specific.uncaptured.extend(
@@ -267,7 +279,7 @@ impl Claim {
                 Err(error @ (CommitError::Database(_) | CommitError::Unsupported(..))) => {
                     return Err(Stop::Server(commit_error_response(link, txn.binding.xid(), error).into()));
                 }
-                // The commit decides.
+                // After any other failure, these rows are left to the check at the commit.
                 Err(_) => {}
             }
         }
@@ -283,11 +295,14 @@ async fn checkpoint(
     txn: &mut Transaction,
     rewind: Option<Rewind>,
 ) -> Result<Checkpoint, Stop> {
-    // The snapshot must be younger than the hold, and a Parse may have taken it long before.
+    // The snapshot must be younger than the hold, and a Parse may have taken it long before. Before the first statement of its
+    // block, the transaction can begin anew unnoticed.
     if txn.is_at_start(link) {
         renew_snapshot(link, txn).await?;
         link.proceed()?;
     }
+
+    // Run the queue, and compare the row counters with what earlier statements have returned. Then set the point.
     if let Some(rewind) = rewind {
         check_counters(link, txn).await?;
         link.proceed()?;

@@ -27,8 +27,8 @@ const UUID_TYPE: u32 = 2950;
 const UNSPECIFIED_TYPE: u32 = 0;
 
 /// In `mode = "xa"`, makes the local transaction a branch for a write or locking read whose tables are known from its text.
-/// Returns the versions of those tables' definitions, or `None` if the statement may have other effects, which the row counters
-/// must then show.
+/// Returns a digest (`Version`) of each of those tables' definitions, by which the caller notices DDL. Returns `None` if the
+/// statement may have other effects, which the row counters must then show.
 pub(crate) async fn note_self_contained_statement(
     link: &Link,
     txn: &mut Transaction,
@@ -60,6 +60,8 @@ pub(crate) async fn note_self_contained_statement(
     }
     let Some(first) = tables.first() else { return Ok(None) };
 
+    // Make the branch an XA branch that may have changed these tables. For a write, `written_rows` also describes its rows, for
+    // `check_read`. `marks` collects the advisory locks by which a prepared branch shows which tables it has written.
     let branch = txn.writes.open_branch();
     tables.iter().for_each(|entry| branch.xa.get_or_insert_default().tables.whole(entry));
     if let Class::Write(write) = statement.class() {
@@ -75,6 +77,7 @@ pub(crate) async fn note_self_contained_statement(
 /// The tables that a statement writes or locks. The list is empty if it may reach others too, as through a function, a view or a
 /// subquery that locks.
 fn table_names(link: &Link, statement: &Statement) -> Vec<String> {
+    // `reached.local` has the writes and locks that the statement hides in a view or function. The default has none.
     let traits = &statement.plan.traits;
     if !statement.is_utf8()
         || statement.calls()
@@ -134,7 +137,8 @@ pub(crate) async fn check_read(
     };
 
     // The views, functions and policies that the read reaches have no conditions that could be compared, so any mention of a
-    // written table in them fails it. The read's own conditions may exclude the written rows.
+    // written table in them fails it. `may_search` finds such a mention, apart from the target of an INSERT, and also counts
+    // dynamic SQL as one. The read's own conditions may exclude the written rows.
     let reached = backend_of(&link.resource)
         .definitions_reached(&text)
         .await
@@ -160,6 +164,9 @@ async fn may_read_written_rows(
     let statement = &execution.statement;
     let is_query = statement.starts_with(&["SELECT", "WITH", "DECLARE"]);
     let Some(conditions) = statement.plan.conditions().filter(|_| is_query) else { return Ok(true) };
+
+    // Each `place` is one use of a table in the text, and its path ends with the table's name. Compare the constants in its
+    // condition with the written rows, for the tables of that name in all schemas.
     for place in conditions.uses() {
         let Some(name) = place.path().pop().filter(|name| name.to_lowercase() == table) else { continue };
         let entries = backend_of(&link.resource)

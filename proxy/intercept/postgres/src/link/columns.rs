@@ -1,7 +1,7 @@
 //! Separates the columns that the proxy added to a write or locking read from the client's own.
 //!
 //! The proxy adds four columns for each table. They are the OID of the table that the statement names, the OID of the row's own
-//! table or partition, the row in hexadecimal, and its old version.
+//! table or partition, the row in hexadecimal, and the row as it was before the write.
 
 use super::{
     end::invalid,
@@ -38,8 +38,8 @@ pub(crate) fn split_row(
             continue;
         }
 
-        // The first column may have a *stamp* after the OID: when the server last analysed the statement, and the value of
-        // `atone.lock_wait`.
+        // The first column may have two more values after the OID, each behind a space: the *stamp*, which is when the server
+        // last analysed the statement, and the setting `atone.lock_wait`.
         let mut named = text(0).unwrap_or_default().splitn(3, ' ');
         let target = named.next().and_then(|oid| oid.parse().ok());
         let stamp =
@@ -56,6 +56,8 @@ pub(crate) fn split_row(
         };
         capture(CapturedRow { write, target, found, row, old, stamp });
     }
+
+    // The values before `at` are the client's own. A locking read gives the client its row even if there are none.
     if at > 0 || reads > 0 {
         build::data_row(reply, &values[..at]);
     }

@@ -33,7 +33,8 @@ impl Expected {
         matches!(self, Self::Nothing | Self::Sync)
     }
 
-    /// Whether a message with this tag ends the reply.
+    /// Whether a message with this tag, which is its type byte, ends the reply. The variants above name those messages in the
+    /// same order.
     pub(crate) fn ends(self, tag: u8) -> bool {
         match self {
             Self::Parse => tag == b'1',
@@ -82,15 +83,16 @@ pub(crate) enum ReplyAction {
     Keep,
     /// Keep only this many of the last values of its rows. The others are the client's own, and may be large.
     KeepLast(usize),
-    /// Keep its rows. The first value is `atone.isolation`, which decides whether the next reply is buffered or forwarded.
+    /// Keep its rows. The first value is `atone.isolation`. If that is valid and is not `read_committed`, a later `Hold` acts as
+    /// `Pass`.
     Gate,
-    /// Buffer it until the read is checked.
+    /// Make it the buffered reply, which the client gets only once the read is checked.
     Hold,
-    /// Keep its rows with the buffered reply.
+    /// Keep its rows for the proxy, together with the buffered reply.
     KeepWithHeld,
-    /// Keep the extra columns, and forward the client's own.
+    /// Keep the extra columns of a rewritten statement's rows, and forward the client's own.
     Capture {
-        /// The index of the write.
+        /// The index of the statement among the pipeline's captured ones.
         write: usize,
         /// The row limit of this Execute, or 0 for all rows.
         limit: usize,

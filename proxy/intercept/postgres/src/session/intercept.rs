@@ -1,9 +1,11 @@
 //! Handles the client's messages one by one: in a global transaction, and for control statements and local
 //! writes.
 //!
-//! Messages are queued until the client waits for replies (Sync, Flush or Query), and then run in one round
-//! trip with the proxy's own queries. A branch commits at the client's COMMIT, or at the Sync that ends an
-//! implicit transaction.
+//! At other times the session is in its other mode, the *relay*, which only forwards bytes.
+//!
+//! Messages are queued in `link.pipeline` until the client waits for replies (Sync, Flush or Query). `send` then runs them in one
+//! round trip with the proxy's own queries. A *batch* is the messages up to a Sync or Query. A branch commits at the client's
+//! COMMIT, or at the Sync that ends an implicit transaction. A *block* is a transaction that began with BEGIN.
 //!
 //! A message's `tag` is its type byte, such as `Q` for Query or `S` for Sync. That differs from an *xid tag*, the SQL comment by
 //! which a statement joins a global transaction. A *fence* keeps global transactions out of whole tables.
@@ -66,9 +68,12 @@ impl Session {
 
             // A batch has ended. Return to the relay unless something still needs the proxy.
             if matches!(message.tag, b'S' | b'Q' | b'F') {
+                // Lift the fences that are no longer needed. After DDL of this session, reload which views and functions write or
+                // lock.
                 fences.lift(link).await;
                 txn.targets.refresh_catalog(&link.resource).await;
-                // The relay would execute the client's portals instead of the proxy's.
+                // A portal of an open block may still write or lock, have buffered rows, or return unchecked ones. The relay
+                // would execute the client's own portal, and bypass the proxy's.
                 let has_portals = link.block.is_explicit()
                     && (txn.captures(link) && link.portals.need_interception()
                         || reads.is_enabled() && link.portals.have_unchecked_rows());
@@ -166,8 +171,9 @@ impl Session {
         if !link.skips() && !link.recovery.has_deferred() {
             joined = join_by_tag(link, txn, message, about).await;
 
-            // A transaction with a write that is not captured can no longer join a global one. `None` says that the write was not
-            // admitted under a lease, and 0 that no earlier ReadyForQuery is outstanding.
+            // A transaction with a write that is not captured can no longer join a global one. `None` says that the write holds
+            // no guard for which the first global write to its tables must wait. The 0 says that no earlier ReadyForQuery is
+            // outstanding.
             if joined.is_ok() && writes_unchecked(link, txn, relay, about) {
                 txn.unchecked.sent(None, 0);
             }
@@ -184,6 +190,8 @@ impl Session {
             }
             (Ok(_), _) => self.on_message(message, about).await?,
         }
+
+        // If only the local transaction had joined the xid, its binding ends with it.
         release_binding(&self.link, &mut self.txn, tag, ends);
         self.link.batch.message_handled(tag);
         Ok(())
@@ -238,7 +246,8 @@ impl Session {
         }
         let Self { link, txn, .. } = self;
 
-        // After an error, messages are skipped until the Sync. An error that was deferred is delivered here.
+        // After an error, messages are skipped until the Sync. An error that was deferred is delivered here. `is_known` says
+        // whether the statement of a Bind may exist. If it does not, the Bind may get the server's own error instead.
         if link.skips() && !matches!(tag, b'S' | b'X') {
             return Ok(());
         }
@@ -255,7 +264,7 @@ impl Session {
         }
         let Self { link, txn, .. } = self;
 
-        // Note what the message does to the batch, the snapshot and the portals.
+        // Note what the message does to the batch, the snapshot and the portals. Even a Parse may take the snapshot of a block.
         link.batch.message_received(tag);
         if tag == b'P' && link.block.parse_received() {
             txn.snapshot_begins(&link.resource);
@@ -322,6 +331,9 @@ impl Session {
     ) -> Result<(), End> {
         let tag = message.tag;
         note_refused(&self.link, &self.txn, message, about);
+
+        // `Stop::Skipped` says that a message has failed, and that the client has that error. For a Query, that can have been an
+        // earlier message only if its batch had begun before it.
         let is_skipped = matches!(stop, Stop::Skipped) && (tag != b'Q' || self.link.batch.has_begun());
         report(&mut self.link, &mut self.txn, stop).await?;
         if matches!(tag, b'Q' | b'F') && !is_skipped { self.on_sync().await } else { Ok(()) }
@@ -367,7 +379,8 @@ impl Session {
             return self.refuse_message(message, &Subject::Nothing, large_objects::refusal().into()).await;
         }
         if call.changes_data() {
-            // The message shows what it changes, so the row counters need not.
+            // The message shows what it changes, so the server's counts of changed rows (the row counters) need not. Any check of
+            // them that earlier statements await runs now, and their reading from within this transaction is dropped.
             if expects_counts(link, txn) {
                 check_counters(link, txn).await?;
                 txn.writes.counters.forget_within();
@@ -376,6 +389,8 @@ impl Session {
             // Make a global commit wait for this local transaction. `true` says that it is about to write.
             txn.announce_branch(&mut link.client, true);
         }
+
+        // Record what the call does to large objects.
         call.note_in(&mut txn.writes.large_objects);
         self.relay(message, &Subject::Nothing).await
     }
@@ -386,7 +401,8 @@ async fn accept_message(link: &mut Link, read: io::Result<ChargedMessage>) -> Re
     match read {
         Ok(ChargedMessage::Read(message)) => Ok(message),
         Ok(ChargedMessage::NoRoom { length }) => {
-            // The client reads the error only once it has sent its message.
+            // The proxy's memory budget has no room for the message. The client reads the error only once it has sent all of it,
+            // so the bytes are read and dropped.
             Box::pin(link.client.consume(length, |_| {})).await?;
             link.reply.bytes.extend(error::fatal_response(&ClientError::no_room_for_text()));
             Err(End::Done)

@@ -7,7 +7,7 @@
 //! Execute. A plain read's Bind may be withheld too, for a copy of the read that stays prepared (`crate::stand_in`).
 //!
 //! To *queue* a message is to add it to `link.pipeline`, which sends it later. Its `ReplyAction` says whether the client gets the
-//! reply.
+//! reply. A *batch* is the client's messages up to a Sync.
 
 use crate::{
     binding::{answer_bind, placeholder},
@@ -46,6 +46,8 @@ pub(crate) async fn on_parse(
     if NextExecute::ends_batch_after_parse(link.client.arrived()) && link.withhold_parse(parsed) {
         return Ok(());
     }
+
+    // Record the statement, and whether it follows an Execute of the same batch. Then queue its Parse.
     link.statements.parse_sent(name, statement, link.batch.has_executed());
     match statement.class() {
         _ if !statement.is_utf8() => link.pipeline.pass(&message.frame, Expected::Parse),
@@ -73,24 +75,30 @@ pub(crate) fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message)
 
     // Find out whether the statement may write or lock through a view or function.
     resolve_bound_side_effects(link, txn, &bind.statement, statement.as_deref());
+
+    // An *awaited* Parse is a withheld one whose reply the client has not got yet. It is always that of the unnamed statement.
     let is_parse_withheld = link.statements.has_awaited_parse() && bind.statement.is_empty();
     if !is_parse_withheld {
         // If a Parse is still withheld, it is for another statement. The client expects its reply first, so it is sent after all.
         link.send_awaited_parse();
     }
 
-    // Decide whether the server gets this Bind.
+    // Decide whether the server gets this Bind. The `Delivery` says what becomes of it. The portal is recorded with a `mark`,
+    // which is the current moment in the history of undecided branches.
     if let Some(delivery) = statement.as_ref().and_then(|read| withhold_read(link, txn, read, &bind)) {
         link.portals.bound(bind, statement, delivery, link.resource.undecided.mark());
         return Ok(());
     }
     let delivery = statement.as_ref().and_then(|statement| {
-        // A Bind plans the statement, which may run functions that write. So the row counters may have to be read before it.
+        // A Bind plans the statement, which may run functions that write. So the server's counts of changed rows may have to be
+        // read before it.
         count_planning(link, txn, statement);
         withhold_bind(link, txn, statement, &bind).or_else(|| answer_bind(link, txn, statement, &bind))
     });
     let delivery = delivery.unwrap_or(Delivery::Sent);
     match delivery {
+        // A handle's Bind is built anew, with the server's name. Any other is forwarded, after `before_use_of` has queued a
+        // withheld Parse that it needs.
         Delivery::Sent if is_handle => link.bind(&bind, ReplyAction::Pass),
         Delivery::Sent => {
             link.before_use_of(&bind.statement);

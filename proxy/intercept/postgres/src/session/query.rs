@@ -11,6 +11,9 @@
 //!
 //! A *block* is a transaction block, such as BEGIN starts. The server also puts the statements of a multi-statement query into an
 //! implicit one, which the proxy must reproduce (`MultiStatement`).
+//!
+//! A *batch* is the client's messages up to a Sync or a simple Query. `link.pipeline` queues messages for the server, and `send`
+//! runs that queue. `on_sync` ends the batch: it commits an implicit transaction, and sends ReadyForQuery.
 
 use super::Session;
 use crate::{
@@ -33,7 +36,7 @@ use std::sync::Arc;
 const UNCLEAR: &str = "a query with ambiguous string literals, because it or an earlier statement may change \
      standard_conforming_strings or client_encoding,";
 
-/// The statements of a multi-statement query run in batches of about this many bytes.
+/// The queued statements of a multi-statement query are sent whenever they exceed this many bytes.
 const QUEUE_LIMIT: usize = 1 << 20;
 
 impl Session {
@@ -51,6 +54,8 @@ impl Session {
         if link.skips() {
             return Ok(());
         }
+
+        // Follow SQL's PREPARE, and any mention of `standard_conforming_strings`.
         query.statements.iter().for_each(|statement| link.statements.observe(statement));
         // The query was lexed under the settings of the last ReadyForQuery. If earlier statements of its batch have changed
         // those, it is lexed again.
@@ -124,7 +129,8 @@ impl Session {
             .into());
         }
 
-        // Decide whether one of its statements needs the proxy.
+        // Decide whether one of its statements needs the proxy. That also depends on whether they write or lock through a view or
+        // a function, which is looked up first.
         let statements = &query.statements;
         let is_multi = query.statements.len() > 1;
         resolve_query_side_effects(link, txn, statements);
@@ -216,6 +222,7 @@ impl Session {
             link.pipeline.close(b'S', "");
         }
         if statements.len() > 1 {
+            // Only a single statement may be repeated after a lock conflict at its commit.
             link.replay.forbid();
         }
         for (at, statement) in statements.iter().enumerate() {

@@ -30,7 +30,7 @@ pub struct NameCache {
     /// there is one, and when that was looked up. The server never confirms a guess. A reservation only avoids
     /// errors, so a wrong guess is harmless.
     pub(crate) guesses: Cache<(u64, String), (Option<u32>, Instant)>,
-    /// The tables of which only some columns may be read, by name context and OID.
+    /// The tables of which the session's role may read only some columns, by name context and OID.
     pub(crate) column_grants: Cache<(u64, u32), ()>,
 }
 
@@ -47,9 +47,10 @@ impl Default for NameCache {
 /// What a table name has meant to a session, when the server was last asked.
 #[derive(Clone, Copy)]
 pub(crate) struct Resolution {
-    /// The OID, if it is a plain table.
+    /// The table's OID. `None` if the name has meant no plain table.
     pub(crate) number: Option<u32>,
-    /// Whether the session had set `atone.lock_wait`, which the query that resolves a name also reads.
+    /// Whether the session had set `atone.lock_wait`, its own limit for waits on global locks. The query that resolves a name
+    /// also reads that setting.
     pub(crate) waits: bool,
     pub(crate) resolved_at: Instant,
 }
@@ -58,7 +59,8 @@ pub(crate) struct Resolution {
 pub(crate) struct NameContext {
     /// A hash of the startup parameters.
     origin: u64,
-    /// The state of each of [`Setting::ALL`].
+    /// The state of each of [`Setting::ALL`]: the search path, the role, the session authorization, the session's own DDL such as
+    /// temporary tables, and `atone.lock_wait`.
     settings: [State; Setting::ALL.len()],
     /// A hash of `origin` and of the current values of the settings, except `atone.lock_wait`.
     key: u64,

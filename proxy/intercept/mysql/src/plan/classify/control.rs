@@ -54,7 +54,8 @@ impl Mentions {
     }
 }
 
-/// Whether the strings of a text are data, which the server neither executes nor keeps for a later PREPARE.
+/// Whether the strings of a text are data, which the server neither executes nor keeps for a later PREPARE. That holds if the
+/// text has only queries and writes, no variable, and no version comment such as `/*!80000 … */`.
 fn has_only_data(outline: &Outline<'_>) -> bool {
     let all = outline.cursor();
     outline.statements().iter().all(|statement| statement.kind != StatementKind::Command)

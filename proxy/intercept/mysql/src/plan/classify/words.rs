@@ -48,7 +48,7 @@ const NO_LOCKS: [&str; 7] = ["PREPARE", "DEALLOCATE", "SHOW", "DESC", "DESCRIBE"
 /// The most words between CREATE and TRIGGER, with a DEFINER clause.
 pub(crate) const DEFINER: usize = 9;
 
-/// How closely a statement must be inspected.
+/// How closely a statement outside a global transaction must be inspected, to learn whether it needs a check for global locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Inspection {
     /// Not at all: the statement only reads, or it matters only to a transaction that has written, and this one has not.
@@ -86,10 +86,11 @@ pub(crate) struct Words {
     pub(in crate::plan) may_be_stateful: bool,
     /// The statement may have LIMIT or SKIP LOCKED, by which a worker claims a job.
     pub(in crate::plan) may_claim: bool,
+    /// The statement has the word FROM, and is no SHOW.
     pub(in crate::plan) may_read_table: bool,
     /// What the statement may do to the session's settings.
     pub(in crate::plan) effect: Effect,
-    /// [`inspection`] for a session without and with writes.
+    /// The results of [`inspection`] for `open = false` and `open = true`.
     pub(in crate::plan) inspection: [Inspection; 2],
     /// Whether the statement preserves FOUND_ROWS(), on MySQL and on MariaDB.
     pub(in crate::plan) keeps_found: [bool; 2],
@@ -134,6 +135,7 @@ pub(crate) fn is_write(text: &[u8]) -> bool {
     starts_with(text, &["INSERT", "UPDATE", "DELETE", "REPLACE"])
 }
 
+/// Whether the text may contain a query anywhere.
 fn has_read(text: &[u8]) -> bool {
     mentions(text, b"SELECT") || mentions(text, b"VALUES")
 }
@@ -203,7 +205,8 @@ pub(crate) fn has_more_statements(text: &[u8], mode: SqlMode) -> bool {
     !later.last().is_none_or(ends) || later.iter().any(|part| defines_routine(&text[part.clone()], mode))
 }
 
-/// Whether the text is one statement, followed at most by comments and then a semicolon.
+/// Whether the text is one statement, followed at most by comments and then a semicolon. Unlike `may_be_multi_statement`, this
+/// uses the lexer, so a semicolon in a string does not count.
 pub(crate) fn ends_plainly(text: &[u8], mode: SqlMode) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let [one] = parts.as_slice() else { return false };

@@ -48,7 +48,7 @@ const RESOLVE: &str = concat!(
 
 /// The mark for a statement that is being queued. It must be current: with an older one, an undo from before the statement could
 /// fail it. A proxy that has just started has no current mark until it reaches the coordinator's leader, so this waits for that.
-/// An insert into an excluded table is never checked, and need not wait.
+/// An insert into a table that is never locked or undone (`is_unprotected`) is not checked, and need not wait.
 pub(crate) async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Moment {
     if let Some([insert]) = statement.plan.skipping_inserts()
         && let Ok(Some(entry)) = entry_of(&link.resource, txn.targets.number(&insert.table)).await
@@ -59,7 +59,8 @@ pub(crate) async fn mark(link: &mut Link, txn: &Transaction, statement: &Stateme
     link.resource.undecided.await_mark().await
 }
 
-/// Checks a statement that reported `count` rows. `selected` are the rows that its own INSERT has proposed, if they may be read again.
+/// Checks a statement that reported `count` rows. `selected` is given if a query can read the proposed rows again, as for an
+/// `INSERT … SELECT`. `mark` is from before the statement.
 pub(crate) async fn check(
     link: &mut Link,
     txn: &mut Transaction,
@@ -74,7 +75,8 @@ pub(crate) async fn check(
         return Err(ClientError::unsupported(&what).into());
     };
 
-    // An insert that has stored all its rows has skipped none. The others go through the three steps of the module's description.
+    // An insert that has stored all the rows that it lists after VALUES (`full_count`) has skipped none. The others go through
+    // the three steps of the module's description.
     for insert in inserts.iter().filter(|insert| count.is_none() || insert.full_count != count) {
         let (oid, readable) = resolve(link, txn, &insert.table).await?;
         let entry = entry_of(&link.resource, oid).await?;
@@ -174,8 +176,11 @@ impl Check<'_> {
     /// Step 2: reads the conflicting rows, and waits for their holders. Returns false if those rows cannot be found, or cannot be
     /// shown to have outlasted an undo.
     async fn by_row(&mut self, sql: &str, params: &[Param], mut mark: Moment) -> Result<bool, Stop> {
-        // Each result row has the conflicting row and its version. After an undo in the table, the query is repeated. `checked`
-        // has the rows that were found free in the previous round.
+        // Each result row has the conflicting row and its version (`xmin`). `checked` has the rows that were found free in the
+        // previous round.
+        //
+        // For example, the query finds row 7, and its key has no holder. But the table has had an undo since the mark, which may
+        // have removed row 7 just after the query. So the query is repeated. If it finds the same version, the row has stayed.
         let mut checked = None;
         for _ in 0..MAX_REPEATS {
             let rows: BTreeSet<Row> = queries::run(self.link, sql, params).await?.into_iter().collect();
@@ -201,7 +206,7 @@ impl Check<'_> {
         Ok(false)
     }
 
-    /// The lock keys of the conflicting rows. `None` if a proposed row has none.
+    /// The lock keys of the conflicting rows. `None` if a proposed row has no conflicting row, or if one cannot be decoded.
     async fn keys(&self, rows: &BTreeSet<Row>) -> Result<Option<LockRequest>, Stop> {
         let records: Option<Vec<Vec<u8>>> = rows.iter().map(|row| decode_hex(text_at(row, 0)?)).collect();
         let (Some(records), Ok(table), Some(layout)) =
@@ -209,6 +214,8 @@ impl Check<'_> {
         else {
             return Ok(None);
         };
+
+        // The lock key of a `citext` value has its case-folded form, which only the server can compute.
         let folds = backend_of(&self.link.resource)
             .folds(self.entry, &Vec::from_iter(records.iter().map(Vec::as_slice)))
             .await?;
@@ -220,7 +227,7 @@ impl Check<'_> {
         Ok(Some(wanted))
     }
 
-    /// The transactions with an undecided row in the table that another session cannot lock.
+    /// The holders whose rows this insert may have locked.
     ///
     /// The service account tries to lock each branch's rows. If it gets them all, this insert has locked none of them.
     async fn holders_of_locked_rows(&mut self) -> Finding {
