@@ -37,8 +37,8 @@ pub trait MySqlColumn: Sized {
     /// conversion is not modelled. The SQL has line breaks around the expression, which end any comment at its end.
     fn computed(&self, expression: &str) -> Option<String>;
 
-    /// The literal that stores exactly this value, in a UTC session without strict mode. None if the bytes
-    /// are invalid, which means a damaged record.
+    /// The literal that stores exactly this value, which `expression` has read. It is meant for a UTC session without strict
+    /// mode. None if the bytes are invalid, which means a damaged record.
     fn literal(&self, value: &[u8]) -> Option<String>;
 }
 
@@ -78,9 +78,9 @@ impl MySqlColumn for ColumnKind {
     fn push_expression(&self, sql: &mut String, column: &str) {
         let (before, after) = match self {
             Self::Number | Self::Temporal => ("CAST(", " AS BINARY)"),
-            // CAST would give NULL and a warning for a value above `max_allowed_packet`.
+            // CONVERT is used because CAST would give NULL and a warning for a value above `max_allowed_packet`.
             Self::Text(_) => ("CONVERT(", " USING binary)"),
-            // A product, because a sum would turn -0 into 0.
+            // The factor turns a FLOAT into a DOUBLE, which is printed with all digits. Adding 0 instead would turn -0 into 0.
             Self::Float => ("CAST(", " * 1e0 AS BINARY)"),
             Self::Ordinal | Self::Labels(_) => ("CAST(CAST(", " AS UNSIGNED) AS BINARY)"),
             Self::Char(_) => ("CAST(TRIM(TRAILING ' ' FROM ", ") AS BINARY)"),
@@ -157,7 +157,7 @@ impl MySqlColumn for ColumnKind {
     }
 }
 
-/// Digits with an optional sign, point and exponent.
+/// Whether the text consists of digits with an optional sign, point and exponent, so that it can stand in SQL without quotes.
 pub(super) fn is_number(text: &str) -> bool {
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     if unsigned.bytes().all(|byte| byte.is_ascii_digit()) {

@@ -1,7 +1,7 @@
 //! Rebuilds a MySQL JSON value that has decimals or datetimes, whose types its text does not keep.
 //!
-//! The types are guessed from the text. So before a value with a number or with such a guess is overwritten, the server must confirm
-//! that the undo gives it back with the same types: see `restorable`.
+//! The types are guessed from the text. So before a value with a number or with such a guess is overwritten, the server must
+//! confirm that the undo gives it back with the same types: see `super::json_proof`.
 //!
 //! For example, the text `{"price": 1.50}` would be read back as the double 1.5. The undo writes
 //! `JSON_REPLACE(<the text as JSON>, '$."price"', 1.50)` instead, which stores a decimal.
@@ -51,7 +51,7 @@ pub(super) fn with_types(text: &str) -> Option<String> {
     (!typed.is_empty()).then(|| format!("JSON_REPLACE(CAST({} AS JSON){typed})", string(text)))
 }
 
-/// The length of the string that begins the text, with its quotes.
+/// The length in bytes of the JSON string at the start of `text`, with its quotes. `None` if it is not closed.
 fn string_length(text: &str) -> Option<usize> {
     let mut escaped = false;
     let end = text.bytes().skip(1).position(|byte| {

@@ -43,7 +43,7 @@ pub(super) fn weight_count(table: &Table) -> usize {
     strings + table.derived.iter().map(|key| key.parts.len() + 1).sum::<usize>()
 }
 
-/// Like [`weight_expressions`], with an SQL expression in place of each column.
+/// Like [`weight_expressions`], but `spelled` gives the SQL to use for the column with an index.
 pub(super) fn weight_expressions_of(table: &Table, spelled: &dyn Fn(usize) -> String) -> Vec<String> {
     let mut expressions = Vec::new();
     for part in table.keys().flat_map(|k| &k.parts) {
@@ -59,10 +59,11 @@ pub(super) fn weight_expressions_of(table: &Table, spelled: &dyn Fn(usize) -> St
 /// Adds the canonical keys to a row, given weights in the order of [`weight_expressions`]. A key that
 /// contains a NULL is omitted, because NULLs are never equal.
 ///
-/// Returns `None` if the row key itself contains a NULL. The last argument of each call of `canonical` is true for the two sides
-/// of a foreign key.
+/// Returns `None` if the row key itself contains a NULL.
 pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Datum>]) -> Option<Captured> {
     let weights = &mut weights.iter();
+
+    // A table without a key uses the whole row as its key. `shown` is the text for operators, which `cut` shortens.
     let key = match table.is_keyless() {
         true => {
             let values = table.columns.iter().zip(&row.0);
@@ -136,7 +137,7 @@ pub fn key_of_numbers(table: &Table, digits: &[String]) -> Option<Canonical> {
 }
 
 /// The values that foreign keys may reference, for the row whose key has these digits. `None` unless all their columns belong to
-/// the row key.
+/// the row key, since no other values are known.
 pub fn referenced_by_numbers(table: &Table, digits: &[String]) -> Option<Vec<Canonical>> {
     // A foreign key on a generated column or an expression (`links`) has values that only the server can compute.
     let row = row_of_numbers(table, digits).filter(|_| !table.derived.iter().any(Derived::links))?;
@@ -150,7 +151,8 @@ pub fn key_without_weights(table: &Table, row: &Row) -> Option<Canonical> {
     canonical(table, &table.key, row, &mut std::iter::empty(), false)
 }
 
-/// A row of which only the key is known.
+/// A row that has these digits in its key columns, and NULL in all others. `None` unless all key columns store their digits as
+/// written.
 fn row_of_numbers(table: &Table, digits: &[String]) -> Option<Row> {
     let mut row = Row::of_nulls(table);
     if table.is_keyless() || digits.len() != table.key.parts.len() {
@@ -207,8 +209,8 @@ pub enum KeyValue {
     },
 }
 
-/// The literal that finds the row in which `value` was stored in a column of this kind. Conversions that are
-/// not modelled are refused. A wrong guess would find too few rows, never wrong ones.
+/// The literal that finds the row in which `value` was stored in a column of this kind. `column` is its name, for the error.
+/// Conversions that are not modelled are refused. A wrong guess would find too few rows, never wrong ones.
 pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<String, Unsupported> {
     use ColumnKind::{
         Binary, Char, Float, Geometry, Json, Labels, Name, Number, Ordinal, Postgres, Temporal, Text,
@@ -222,7 +224,7 @@ pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<
         (Ordinal, KeyValue::Number(text)) if text.starts_with(['x', 'X']) => Some(stored_bits(text)),
         (Ordinal, KeyValue::String { literal, .. }) => Some(stored_bits(literal)),
         (Ordinal | Labels(_), KeyValue::Number(text)) => Some(text.clone()),
-        // Only digits that are stored as they are written.
+        // A number for a string column is accepted only if it is stored as it is written. For example, `007` is stored as `'7'`.
         (Char(_) | Text(_), KeyValue::Number(text)) => {
             let plain = text.bytes().all(|b| b.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
             plain.then(|| quoted(text)).flatten()

@@ -15,6 +15,8 @@
 //! * `nested`: the analysis describes a derived table within a larger read, which may lock further tables.
 //!
 //! `ALL_ROWS` is a LIMIT that overrides the session's `sql_select_limit`. A `Captured` is a row image with its lock keys.
+//! `image_of` gives the expressions that read a table's columns exactly, and the collation weights of its key strings. A key
+//! value is *damaged* if its bytes make no valid literal.
 
 use super::{
     Literal, key,
@@ -34,13 +36,13 @@ pub struct LockingRead<'a> {
     pub sql: &'a str,
     /// Its analysis.
     pub locking: &'a Locking,
-    /// A literal for each of its parameters.
+    /// The SQL that replaces each of its parameters: a literal, or a numbered marker that each run fills in.
     pub params: &'a [Literal],
     /// The locked tables with only their key columns, in the order of [`Locking::tables`].
     pub tables: Vec<&'a Table>,
 }
 
-/// The number of columns that a table takes in [`LockingRead::keys`].
+/// The number of columns that a table takes in [`LockingRead::keys`]: its own, and the collation weights.
 pub fn widths_of_keys(table: &Table) -> usize {
     table.columns.len() + key::weight_count(table)
 }
@@ -60,8 +62,8 @@ pub fn added_columns(table: &Table) -> String {
 
 impl LockingRead<'_> {
     /// The query for the keys of the locked rows, one per result row, and in the same order if there is a LIMIT. It excludes the
-    /// rows in `passed`, which are the undecided rows that a read with SKIP LOCKED must pass over. That is empty, or has one list
-    /// per table. None if a key value is damaged.
+    /// rows in `passed`, which are the undecided rows that a read with SKIP LOCKED must pass over. `passed` is empty, or has one
+    /// list per table. None if a key value is damaged.
     pub fn keys(&self, passed: &[Vec<&Captured>]) -> Option<String> {
         let keys_of = |tables: Range<usize>| -> Vec<String> {
             tables.flat_map(|at| image_of(self.tables[at], &|column| self.column(at, column))).collect()
@@ -69,7 +71,8 @@ impl LockingRead<'_> {
         // Aliases keep ORDER BY from confusing the columns of different tables.
         let list = keys_of(0..self.inner_tables()).into_iter().enumerate();
         let list: Vec<String> = list.map(|(at, key)| format!("{key} AS `atone {at}`")).collect();
-        // The outer read locks tables too, so the query keeps the whole statement, without the outer ORDER BY.
+        // If the read around a derived table locks further tables, the query keeps the whole statement, without the outer ORDER
+        // BY. It has the form `SELECT <all keys> FROM (SELECT <own columns>, <inner keys> FROM …) a …`.
         if let Some(nested) = self.locking.nested.as_ref().filter(|nested| nested.tables < self.tables.len())
         {
             // The derived table passes its keys out as extra columns.
@@ -114,7 +117,8 @@ impl LockingRead<'_> {
         self.locking.nested.as_ref().map_or(self.tables.len(), |nested| nested.tables)
     }
 
-    /// ORDER BY with columns in place of positions.
+    /// The ORDER BY clause with columns in place of positions, because the key query has another select list. For
+    /// `SELECT a, b … ORDER BY 2`, it is `ORDER BY b`.
     fn by_columns(&self, order: &Range<usize>) -> String {
         let (mut text, mut at) = (String::new(), order.start);
         for (position, column) in &self.locking.positions {
@@ -124,8 +128,8 @@ impl LockingRead<'_> {
         text + &self.part(at..order.end)
     }
 
-    /// The read, restricted to the locked rows. `found` has each result row's row of each table, if any. None
-    /// if a key value is damaged.
+    /// The read, restricted to the locked rows. `found` has one item for each result row of the key query. That item has the row
+    /// of each table, or `None` where an outer join has found none. Returns `None` if a key value is damaged.
     ///
     /// If the keys determine the result, they replace the condition. Other joins keep their WHERE and LIMIT,
     /// which decide which rows belong together.
@@ -175,8 +179,8 @@ impl LockingRead<'_> {
         )
     }
 
-    /// The read's SQL from the offset `start` on, with edits in its FROM and with these conditions as its WHERE. `behind` are the
-    /// clauses between that and the locking clause.
+    /// The read's SQL from the offset `start` on, with these conditions as its WHERE. Each edit replaces a byte range in its
+    /// FROM. `behind` are the clauses between that and the locking clause.
     fn text(
         &self,
         start: usize,
@@ -185,7 +189,7 @@ impl LockingRead<'_> {
         behind: impl Iterator<Item = String>,
     ) -> String {
         edits.sort_by_key(|(part, _)| part.start);
-        // OF may name a table twice.
+        // `FOR UPDATE OF t, t` names a table twice, which gives the same edit twice.
         edits.dedup_by_key(|(part, _)| part.start);
         let (mut text, mut at) = (String::new(), start);
         for (part, new) in edits {
@@ -213,6 +217,7 @@ impl LockingRead<'_> {
         splice_at(self.sql, range, &self.locking.params, self.params)
     }
 
+    /// The read's WHERE condition.
     fn filter(&self) -> Option<String> {
         self.locking.filter.clone().map(|filter| self.part(filter))
     }
@@ -231,8 +236,8 @@ impl LockingRead<'_> {
         rows_condition(self.tables[at], &self.qualifier(at), rows.map(|row| &row.row))
     }
 
-    /// The condition that an outer join found no row. IS NULL would also match a zero date and, with
-    /// sql_auto_is_null, the last inserted row.
+    /// The condition that an outer join has found no row of this table. It uses `<=> NULL`, because IS NULL would also match a
+    /// zero date and, with sql_auto_is_null, the last inserted row.
     fn none(&self, at: usize) -> Option<String> {
         let table = self.tables[at];
         match table.key.parts.first() {

@@ -28,6 +28,7 @@ const ARRAY_TYPES: [(&str, u32); 19] = [
     ("varchar", 1015),
 ];
 
+/// The column's type with its schema, such as `pg_catalog.int4`.
 fn type_name(table: &Table, column: usize) -> &str {
     match &table.columns[column].kind {
         ColumnKind::Postgres(kind) => kind,
@@ -44,7 +45,9 @@ pub fn array_types(table: &Table, columns: &[usize]) -> Option<Vec<u32>> {
     columns.iter().map(array_type).collect()
 }
 
-/// The array types in which this many row keys travel. `None` if each of their values is a parameter.
+/// The OID of the array type for each column of the row key, for a statement that names this number of `keys`. `None` if arrays
+/// are not used, so that each value is a parameter of its own. That is so for a single key, a table without a key, and a type
+/// that is not in `ARRAY_TYPES`.
 pub fn key_array_types(table: &Table, keys: usize) -> Option<Vec<u32>> {
     if keys < 2 || table.is_keyless() {
         return None;
@@ -56,7 +59,7 @@ pub(super) fn key_columns(table: &Table) -> Vec<usize> {
     table.key.parts.iter().map(|part| part.column).collect()
 }
 
-/// The parameter with this number, as an array of a column's type.
+/// The parameter with this number, as an array of a column's type, such as `$2::pg_catalog.int4[]`.
 pub(super) fn array_parameter(table: &Table, column: usize, number: usize) -> String {
     format!("${number}::{}[]", type_name(table, column))
 }

@@ -14,9 +14,10 @@
 //! * `proposed_rows` has the server compute the unique values that a write will store, such as those of an index on
 //!   `lower(email)`.
 //!
-//! A `Fragment` is a query with markers that each run fills in. `TableKeys` has what the catalog says about a table's keys. A
-//! *derived* key is one on generated columns or expressions. A table's `insert_order` has the columns that an INSERT without a
-//! column list fills.
+//! A `Fragment` is a query with markers that each run fills in. `TableKeys` has what the catalog says about a table's keys, and
+//! `Layout` is its binary row format. An `Outline` is a parsed statement, a `Block` is one query or write within it, and a
+//! `Cursor` is a range of its tokens. A *derived* key is one on generated columns or expressions. A table's `insert_order` has
+//! the columns that an INSERT without a column list fills.
 
 use super::extra_columns::{Columns, rewrite_locking_read};
 use super::{
@@ -95,9 +96,9 @@ enum Constant {
 #[derive(Debug, PartialEq, Eq)]
 pub struct KeySources {
     intent: Intent,
-    /// The keys whose values the WHERE clause lists.
+    /// The keys whose values the WHERE clause lists, as in `id IN (1, 2)`.
     matched: Vec<MatchedKey>,
-    /// For each inserted row, or for the SET list: the key columns to which it gives a constant.
+    /// For each inserted row, or for the SET list: the index of each key column to which it gives a constant, with that constant.
     assigned: Vec<Vec<(usize, Constant)>>,
 }
 
@@ -115,11 +116,12 @@ struct MatchedKey {
 pub struct ExpectedRows {
     /// What happens to the rows.
     pub intent: Intent,
-    /// The values that the WHERE clause allows for a column.
+    /// By column name: the values that the WHERE clause allows, with `=` or `IN`.
     conditions: BTreeMap<String, Vec<Constant>>,
     /// The columns of `values`. Empty for an INSERT without a column list.
     columns: Vec<String>,
-    /// The inserted rows, or the assignments of an UPDATE as one row. A value that is no constant is `None`.
+    /// The inserted rows, in which a value that is no constant is `None`. An UPDATE has one row, with the constants that it
+    /// assigns.
     values: Vec<Vec<Option<Constant>>>,
     /// The analysis of the statement, which is a write or a locking read.
     class: Class,
@@ -202,7 +204,7 @@ impl ExpectedRows {
         }
     }
 
-    /// `Self::proposed_rows` for an INSERT.
+    /// Does the work of `proposed_rows` for an INSERT. The rows are its VALUES list, or the result of its query.
     fn inserted_rows(&self, block: &Block, insert: &Insert, keys: &TableKeys<'_>) -> Option<ProposedRows> {
         let table = keys.table;
         let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
@@ -230,6 +232,9 @@ impl ExpectedRows {
         {
             return None;
         }
+
+        // The query becomes a subquery, in which a bare value would be text. So each such value gets a cast to its column's
+        // type.
         let type_at = |place: usize| Some(keys.type_of(keys.column_named(names.get(place)?)?));
         let source = with_typed_values(&self.outline, query, type_at)?;
         let query = format!("{} SELECT * FROM ({source}) s", with.text());
@@ -273,7 +278,7 @@ impl ExpectedRows {
         Some(ProposedRows { columns, source: Source::Query(self.select(&values.join(", "))?) })
     }
 
-    /// Where each row of `values` has this column.
+    /// The index within each row of `values` that holds the table's `column`. `None` if the rows do not have it.
     fn place_of(&self, table: &Table, column: usize) -> Option<usize> {
         let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
         names.iter().position(|name| *name == table.columns[column].name)
@@ -316,12 +321,13 @@ impl ExpectedRows {
         self.select(&format!("{}.*", &sql[write.reference.clone()]))
     }
 
-    /// An UPDATE or DELETE as a query for this select list, which waits for no row lock.
+    /// Turns an UPDATE or DELETE into a query with this select list and the same condition. The query waits for no row lock.
     fn select(&self, list: &str) -> Option<Fragment> {
         self.unlocked(&as_select(&self.outline, list)?)
     }
 
-    /// A query with the statement's condition, without its locking clauses. `None` if the condition cannot be evaluated twice.
+    /// Removes the locking clauses from `select`, a query that has the statement's condition. `None` if the condition cannot be
+    /// evaluated twice.
     fn unlocked(&self, select: &str) -> Option<Fragment> {
         if !is_repeatable(&self.outline) {
             return None;
@@ -360,8 +366,8 @@ impl ExpectedRows {
     }
 
     /// The query for the rows that match, which waits for no row lock. It ends with the columns that the proxy adds to a locking
-    /// read ([`Locking::rewrite`]). For each table, `keys` has the key parts to return, or `None` for the whole row. `None` if
-    /// the condition cannot be evaluated twice.
+    /// read ([`Locking::rewrite`]). For each table, `keys` has the key parts to return, or `None` for the whole row. Returns
+    /// `None` if the condition cannot be evaluated twice.
     pub fn query(&self, sql: &str, keys: &[Option<KeyParts<'_>>]) -> Option<Fragment> {
         match &self.class {
             Class::Locking(Some(locking)) => self.unlocked(
@@ -386,7 +392,8 @@ impl KeySources {
         arguments: Arguments<'_, '_>,
     ) -> (GivenKeys, bool) {
         // `canonical` gives a key's value as lock keys have it, if `row` has all its columns. `across` is true for a value that
-        // is compared across a foreign key, which has an encoding of its own.
+        // is compared across a foreign key, which has an encoding of its own. `Folds` would have the values that only the server
+        // can compute, such as those of `citext`, and is empty here.
         let canonical = |key: &Key, row: &Row, across| {
             let is_given = !key.parts.is_empty() && key.parts.iter().all(|part| row.0[part.column].is_some());
             is_given.then(|| layout.canonical(table, key, row, &Folds::default(), across))?
@@ -394,7 +401,8 @@ impl KeySources {
         let mut given = GivenKeys::default();
         let mut complete = self.intent == Intent::Insert;
 
-        // The keys of the rows that the statement finds.
+        // Add the keys of the rows that the statement finds. `given.own` has the keys of its own table. `names_rows` says that
+        // the condition gives a unique key, so that it can match no other rows.
         for matched in &self.matched {
             let Some(key) = table.unique_keys().nth(matched.key) else { continue };
             for row in matched.rows(table, key, arguments).unwrap_or_default() {
@@ -500,12 +508,13 @@ impl Argument<'_> {
 /// The names of some columns, and for each row their constants.
 type Values = (Vec<String>, Vec<Vec<Option<Constant>>>);
 
-/// A number, plain string or parameter, perhaps in parentheses and with a cast.
+/// Reads an expression that is a number, a plain string or a parameter, perhaps in parentheses and with a cast, such as
+/// `(-7)::int8`. `None` for any other.
 fn constant(value: Cursor<'_>) -> Option<Constant> {
     let signed = value.skip(value.indexes().find(|at| !value.is_punct(*at, b'('))?);
     let sign = if signed.is_punct(0, b'-') { "-" } else { "" };
     let rest = signed.skip(sign.len());
-    // A cast to another type may change the value.
+    // Behind the value, only closing parentheses and `PLAIN_CASTS` may follow. A cast to another type may change the value.
     let is_cast = |at: usize| {
         rest.is_any_punct(at, b":)")
             || rest.is_phrase(at, "CHARACTER VARYING")

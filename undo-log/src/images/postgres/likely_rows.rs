@@ -29,7 +29,7 @@ const ASCENDING: [&str; 6] = ["int2", "int4", "int8", "date", "timestamp", "time
 pub struct MentionedValues {
     integers: BTreeSet<i64>,
     uuids: BTreeSet<u128>,
-    /// None has a quote, a backslash or a control character, so each can stand in a string literal.
+    /// No text has a quote, a backslash or a control character, so each can stand in a string literal.
     texts: BTreeSet<String>,
 }
 
@@ -83,6 +83,7 @@ impl MentionedValues {
         }
     }
 
+    /// Adds a value in the binary format of the type `kind`, if values of that type are remembered.
     fn add_binary(&mut self, kind: &str, value: &[u8]) {
         match kind {
             "pg_catalog.uuid" => {
@@ -103,6 +104,7 @@ impl MentionedValues {
         }
     }
 
+    /// Adds a text as each type that it could be. For example, `7` is added as an integer and as a text.
     fn add_value(&mut self, text: &str) {
         if text.is_empty() || text.len() > MAX_KEY_LENGTH {
             return;
@@ -132,14 +134,15 @@ impl MentionedValues {
         Some(format!("ARRAY[{}]::pg_catalog.{name}[]", values.join(", ")))
     }
 
-    /// A query for the positions of the rows that have such values in this key. `None` if its index could not serve that.
+    /// A query for the positions of the rows whose `key` consists of mentioned values. `None` if no values are remembered for the
+    /// type of the key's first column, so that its index could not be used.
     fn rows_by(&self, table: &Table, key: &Key) -> Option<String> {
         let columns = key.parts.iter().map(|part| &table.columns[part.column]);
         let conditions = Vec::from_iter(columns.map(|column| {
             let values = self.array_for(&column.kind)?;
             Some(format!("{} OPERATOR(pg_catalog.=) ANY ({values})", quote(&column.name)))
         }));
-        // An index needs a condition on its first column. Later columns of other types are left out.
+        // A later column whose type has no remembered values gets no condition.
         conditions.first()?.as_ref()?;
         let conditions = Vec::from_iter(conditions.into_iter().flatten());
         Some(format!("SELECT ctid FROM {} WHERE {}", target(table), conditions.join(" AND ")))
@@ -157,8 +160,8 @@ fn type_name(kind: &ColumnKind) -> Option<&str> {
     name.strip_prefix("pg_catalog.")
 }
 
-/// A condition on the table `t`, which has this `oid`, for the rows that a transaction has probably changed. With `newest`, it
-/// also covers the rows that were probably inserted last.
+/// An SQL condition for the rows that a transaction has probably changed in `table`, which has this `oid`. The caller's query
+/// must give the table the alias `t`. With `newest`, it also covers the rows that were probably inserted last.
 ///
 /// `removed_parents` takes the name of a parent table, and gives the values of the rows that the transaction has deleted or
 /// updated there. A foreign key may have cascaded from those rows to this table.

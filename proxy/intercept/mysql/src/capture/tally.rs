@@ -18,7 +18,8 @@ use atone_sql::mysql::analyze::Conflict;
 use atone_sql::table::Datum;
 use std::collections::HashSet;
 
-/// How the rows of an upsert relate to the rows that they were found in.
+/// Counts the upsert's own rows, as in its VALUES list, by the result of their lookup. Such a row is *found in* a table row if
+/// that has one of its unique values after the upsert.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     /// All rows of the statement.
@@ -39,6 +40,8 @@ impl Tally {
     pub(crate) fn of(probes: &Probes<'_>, conflict: Conflict, hits: &[Hit], watched: &Watched) -> Self {
         let count = probes.rows.len();
         let replaced = if conflict == Conflict::Replace { probes.repeated_later() } else { HashSet::new() };
+
+        // For each of the upsert's rows, `found` has the table rows in which it was found.
         let mut found = vec![Vec::new(); count];
         for hit in hits {
             hit.lookups.iter().for_each(|(_, row)| found[*row].push(&hit.row));
@@ -67,8 +70,10 @@ impl Tally {
         tally
     }
 
-    /// How many writes to existing rows the server has counted, beyond the rows that are gone or changed. `None` if the numbers do
-    /// not fit. Without the server's count `affected`, the result is 1, so that the caller makes its further checks.
+    /// How many writes to existing rows the server has counted, beyond the rows that are gone or changed. With `Some(0)`, each
+    /// such write is visible. A greater number may be harmless, and the caller then makes further checks. `None` means that the
+    /// rows cannot account for the count. Without the server's count `affected`, the result is 1, so that the caller makes those
+    /// checks.
     ///
     /// The server counts 1 for an insert and 2 for an update. An unchanged row is 0, or 1 if the client has set
     /// CLIENT_FOUND_ROWS, which `found_rows` says. REPLACE counts each row that it inserts or deletes.
@@ -114,7 +119,8 @@ impl Tally {
     }
 }
 
-/// The inserts and updates of an INSERT IGNORE: its records less its duplicates. One of a single row reports neither.
+/// The number of inserts and updates of an INSERT IGNORE, which is 2 for the reply `Records: 3 Duplicates: 1`. A statement with a
+/// single row gets no such text, so the result is `None` unless it has affected no row.
 pub(crate) fn writes_despite_ignore(ok: &OkPacket) -> Option<u64> {
     if ok.affected == 0 { Some(0) } else { ok.info_number(0)?.checked_sub(ok.info_number(1)?) }
 }

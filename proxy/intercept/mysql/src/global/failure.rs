@@ -1,4 +1,7 @@
-//! Tells the client that its statement has failed or is refused, with the server's own error where there is one.
+//! Tells the client that its statement in a global transaction has failed or is refused, with the server's own error where there
+//! is one.
+//!
+//! A write to temporary tables ends up here too, because the catalog does not have them. It is relayed instead of being refused.
 
 use crate::{
     capture::{Attempt, WriteError},
@@ -34,7 +37,7 @@ pub(crate) async fn restate_syntax_error(
 }
 
 /// Reports a failed write, and rolls the local transaction back if necessary. `autocommit` says that the write was a local
-/// transaction of its own.
+/// transaction of its own. The result says whether the client has got a duplicate key or another error.
 pub(crate) async fn stop_write(
     link: &mut Link,
     tx: &mut Transaction,
@@ -59,8 +62,8 @@ pub(crate) async fn stop_write(
         }
     };
 
-    // Roll back an autocommit write or an aborted transaction, but keep the server's error for SHOW WARNINGS. Otherwise the
-    // server may have rolled back by itself, which is checked.
+    // Roll back an autocommit write or an aborted transaction, but keep the server's error for SHOW WARNINGS. In any other
+    // transaction, find out whether the error has made the server roll back by itself.
     if autocommit || link.state.aborted().is_some() {
         if failed.is_some() {
             // Fetch the warnings and errors now, because the ROLLBACK would clear them. `NO_ROWS` is `ROW_COUNT()` after an
@@ -76,8 +79,8 @@ pub(crate) async fn stop_write(
     Ok(failed.map_or(Attempt::Answered, Attempt::failed_with))
 }
 
-/// Answers a write to a table that the catalog does not have. The client gets the server's own error, unless it is a temporary table.
-/// The write to such a table is relayed, and is never undone.
+/// Answers a write to a table that the catalog does not have. If SHOW CREATE TABLE fails for it too, the client gets that error.
+/// A write to a temporary table is relayed, and is never undone.
 pub(crate) async fn no_table(
     link: &mut Link,
     tx: &mut Transaction,
@@ -134,7 +137,8 @@ pub(crate) async fn is_temporary_join(link: &mut Link, statement: &Statement) ->
         let Ok(entry) = link.mysql.read_table(schema, &source.name.name).await else { return Ok(false) };
         let table = entry.as_ref().and_then(|entry| entry.table.as_ref().ok());
         let is_named = |name: &String| name.eq_ignore_ascii_case(&source.alias);
-        // An unqualified column belongs to whichever table has it.
+        // An unqualified column belongs to whichever table has it. `insert_order` also lists the generated columns. A table
+        // without a definition may have any column.
         let may_have = |column: &String| {
             table.is_none_or(|table| {
                 table.column(column).is_some()
@@ -185,8 +189,8 @@ pub(crate) async fn refuse_unknown(
     let mode = statement.plan().mode();
     let is_multi_statement = statement.plan().may_be_multi_statement();
 
-    // Have the server prepare the text if it may reject it: several statements where the client has not enabled that, or one that
-    // looks malformed.
+    // The server may reject two kinds of text: several statements from a client that has not enabled multi-statements, and a
+    // single one that looks malformed. `syntax_error` has the server prepare such a text without running it.
     if command.is_query()
         && (is_multi_statement && !link.server.multi_statements()
             || !is_multi_statement && may_be_syntax_error(text, mode))

@@ -19,8 +19,9 @@ use atone_proxy_database::{MySql, WrittenTable, index_value_queries};
 
 const TIME_ZONE: &str = "SELECT CAST(@@session.time_zone AS BINARY) LIMIT 1";
 
-/// Whether [`check_restorable`] may refuse the branch. It sends no query. The four conditions are a trigger that needs a check,
-/// an expression that depends on the session, an unstorable old value, and an old JSON value that could not be read.
+/// Whether [`check_restorable`] may refuse the branch. It sends no query. Callers ask in advance, because a refused branch can
+/// become an XA branch only while it is not registered. The four conditions are a trigger that needs a check, an expression that
+/// depends on the session, an unstorable old value, and an old JSON value that could not be read.
 pub(crate) fn may_be_refused(branch: &Branch) -> bool {
     let has_unstorable = |change: &Change| {
         let entry = &branch.tables[change.table()];
@@ -81,6 +82,8 @@ pub(crate) async fn check_restorable(
     after: &AfterImages,
 ) -> Result<(), CommitError> {
     check_storable(branch, after)?;
+
+    // Check that the triggers which the undo fires leave it exact.
     if triggers::with_triggers(branch).next().is_some() {
         Box::pin(triggers::prepare_undo(server, mysql, branch, after)).await?;
     }
@@ -94,7 +97,8 @@ pub(crate) async fn check_restorable(
     };
     let zone = session.text(0).ok_or(CommitError::Malformed("the session has no time zone"))?;
 
-    // The undo runs with a single time zone. So all writes of the branch must have had the same one, if an expression reads it.
+    // The undo runs with a single time zone. So all writes of the branch (`write_zones`) must have had the present one, if an
+    // expression reads it.
     let reads_zone =
         branch.tables.iter().flat_map(|entry| entry.zoned_expressions()).any(|one| one.reads_zone());
     if reads_zone && branch.specific.write_zones.iter().any(|earlier| **earlier != *zone) {
@@ -111,12 +115,13 @@ pub(crate) async fn check_restorable(
         let why = "an index on an expression reads a JSON value whose types its text does not show";
         let queries =
             queries.ok_or_else(|| CommitError::Unrestorable(table.entry.name.clone(), why.to_owned()))?;
-        // After an error there is no value, which equals none of the undo's.
+        // A query that fails gives `None`, which differs from any value that the undo would compute.
         let results = Box::pin(server.query(&queries)).await?;
         table.index_values.extend(queries.into_iter().zip(results.iter().map(|result| result.text(0))));
     }
 
-    // Find the session settings under which the undo gets the same results.
+    // Find the session settings under which the undo gets the same results. The outer error means that the server could not be
+    // asked, and the inner one that there are no such settings.
     let found = mysql.environment_for(&tables, &zone).await.map_err(CommitError::Backend)?;
     branch.environment = found.map_err(|(table, why)| CommitError::Unrestorable(table, why))?;
     Ok(())

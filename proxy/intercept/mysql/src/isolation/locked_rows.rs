@@ -6,7 +6,8 @@
 //! query did, it is *restricted*: rewritten to name those keys. A `Read` is the statement with its plan and values, and
 //! `LockedRows` are the rows that the key query has locked (`super::locking_reads`).
 //!
-//! `Rerun` is the state of the statement's runs. The plan's `locking` describes the read:
+//! `Rerun` knows whether a run can be *taken back*, which frees its row locks so that the statement can run again. The plan's
+//! `locking` describes the read:
 //!
 //! * `exclusive`: it has FOR UPDATE. `skips`: it has SKIP LOCKED. `waits`: it has neither SKIP LOCKED nor NOWAIT.
 //! * `plain`: it returns one row for each table row or join match, with no aggregation.
@@ -78,7 +79,7 @@ pub(crate) async fn reserve_read(
         Expected { reservation, sql, values, settings, is_counter_update: false, is_nowait: !locking.waits };
     let reserved = Box::pin(reserve_expected(link, tx, expected)).await?;
 
-    // A read FOR UPDATE also waits for the undecided children of its rows.
+    // A read FOR UPDATE also waits for the undecided transactions that have added or removed child rows of its rows.
     if reserved != Reserved::Refused
         && locking.exclusive
         && locking.waits
@@ -89,7 +90,8 @@ pub(crate) async fn reserve_read(
     Ok(reserved)
 }
 
-/// Whether the read may now choose other rows than it has reserved, as a reader of a queue does, and [`try_lock_rows`] suits it.
+/// Whether the read should try its row locks without waiting ([`try_lock_rows`]), because it may choose other rows than it has
+/// reserved. A worker that takes the next job from a queue does that.
 ///
 /// It may choose others if it has a LIMIT and does not name its row by key (`added_at`). `try_lock_rows` adds NOWAIT to a plain
 /// FOR UPDATE in an open transaction. That needs MySQL, because on MariaDB the error may end the transaction.
@@ -106,7 +108,7 @@ fn may_meet_new_rows(link: &Link, tx: &Transaction, read: &Read<'_>) -> bool {
 }
 
 /// Locks the rows, and waits until no other global transaction holds them. `reserved` is how this run's reservation has ended.
-/// The read fails if it has more than `max_rows` rows, which is set if each row needs its own global lock.
+/// `max_rows` is set if each row needs its own global lock, and the read fails if it has more rows than that.
 ///
 /// If the read is the first statement of its transaction, it frees its row locks for a holder's undo, and runs again. A later
 /// one cannot, so it reserves again before it waits for a row lock.
@@ -129,6 +131,9 @@ pub(crate) async fn lock_and_wait(
         let may_restart = locking.skips || locking.waits && is_known;
         rerun.set_up(if may_restart { Restart::of(link, tx.has_written()).await? } else { None });
     }
+
+    // A read with SKIP LOCKED leaves out the rows that have global locks, instead of waiting for them. `wanted` gives the lock
+    // keys of the rows that it has taken.
     if locking.skips {
         let locked = Box::pin(skip_locked(link, read, LockOptions { autocommit, max_rows }, rerun)).await?;
         if let Locked::Rows(taken) = &locked {
@@ -182,8 +187,9 @@ pub(crate) enum OtherRows {
     QueryFailed(ServerError),
 }
 
-/// Compares the read's rows with those that were locked. At READ COMMITTED, rows may have appeared during the lock wait,
-/// so the keys are read again if the count is no proof.
+/// Compares the read's rows with those that were locked. At READ COMMITTED, rows may have appeared during the lock wait, so the
+/// keys are read again if the number of rows cannot rule that out. `relayed` describes the read's reply, and `taken` has the
+/// locked rows.
 pub(crate) async fn found_others(
     link: &mut Link,
     read: &Read<'_>,
@@ -252,6 +258,7 @@ pub(crate) async fn send_locked_rows(
     taken: &mut LockedRows,
     autocommit: bool,
 ) -> Result<SentRows, End> {
+    // From here on, FOUND_ROWS() on the server belongs to the client's statement.
     link.server.found.replaced_by_client();
     if let Some(HeldReply { frames, relayed, end }) = taken.reply.take() {
         link.client.write(&frames).await?;
@@ -259,6 +266,9 @@ pub(crate) async fn send_locked_rows(
     }
     let mut command = read.statement.command.clone();
     let mut run = ReadRun::AsItCame;
+
+    // Restrict the read if necessary. It keeps the client's timeout and row limit (`with_options`). A prepared read needs a
+    // prepared replacement, since the client expects binary rows. If none can be made, the read runs unverified.
     if read.may_find_others(taken) {
         let restricted = match read.on_rows(taken).map(|sql| read.statement.sql.with_options(sql)) {
             Some(sql) if command.is_query() => {

@@ -11,7 +11,7 @@
 //!
 //! `Duplicate` and `MissingParent` each describe one such key error, and their `find` gives its suspects. `tx.write_mark` is the
 //! moment before the write began, so a branch that was undone after it still counts. `Rerun` decides whether the statement can
-//! run again.
+//! run again. A `Job` is a write with its plan and values, and `tx.reservations.expected()` has the keys that it has reserved.
 
 use super::rerun::Rerun;
 use crate::capture::Job;
@@ -56,8 +56,8 @@ pub(crate) enum AfterRun {
 
 /// Checks a statement whose result has `found` rows, and waits up to `wait` for the branches that may have hidden others.
 ///
-/// An earlier stage has left the check in `tx.miss_check`. A statement that names its rows by key, and has found them all, needs
-/// none.
+/// An earlier stage has left the check in `tx.miss_check`, together with the values for its conditions. A statement that names
+/// its rows by key, and has found them all, needs none.
 pub(crate) async fn check_missed_rows(
     link: &mut Link,
     tx: &mut Transaction,
@@ -82,7 +82,7 @@ pub(crate) async fn check_key_error(
     let entry = &job.plan.entry;
 
     // An undecided branch may have deleted the missing parent. A write whose text or parameters give its parents' keys has waited
-    // for them already.
+    // for them already. `None`: the missing value is not known, so any deleted or overwritten parent counts.
     if NO_PARENT.contains(&error.code) && !gives_its_parents(job) {
         let finding =
             MissingParent::new(entry, None).find(&link.resource.undecided, tx.xid(), tx.write_mark).await;
@@ -128,7 +128,9 @@ pub(crate) async fn check_key_error_within(
                     None => continue,
                 }
             }
-            // Without its definition, any of its rows may be the cause.
+            // Without the table's definition, any of its rows may be the cause. So there is no condition to evaluate
+            // (`NoConstants`). `RowLocks::Held` makes the wait fail as soon as a rollback is decided, since the undo may need the
+            // session's row locks.
             Ok(None) | Err(_) => {
                 let rows = TableUses::whole(&Reach::only([name.clone()].into()));
                 Finding::of_read(
@@ -150,7 +152,8 @@ pub(crate) async fn check_key_error_within(
     Ok(AfterRun::Stands)
 }
 
-/// The duplicate that an error's message shows, if it is in this table.
+/// Describes the duplicate that an error's message shows, on the assumption that it is in this table. `None` if the table never
+/// has global locks.
 fn duplicate_in(entry: &Arc<Entry>, message: &str, tx: &Transaction) -> Option<Duplicate> {
     // The message is "Duplicate entry 'a-1' for key 'table.index'". MariaDB leaves the table out.
     let named = message.rsplit('\'').nth(1).unwrap_or_default();
@@ -201,8 +204,9 @@ fn gives_its_parents(job: Job<'_>) -> bool {
                 .any(|row| names.iter().zip(row.iter()).any(is_computed))
 }
 
-/// Checks a captured write with IGNORE that has warned, and so may have skipped a duplicate. The capture itself finds and locks the
-/// rows that an INSERT has met in an index on columns.
+/// Checks a captured write with IGNORE that has warned, and so may have skipped a duplicate. Without an error message, neither
+/// the index nor the value is known, so each index that may be the cause is checked. An INSERT needs that only for computed
+/// indexes, because its capture finds and locks the rows that it has met in the others.
 pub(crate) async fn check_skipped_duplicates(
     link: &mut Link,
     tx: &mut Transaction,

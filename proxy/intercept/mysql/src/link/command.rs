@@ -8,7 +8,7 @@ use std::io;
 /// The size limit for a statement in a global transaction, in bytes.
 pub(crate) const STATEMENT_LIMIT: usize = 64 << 20;
 
-/// The cursor flags of COM_STMT_EXECUTE.
+/// The bits in the flags of COM_STMT_EXECUTE that ask for a cursor.
 const CURSORS: u8 = 7;
 
 /// Why a session ended.
@@ -48,6 +48,7 @@ pub(crate) enum Check {
 pub(crate) struct Command {
     /// The command's frames as received.
     pub frames: Bytes,
+    /// The command without its frame headers. Its first byte is the command's `code`.
     pub payload: Bytes,
     /// The command executes a statement that the proxy has prepared in place of the client's.
     pub(super) is_substitute: bool,

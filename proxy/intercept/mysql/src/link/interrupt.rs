@@ -18,13 +18,16 @@ use std::sync::Arc;
 /// deadlock's cycle in it. A KILL QUERY without a cycle came from a client, and its error stays as it is.
 #[derive(Default)]
 pub(crate) struct Interrupts {
-    /// The gate of the running statement, and the session's log of writes, which must learn that the statement has failed.
+    /// The gate of the running statement, and the session's `WriteLog`. That reports failed writes to the coordinator, so that an
+    /// application cannot swallow the error and commit.
     gate: Option<(Arc<InterruptGate>, Arc<WriteLog>)>,
-    /// Watches the running statement for a wait on a row lock of a prepared XA branch.
+    /// A second user of the gate. It interrupts a statement that waits too long or in vain for a row lock of a prepared XA
+    /// branch, and then has the client's error.
     prepared_wait: Option<Arc<PreparedWait>>,
     /// The client's error, if the statement was interrupted as a deadlock victim.
     deadlock: Option<ClientError>,
-    /// The session's database, and a moment before the snapshot of its transaction.
+    /// The session's database, and a moment before the snapshot of its transaction. A `Moment` is a point in the order in which
+    /// this proxy learns of registrations and undos.
     snapshot: Option<(Arc<Resource>, Moment)>,
 }
 
@@ -49,6 +52,7 @@ impl Interrupts {
         code == INTERRUPTED && self.gate.is_some() || code == CHANGED_SINCE_SNAPSHOT
     }
 
+    /// Whether the proxy has interrupted the statement, and `deadlock_handled` has not taken its error yet.
     pub(crate) fn is_victim(&self) -> bool {
         self.deadlock.is_some()
     }
@@ -58,12 +62,15 @@ impl Interrupts {
         self.deadlock.take()
     }
 
-    /// Replaces the error of an interrupted deadlock victim with a deadlock error.
+    /// Returns the error that the client gets for this error of the server. It differs in two cases: the proxy has interrupted
+    /// the statement, or an undo may have caused the error.
     pub(super) async fn translate_error(&mut self, code: u16, payload: Bytes) -> ServerError {
         if code == INTERRUPTED
             && let Some((gate, write_log)) = &self.gate
             && let Some(cycle) = gate.cycle().await
         {
+            // This is the error of `prepared_wait` if that has interrupted the statement, and otherwise a deadlock error.
+            // `repeated` marks it for the later statements of the aborted transaction, which get it too.
             let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
             write_log.note_error(&failure);
             let failure = self.deadlock.insert(failure.repeated());

@@ -6,9 +6,12 @@
 //! A `Tracker` does that scan. `Expect` tells it which kind of reply the command has. Each `advance` returns a `Progress` with
 //! the number of bytes that can be forwarded: `More` must be read, the client must send a `File`, or these bytes `End` the reply.
 //!
-//! `server.tracked` is another thing: it corrects the transaction state that the server reports to a client with
-//! `session_track_transaction_info` (`super::tracking`). A packet that starts with 0xff is an error, and one with 0xfe ends a
-//! result set.
+//! `server.tracked` has nothing to do with the `Tracker`. With `session_track_transaction_info`, the server reports to the client
+//! what its transaction has done. `server.tracked` removes the traces of the proxy's own queries from those reports
+//! (`super::tracking`).
+//!
+//! A packet travels as one or more *frames*, each with a header and up to `MAX_PAYLOAD` bytes. A packet that starts with 0xff is
+//! an error, and one with 0xfe ends a result set.
 
 use super::{
     command::{Command, End},
@@ -26,10 +29,10 @@ use atone_proxy_io::{
 };
 use std::io;
 
-/// The maximum of `max_allowed_packet`.
+/// The greatest value of `max_allowed_packet`, and so the longest command, in bytes.
 const MAX_LENGTH: usize = 1 << 30;
 
-/// The size limit for a reply's final frame.
+/// The size limit for a reply's final packet, in bytes.
 const END_LIMIT: usize = 1 << 20;
 /// The payload that stands in for a large command which is streamed without being read. That command may be a multi-statement, so
 /// this is a COM_QUERY that looks like one.
@@ -52,7 +55,7 @@ impl Relayed {
     }
 }
 
-/// Relays the reply to a buffered command.
+/// Relays the reply to a command that the proxy has read in full and has already sent. For a larger one, see `stream_command`.
 pub(crate) async fn relay_reply(
     client: &mut Packets,
     server: &mut ServerConnection,
@@ -61,8 +64,8 @@ pub(crate) async fn relay_reply(
     let code = command.code();
     let Some(expect) = expect(code) else { return reply_to_unknown(client, server).await };
 
-    // The proxy's own queries have changed the tracked state, so the final packet must be rewritten. `read` notes that the client
-    // has read a result set itself.
+    // If the proxy's own queries have changed the tracked state, the final packet must be rewritten. `tracked.read` notes that
+    // the client has read a result set itself, so the flags for a read need no longer be hidden.
     if TRACKED_COMMANDS.contains(&code) && !server.tracked.leaves_replies_unchanged() {
         let (relayed, end) = reply_but_end(client, server, expect, false).await?;
         if end.payload.first() == Some(&0xfe) {
@@ -72,6 +75,9 @@ pub(crate) async fn relay_reply(
         client.send(&reply, end.sequence).await?;
         return Ok(relayed);
     }
+
+    // Otherwise relay the reply as it is. Note the state that it reports, and whether the client has switched multi-statements
+    // on or off.
     let relayed = reply(client, server, expect).await?;
     if let Some(state) = relayed.outcome.transaction {
         server.tracked.relayed(state);
@@ -102,8 +108,8 @@ pub(crate) async fn reply_but_end(
         };
         let mut bytes = server.packets.take(count).to_vec();
 
-        // `statuses` has the offsets of the two-byte status flags in these bytes. Those flags must not show the proxy's
-        // transaction.
+        // `statuses` has the offsets of the two-byte status flags in these bytes. `outside` turns them into those of a session
+        // without an open transaction.
         for at in tracker.statuses.iter().filter(|at| ours && **at + 2 <= count) {
             let status = outside(u16::from_le_bytes([bytes[*at], bytes[*at + 1]]));
             bytes[*at..*at + 2].copy_from_slice(&status.to_le_bytes());
@@ -248,8 +254,9 @@ async fn send_file(client: &mut Packets, server: &mut ServerConnection) -> io::R
     }
 }
 
-/// Relays the reply to an unknown command. Only one that the server accepts, such as replication or clone, ends the
-/// session's inspection. Otherwise any account could escape the proxy's checks by sending an invalid command.
+/// Relays the reply to an unknown command. If the server accepts the command, as for replication or clone, the proxy only copies
+/// bytes for the rest of the session. If the server rejects it, the session goes on as usual. Otherwise any account could escape
+/// the proxy's checks by sending an invalid command.
 async fn reply_to_unknown(client: &mut Packets, server: &mut ServerConnection) -> Result<Relayed, End> {
     server.packets.fill_to(HEADER + 1).await?;
     match server.packets.arrived()[HEADER] {
@@ -279,8 +286,9 @@ async fn copy_both_ways(client: &mut Packets, server: &mut ServerConnection) -> 
     }
 }
 
-/// Waits until the whole command is buffered, and returns its size and last sequence id. Otherwise a slow client could prolong a
-/// fence, the lock that keeps global transactions out of the command's tables.
+/// Waits until the whole command is buffered, and returns its size with the frame headers, and its last sequence id. A command
+/// may need a *fence*, the lock that keeps global transactions out of its tables. If it were streamed under that fence, a slow
+/// client could prolong the fence.
 pub(crate) async fn await_whole(client: &mut Packets) -> Result<(usize, u8), End> {
     let mut bytes = 0;
     while bytes <= MAX_LENGTH {

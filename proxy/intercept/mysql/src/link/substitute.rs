@@ -30,7 +30,8 @@ pub(super) async fn prepare(
     Ok((reply, id))
 }
 
-/// The server's error for a text, found by preparing it without running it.
+/// Prepares a text without running it, and returns the server's error packet with its header. That may be any error, so callers
+/// test `code_of`. `None` if the server accepts the text.
 pub(crate) async fn syntax_error(server: &mut ServerConnection, text: &[u8]) -> Result<Option<Vec<u8>>, End> {
     let (reply, id) = prepare(server, text).await?;
     let Some(id) = id else { return Ok(Some(reply)) };
@@ -44,8 +45,8 @@ pub(crate) fn code_of(result: &[u8]) -> Option<u16> {
     error.first_chunk().map(|code| u16::from_le_bytes(*code))
 }
 
-/// Prepares a replacement for a prepared read, to get binary rows. The replacement has no parameters. Returns the command that
-/// executes and closes it. `None`: the server rejects it, as it will usually reject the original.
+/// Prepares `sql`, a substitute without parameters. Returns the command that executes and closes it. `None`: the server rejects
+/// it, as it will usually reject the original.
 ///
 /// The five bytes behind the statement id are the flags, 0, and the iteration count, 1.
 pub(crate) async fn prepare_once(server: &mut ServerConnection, sql: &str) -> Result<Option<Command>, End> {
@@ -68,13 +69,15 @@ pub(crate) async fn prepare_in_place(
         return Ok(None);
     };
     Ok(prepare(&mut link.server, text).await?.1.map(|id| {
+        // The statement id follows the command byte.
         payload[1..5].copy_from_slice(&id);
         execute_and_close(payload, id)
     }))
 }
 
-/// Runs one of the proxy's queries, whose columns are all strings, with these parameters of the client's `command`. `parameters`
-/// has their indexes. `None` if one of them came separately, by COM_STMT_SEND_LONG_DATA.
+/// Runs one of the proxy's queries, whose columns are all strings, as a prepared statement. It takes its parameters from the
+/// client's `command`, and `parameters` has their indexes there. `None` if one of them came separately, by
+/// COM_STMT_SEND_LONG_DATA.
 pub(crate) async fn query_with_parameters(
     link: &mut Link,
     command: &Command,

@@ -54,8 +54,8 @@ const UNREADABLE_KEYS: [u16; 7] = [1142, 1143, 1267, 1270, 1271, 1525, 3988];
 const UNDO_WAIT: Duration = Duration::from_secs(2);
 const UNDO_POLL: Duration = Duration::from_millis(10);
 
-/// Waits until the written rows have no global lock. If the check fails, the local transaction must be
-/// rolled back.
+/// Waits until the written rows have no global lock. Unlike `check_statement`, it saves no warnings and cannot run a statement
+/// again. If the check fails, the local transaction must be rolled back.
 pub(crate) async fn check_writes(link: &mut Link, entries: &[WriteEntry]) -> Result<Check, End> {
     let checked = check(link, entries, &mut PendingDiagnostics::none(), link.lock_wait()).await;
     match checked {
@@ -64,8 +64,8 @@ pub(crate) async fn check_writes(link: &mut Link, entries: &[WriteEntry]) -> Res
     }
 }
 
-/// Checks the writes so far, before a statement that may commit. If the check fails, they have been
-/// rolled back.
+/// Checks the writes so far, before a statement that may commit. If the check passes, the write set is cleared. If it fails, this
+/// function rolls the transaction back.
 pub(crate) async fn check_so_far(link: &mut Link, tx: &mut Transaction) -> Result<Check, End> {
     let Check::Failed(failure) = check_writes(link, tx.writes.entries()).await? else {
         tx.writes.clear();
@@ -84,7 +84,8 @@ pub(crate) enum LockVerdict {
     RollBack(ClientError),
 }
 
-/// Checks the statement that has just run.
+/// Checks the statement that has just run, whose writes are in `entries`. After a lock conflict or a missed row, `rerun` takes
+/// the statement back if it can.
 pub(crate) async fn check_statement(
     link: &mut Link,
     tx: &mut Transaction,
@@ -159,7 +160,8 @@ async fn check_searches(link: &mut Link, entries: &[WriteEntry], wait: Duration)
     Ok(())
 }
 
-/// The keys that must be free of global locks. Too many keys count as a write to unknown rows of their tables.
+/// The keys that must be free of global locks. More keys than the coordinator accepts in one check count as a write to unknown
+/// rows of their tables.
 async fn keys_to_check(
     link: &mut Link,
     entries: &[WriteEntry],
@@ -179,7 +181,8 @@ async fn keys_to_check(
 /// The known keys, and the writes with unknown ones.
 type Keys = (Locks, Vec<(Reach, Trace)>);
 
-/// Collects the keys of the entries, reading the new keys of rows that the session has locked.
+/// Collects the lock keys of the entries. Inserted rows, and updated ones whose unique values may have changed, are read for that
+/// on the client's connection. The session has those rows locked already.
 async fn known_keys(
     server: &mut ServerConnection,
     entries: &[WriteEntry],
@@ -191,8 +194,8 @@ async fn known_keys(
     let mut lookups = Vec::new();
 
     // Take the keys that are known, and build the queries for the others. For an entry that needs queries, `more` has them, or is
-    // `None` if they cannot be built. `expected` has three parts: the number of rows that must be found, whether their foreign
-    // key values count, and their before images.
+    // `None` if they cannot be built. `expected` has three parts: the least number of rows that must be found, whether their
+    // foreign key values count, and their before images. `described` is `None` for a table without usable keys, which is skipped.
     for write_entry in entries {
         let (entry, more, expected) = match write_entry {
             WriteEntry::Unknown(reach, trace) => {
@@ -279,6 +282,7 @@ async fn known_keys(
 /// XA COMMIT then checks. An error in that step may have ended the transaction, so it causes a full rollback.
 pub(crate) async fn run_xa_end(link: &mut Link, tx: &mut Transaction, command: &Command) -> Result<(), End> {
     match keys_to_check(link, tx.writes.entries(), &mut PendingDiagnostics::none()).await {
+        // Nothing was written.
         Ok(_) if tx.writes.is_clear() => {}
         // Replace the entries by their keys. The new write set knows no savepoints, so a later ROLLBACK TO drops none of those
         // keys.

@@ -11,8 +11,8 @@
 //! Step 2 uses NOWAIT because a plain read could use an old snapshot, and the servers' own lists of locks are
 //! incomplete.
 //!
-//! A write's *reach* is the tables that it may write. Its *trace* says whether it only changes rows, or may also lock rows that
-//! it leaves unchanged.
+//! A write's *reach* is the tables that it may write. Its *trace* says how its rows can be recognized: only by their changes, or
+//! also by locks on rows that it has left unchanged.
 //!
 //! The values of `Trace` are ordered, and each includes the earlier ones: `Changes`, `ExclusiveLocks`, `AnyLocks`,
 //! `AnyComputedValue`. Locks count only where they must, because at REPEATABLE READ a scan also locks the rows that it merely
@@ -49,10 +49,11 @@ const TESTS_PER_ROUND_TRIP: usize = 200;
 
 /// Why the writes must be rolled back.
 pub(crate) enum CheckFailure {
+    /// The wait for a global lock has failed.
     Lock(CheckError),
     /// A query has failed, which may have ended the transaction.
     Query(ServerError),
-    /// A statement has missed a row that an undecided branch hid.
+    /// A statement has missed a row that met its condition until an undecided change, and that change is undone.
     Missed,
     End(End),
 }
@@ -64,6 +65,7 @@ impl From<io::Error> for CheckFailure {
 }
 
 impl CheckFailure {
+    /// The client's error. `Err` if the session ends instead.
     pub(crate) fn for_client(self) -> Result<ClientError, End> {
         match self {
             Self::Lock(error) => Ok(ClientError::lock_check(None, &error)),
@@ -79,7 +81,8 @@ impl CheckFailure {
 pub(crate) struct Touched {
     /// The keys that the writes have touched, or may have.
     pub locks: Locks,
-    /// One key of each undecided branch whose rows could not all be looked up, so that the session may have touched them.
+    /// One key of each undecided branch whose rows could not all be looked up, so that the session may have touched them. A
+    /// branch keeps all its keys until it ends, so a wait for one key suffices.
     pub unclear: Locks,
 }
 
@@ -104,7 +107,8 @@ pub(crate) async fn find_touched(
     }
 
     // `trace_in` gives the strongest trace that a write may have left in a table. Keep only the branches that have a key in such
-    // a table, or in one whose rows may have gained references. A branch whose keys are not all listed stays too.
+    // a table, or in a parent of one (`referred`), whose rows the write may have begun to reference. A branch whose keys are not
+    // all listed stays too.
     let trace_in =
         |table: &str| unknown.iter().filter(|(reach, _)| reach.writes(table)).map(|write| write.1).max();
     branches.retain(|branch| {
@@ -118,6 +122,7 @@ pub(crate) async fn find_touched(
     let mut lookups =
         Lookups::of(&mysql, &resource.undecided, &branches, &|table| trace_in(table).is_some()).await;
     for (name, lookup) in std::mem::take(&mut lookups.tables) {
+        // A table that no write reaches has no trace of its own, so any lock counts there.
         let trace = trace_in(&name).unwrap_or(Trace::AnyLocks);
 
         // The write may have skipped a duplicate in a unique index on an expression, where no probe finds its lock. So every
@@ -214,6 +219,7 @@ impl Look<'_> {
         }
         let mut found = TouchedRows::new();
         for [was, is] in versions.values().filter(|[was, is]| was != is) {
+            // Such a row needs the keys of both versions, and the foreign key values that differ between them.
             let locks = found.entry(key(was.iter().chain(is).next()?)).or_default();
             was.iter().chain(is).for_each(|row| locks.row(name, row));
             locks.changed(
@@ -246,6 +252,7 @@ impl Look<'_> {
         Some(found)
     }
 
+    /// Runs the queries, and returns all their rows. `Visibility::Latest` also sees uncommitted changes. `None` after an error.
     async fn read(&self, visibility: Visibility, queries: &[String]) -> Option<Vec<Captured>> {
         let results = self.mysql.read_rows(visibility, queries).await;
         let results = results.inspect_err(|error| tracing::debug!(%error, "cannot read the undecided rows"));

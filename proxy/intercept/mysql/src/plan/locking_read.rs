@@ -35,15 +35,17 @@ pub(crate) struct ReadPlan {
     pub(crate) locking: Locking,
     /// The indexes of the values that belong to its LIMIT.
     pub(crate) counts: Range<usize>,
-    /// The read's tables that cannot be protected, for whatever reason. Their rows are never locked globally.
+    /// The read's tables that have no usable key, or cannot be protected for another reason. Their rows never have global locks.
     pub(crate) keyless: BTreeSet<String>,
     /// The read's tables, and how to wait for its rows. `None` if there are `keyless` ones.
     pub(crate) reservation: Option<Reservation>,
-    /// The query that locks its rows and reads their keys.
+    /// The query that locks its rows and reads their keys, with holes for the values of each run. `None` if there are `keyless`
+    /// tables.
     pub(crate) key_query: Option<Fragments>,
-    /// What to add to the read itself, if one that names its row by key can do without a key query.
+    /// The columns that make the read return its own keys, if its form allows that. A run that names its row by key then needs no
+    /// key query.
     pub added: Option<AddedColumns>,
-    /// It reads only one table, which has no YEAR column.
+    /// It reads only one table, which has no YEAR column. See `prepared_keys` for why that matters.
     has_no_year: bool,
 }
 
@@ -116,11 +118,13 @@ impl<C: Catalog> Planner<'_, C> {
             }
         }
 
-        // Find the indexes of the values in the LIMIT. The range ends with the locking clause, since values after a derived table
-        // are not part of its LIMIT.
+        // Find the indexes of the values in the LIMIT. The range ends with the locking clause. If the locking read is a derived
+        // table, later values belong to the outer read.
         let index_of = |offset: usize| locking.params.partition_point(|at| *at < offset);
         let counts =
             locking.limit.as_ref().map_or(0..0, |limit| index_of(limit.start)..index_of(locking.clause.end));
+
+        // `Ok([_])` means that the text has a single query block, so no subquery reads a further table.
         let lacks_year =
             |table: &Table| (0..table.columns.len()).all(|at| table.storage(at) != Storage::Year);
         let has_no_year = locking.single
@@ -142,7 +146,8 @@ impl<C: Catalog> Planner<'_, C> {
             return Ok(read);
         }
 
-        // Build the queries. The key query gets an empty list of rows to pass over.
+        // Build the queries. `&[]` is the list of rows that the key query leaves out. A read with SKIP LOCKED builds another
+        // query once it has met rows with global locks.
         let markers = numbered_markers(read.locking.params.len());
         let keys = tables.iter().map(|(_, keys)| keys).collect();
         let queries = LockingRead { sql: &read.sql, locking: &read.locking, params: &markers, tables: keys };
@@ -167,7 +172,8 @@ impl<C: Catalog> Planner<'_, C> {
         analyze(keys?.builtins)
     }
 
-    /// The text whose rows are to be locked, and its analysis.
+    /// The text whose rows are to be locked, and its analysis. `None` if the read locks nothing, or if its rows cannot be
+    /// determined.
     fn analyze_locks(&self, plan: &Plan, known: KnownFunctions<'_>) -> Option<(String, Locking)> {
         let sql = plan.sql().ok()?;
         let select_limit = self.settings.select_limit();
@@ -182,8 +188,9 @@ impl<C: Catalog> Planner<'_, C> {
                 Some((limited, locking))
             }
             (Locks::Of(locking), _) => Some((sql.to_owned(), locking)),
-            // The read may lock rows in a derived table. Outside a global transaction that needs no analysis, since such a read
-            // is checked by table.
+            // The read may lock rows in a derived table, as in `SELECT … FROM (SELECT … LIMIT 1) a FOR UPDATE`.
+            // `with_inner_clause` repeats the locking clause inside that table, where `nested_locks` analyses it. Outside a
+            // global transaction that is not needed, since such a read is checked by table.
             (Locks::Unclear, None) if self.scope == Scope::Global => {
                 let sql = with_inner_clause(sql.as_bytes(), plan.mode()).unwrap_or_else(|| sql.into());
                 let locking = nested_locks(&sql, plan.mode())?;

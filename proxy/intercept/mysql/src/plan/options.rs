@@ -16,10 +16,10 @@ use atone_sql::{
 };
 use std::time::Duration;
 
-/// The timeout and row limit before a statement.
+/// The options of `SET STATEMENT … FOR`, which may set a timeout and a row limit.
 #[derive(Clone)]
 pub(super) struct StatementOptions {
-    /// The offset of their SET.
+    /// The byte offset of the word SET in the text.
     pub(super) start: usize,
     /// From SET to FOR, without comments.
     pub(super) text: String,
@@ -49,12 +49,14 @@ pub(super) fn lex(text: &[u8], mode: SqlMode) -> (Lexed, Option<Box<StatementOpt
     }
 
     // In a text with several statements, the options concern only the first. So such a text is lexed again as a whole, and each
-    // statement is read by itself once the text has been split. A text with a version comment (`/*! … */`) and no template is
-    // lexed as a whole too.
+    // statement is read by itself once the text has been split. A text with a version comment (`/*! … */`) is lexed as a whole
+    // too. Both are looked for only in a text without a template.
     let is_one = || split(text, mode).is_ok_and(|parts| parts.len() == 1) && is_unconditional(text, mode);
     if lexed.template.is_none() && !is_one() {
         return (Lexed::of(text, stream(text, mode), Dialect::MySql), None);
     }
+
+    // Each assignment has three tokens: the name, `=` and the value. The last one to `sql_select_limit` counts.
     let options = Vec::from_iter(read.into_iter().flatten());
     let word = |token: &Token| String::from_utf8_lossy(token.text(text));
     let limit = options.windows(3).rfind(|assignment| assignment[0].is_word(text, "sql_select_limit"));
@@ -66,7 +68,8 @@ pub(super) fn lex(text: &[u8], mode: SqlMode) -> (Lexed, Option<Box<StatementOpt
     (lexed, Some(Box::new(options)))
 }
 
-/// The shortest `WAIT n` among the locking clauses of a text. MariaDB rounds it down to seconds.
+/// The shortest `WAIT n` behind a `FOR UPDATE`, `FOR SHARE` or `LOCK IN SHARE MODE` in the text. MariaDB rounds it down to
+/// seconds.
 pub(super) fn lock_wait_in(text: &[u8], mode: SqlMode) -> Option<Duration> {
     let all = tokens(text, mode).ok()?;
     let is_option = |three: &&[Token]| {

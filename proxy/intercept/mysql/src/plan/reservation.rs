@@ -24,7 +24,7 @@ use atone_undo_log::images::mysql::{ExpectedRows, ProposedKeys, RestrictedQuery,
 use std::sync::Arc;
 use std::sync::OnceLock;
 
-/// Where a statement has its keys, and how to find the rows whose keys it does not give.
+/// How a statement finds the keys to reserve: from its own values, or by queries.
 pub(crate) struct Reservation {
     /// The tables whose rows it locks, each as its catalog entry and a definition with only the key columns. There is at least
     /// one.
@@ -32,13 +32,15 @@ pub(crate) struct Reservation {
     /// The keys that its text gives, or the query that finds its rows.
     pub(crate) rows: ExpectedRows,
     /// The names in the query of `rows`. The service account runs it, so the client's account must be allowed to read them too.
-    /// `None`: there is no such query, or it may not run.
+    /// `None` if there is no such query, or if its names cannot be determined. No query runs then.
     pub(crate) query_names: Option<QueryNames>,
-    /// For a write: how the server computes the unique keys that its text does not give.
+    /// For a write: the query by which the server computes the new unique values that the text does not give, such as those of an
+    /// index on `lower(email)`.
     pub(crate) proposed: Option<ProposedKeys>,
     /// For a write that may set off cascades: the query for its own rows.
     pub(crate) cascading: Option<CascadingRows>,
-    /// The statement's conditions on `tables`, which find the rows that an undecided change hides from it.
+    /// The statement's conditions on `tables`, built on first use. They serve the check for *hidden* rows, which met a condition
+    /// until an undecided change.
     conditions: OnceLock<TableUses>,
 }
 
@@ -77,7 +79,8 @@ impl Reservation {
         Self { tables, rows, query_names, proposed: None, cascading: None, conditions: OnceLock::new() }
     }
 
-    /// Its conditions, with numbered markers. `sql` is the text that this reservation was planned from.
+    /// The statement's conditions. Each `?` in them is replaced by a numbered marker, so they serve every run. `sql` is the text
+    /// that this reservation was planned from.
     pub(crate) fn conditions(&self, sql: &str, mode: SqlMode) -> &TableUses {
         let is_use_of = |path: &[String], table: &Table| {
             path.last().is_some_and(|name| name.eq_ignore_ascii_case(&table.name))
@@ -88,7 +91,8 @@ impl Reservation {
 }
 
 impl<C: Catalog> Planner<'_, C> {
-    /// How a write finds the rows to wait for. `None` if it cannot. It then runs at once, and the check at its commit decides.
+    /// How a write finds the rows to wait for. `None` if it cannot. The write then runs without a wait, and only the check at its
+    /// commit looks for global locks.
     pub(crate) async fn reservation(&self, plan: &Plan) -> Option<Arc<Reservation>> {
         // Reuse the cached table plan while its tables are unchanged. It is the same for every isolation level, so it is stored
         // under `Unknown`.
@@ -105,8 +109,9 @@ impl<C: Catalog> Planner<'_, C> {
         let sql = plan.sql().ok()?;
         let write = plan.write().ok()?;
 
-        // Find the tables that it changes. Those without a usable key have no global locks. `references` has the name or alias of
-        // each in a join. A write to one table has the single source `None`.
+        // Find the tables that it changes. `keyed` gives a table's entry, and its definition with only the key columns. Tables
+        // without a usable key are left out, because they have no global locks. `references` has the name or alias of each in a
+        // join. A write to one table has the single source `None`.
         let mut tables = Vec::new();
         let mut references = Vec::new();
         let sources = write.join.as_ref().map_or(vec![None], |join| join.sources.iter().map(Some).collect());
@@ -128,7 +133,8 @@ impl<C: Catalog> Planner<'_, C> {
             return None;
         }
 
-        // Plan how to find its rows, the unique values that it gives them, and the rows that its cascades reach.
+        // Plan how to find its rows, the unique values that it gives them, and the rows that its cascades reach. At most
+        // `MAX_KEYS` rows of an INSERT are looked at.
         let qualified: Vec<_> = tables.iter().map(|(_, keys)| keys).zip(references).collect();
         let rows = ExpectedRows::of_write(sql, plan.mode(), write, &qualified, MAX_KEYS);
         let mut reservation = Reservation::new(tables, rows, write.params.len());
@@ -137,6 +143,8 @@ impl<C: Catalog> Planner<'_, C> {
             reservation.proposed =
                 ProposedKeys::of(sql, plan.mode(), write, table, &entry.as_mysql().generated);
         }
+
+        // This value only answers whether the write sets off a foreign key's action, which does not depend on the xid.
         let cascading = Cascading {
             table: &entry,
             intent: reservation.rows.intent,
@@ -154,7 +162,8 @@ impl<C: Catalog> Planner<'_, C> {
 
 /// Whether a multi-table write changes this table of its join.
 ///
-/// It does if a DELETE lists the table, or if an UPDATE assigns one of its columns, with its alias or without any.
+/// It does if a DELETE lists the table, or if an UPDATE assigns one of its columns. A column with a qualifier, as in
+/// `SET o.n = 1`, belongs to the table with that alias. One without belongs to any table that has a column of that name.
 fn is_target(write: &Write, source: &Source, table: &Table) -> bool {
     let is_named = |name: &String| name.eq_ignore_ascii_case(&source.alias);
     let mut assigned = write.assigned.iter().zip(&write.qualifiers);

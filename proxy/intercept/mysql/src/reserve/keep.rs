@@ -30,7 +30,8 @@ pub(crate) fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met
 
     // The write has changed nothing.
     if tx.recorded() <= before {
-        // InnoDB keeps a shared lock on the row that an insert has met as a duplicate.
+        // InnoDB keeps a shared lock on the row that an insert has met as a duplicate. So the reservations are kept as shared
+        // ones.
         if met_duplicate && link.state.in_transaction() {
             // In a global transaction, reservations last only while there is a branch: see `release_if_ended`.
             if tx.scope() == Scope::Global {
@@ -41,8 +42,8 @@ pub(crate) fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met
         return;
     }
 
-    // Add the keys that were not expected, such as generated ones. Those of inserted rows are known here only if they are
-    // integers.
+    // Add the keys that the write has changed without a reservation, such as generated ones. Inserted rows may not have been read
+    // yet, so their lock keys are known here only if they are plain integers.
     if let Some(branch) = &tx.branch {
         locks.extend(&locks_since(branch, before));
         for change in &branch.changes[before..] {
@@ -59,8 +60,9 @@ pub(crate) fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met
 
 /// Releases what the last statement has not kept, and everything if the local transaction has ended.
 pub(crate) fn release_if_ended(link: &Link, tx: &mut Transaction) {
-    // The check for hidden rows ends with the statement. The right to use a table ahead of queued DDL ends with the transaction.
-    // `table_lock`, which keeps global transactions out, ends with LOCK TABLES.
+    // Three other things expire here. `miss_check`, the check for rows that undecided changes hide, ends with the statement. DDL
+    // waits for the transactions that have used its table, and `leave_tables` lets it go on. `table_lock` keeps global
+    // transactions out of the tables of a LOCK TABLES, and ends when they are unlocked.
     tx.miss_check = None;
     if !link.state.in_transaction() {
         tx.reservations.leave_tables();
@@ -70,8 +72,8 @@ pub(crate) fn release_if_ended(link: &Link, tx: &mut Transaction) {
     }
 
     // A session in a global transaction keeps its reservations only while it has a branch. Any other session keeps them while its
-    // local transaction is open. A deadlock has ended that transaction, although no status flags show it yet. `keep` without keys
-    // releases only the statement's expected ones.
+    // local transaction is open. If the last error was a deadlock, that transaction has ended, although no status flags show it
+    // yet. `keep` without keys releases only the statement's expected ones.
     let continues = match tx.binding.is_bound() {
         true => tx.branch.is_some(),
         false => link.state.in_transaction() && link.state.unverified_error() != Some(DEADLOCK),

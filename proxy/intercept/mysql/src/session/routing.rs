@@ -17,7 +17,8 @@ use atone_proxy_io::wire::mysql::command;
 use std::sync::Arc;
 
 /// Chooses a statement's route, which names the stage that runs it. If the settings become known here, the statement gets its
-/// plan under them. The `role` is `Excluded` for a statement that writes only a table in `exclude_tables`.
+/// plan under them. The `role` is the kind of statement. Only `Excluded` matters here, which means that it writes only a table in
+/// the configuration's `exclude_tables`.
 pub(crate) async fn decide(
     link: &mut Link,
     tx: &mut Transaction,
@@ -28,30 +29,35 @@ pub(crate) async fn decide(
     let is_excluded = role == Role::Excluded;
     let command = &statement.command;
 
-    // Read the statement under the session's settings, as far as its scope needs them. `stale` says that it was prepared under
-    // settings that may have changed since. `lacks_params` says that its parameters cannot be decoded.
+    // Get the session's settings as far as the scope needs them, and lex and plan the statement again if it was read under
+    // others. `stale` says that the statement was prepared under settings that may have changed since. `lacks_params` says that
+    // its parameters cannot be decoded.
     let mut settings = None;
     let mut stale = false;
     let mut lacks_params = false;
     match (scope, &statement.body) {
         _ if is_excluded || !command.runs_sql() => {}
-        // A global transaction always needs the real settings, and not a prediction. `Body::Text` means that the proxy has the
-        // statement's SQL.
+        // A global transaction always needs the real settings, and not those that the proxy predicts (`likely_settings`).
+        // `Body::Text` means that the proxy has the statement's SQL.
         (Scope::Global, Body::Text) if command.code() != command::STMT_BULK_EXECUTE => {
             let now = link.settings().await?;
             stale = !link.reads_as(command, &now);
             lacks_params = link.params_of(command).is_none();
             if !statement.sql.is_under(&now) {
                 statement.sql = link.sql_under(&statement.sql, &now);
+
+                // The log that reports the session's writes to the coordinator must get the new plan too.
                 tx.binding.write_log.statement_read_again(statement.sql.plan.clone());
             }
             settings = Some(now);
         }
         // The command is a bulk execution, or has no SQL that the proxy could read with its parameters.
         (Scope::Global, _) => lacks_params = true,
-        // Outside one they are queried only if necessary, and not at all for a statement that the proxy answers itself.
+        // Outside a global transaction, the settings are queried only if necessary, and not at all for a statement that the proxy
+        // answers itself.
         (Scope::Local, _) if statement.is_for_proxy() => {}
         (Scope::Local, _) => {
+            // `observe_local` notes what the statement may do to the session, and returns its SQL as the route must see it.
             statement.sql = observe_local(link, tx, statement).await?;
             if statement.plan().may_be_multi_statement() {
                 settings = link.likely_settings();
@@ -70,6 +76,7 @@ pub(crate) async fn decide(
         mode: link.resource.backend.mode(),
         is_mariadb: link.mysql.is_mariadb(),
         checks_writes: link.resource.checks_writes,
+        // Even a plain read may write or lock rows, if some view calls a function that does.
         views_call: plan.is_read() && link.mysql.catalog.had_writing_views(),
         autocommit: link.state.autocommit(),
         multi_statements: link.server.multi_statements(),

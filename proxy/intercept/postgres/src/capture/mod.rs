@@ -42,7 +42,8 @@ pub(crate) enum Method {
     Returning,
     /// Only from the row counters.
     Counters,
-    /// From the counters, and it must be sent as a simple Query because its table has rules.
+    /// From the counters. The write is sent as a simple Query, because a rule on its table may turn it into a SELECT, whose rows
+    /// the server returns only in that protocol.
     CountersWithRules,
 }
 
@@ -55,8 +56,8 @@ pub(crate) async fn choose_method(
     let name = &execution.statement.tables()[0];
     let is_global = txn.binding.is_bound();
 
-    // `known` says whether RETURNING is used, if that needs no lookup. In the mode AT there is no other way, and in XA no image
-    // is needed.
+    // `known` says whether RETURNING is used, and is `None` if the table must be looked up first. A local write goes by a cached
+    // answer, which is confirmed afterwards. The mode AT undoes by images, so it has no other way. The mode XA needs no image.
     let known = match link.resource.backend.mode() {
         _ if !is_global => predict_plain(link, txn, name, execution),
         Mode::At => {
@@ -82,9 +83,9 @@ pub(crate) async fn choose_method(
     Ok(if may_query && txn.targets.has_rules(name) { Method::CountersWithRules } else { Method::Counters })
 }
 
-/// Whether a local write to a table with policies returns its keys. RETURNING applies the policies for SELECT, so the write must
-/// have a condition on a column, which does that too. The lookup costs a round trip, so it is made only if the table has
-/// undecided rows.
+/// Whether a local write to a table with policies can return its keys. RETURNING applies the policies for SELECT, which could
+/// change the rows that the write sees. That is harmless only if the write has a condition on a column, because those policies
+/// then apply anyway. The lookup costs a round trip, so it is made only if the table has undecided rows.
 async fn returns_under_policies(
     link: &mut Link,
     txn: &mut Transaction,
@@ -138,8 +139,11 @@ pub(crate) async fn capture<'a>(
         }
         _ => {
             // Any other statement runs once. `None` gives it no savepoint to go back to. The `Err` says that it will not run
-            // again if it meets a global lock, and gives a reason that only SKIP LOCKED would show.
+            // again if it meets a global lock. Its text does not matter, because only a read with SKIP LOCKED shows it.
             rewritten.queue(link, txn, None, Err(AFTER_ERROR));
+
+            // Schedule the check for rows that undecided changes have hidden from the statement. Then note whether the statement
+            // may change what table names mean.
             missed_rows::note(link, txn, execution, reserved.selected.clone(), reserved.into_checks()).await;
             txn.targets.statement_sent(&link.resource, statement, &execution.bind.values);
             Ok(None)

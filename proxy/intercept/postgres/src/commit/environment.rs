@@ -13,7 +13,8 @@ use atone_proxy_database::COPIED_SETTINGS;
 use atone_proxy_database::{ImageQuery, Postgres};
 use atone_proxy_io::wire::postgres::text_at;
 
-/// Gives the branch its environment, if a table needs one. Fails if its writes had different ones.
+/// Stores the session's `TimeZone`, `DateStyle` and `IntervalStyle` in the branch, if a written table has expressions that may
+/// depend on them. Fails if one of them has changed since a write, because the undo can run under only one value.
 pub(crate) async fn read_environment(link: &mut Link, branch: &mut Branch) -> Result<(), CommitError> {
     let Some(entry) = branch.session_dependent_table() else { return Ok(()) };
 
@@ -62,9 +63,12 @@ pub(crate) async fn compare_index_values(
             continue;
         }
         if link.settings.get("client_encoding") != Some("UTF8") {
-            // The images are in UTF-8, to which this switches the transaction.
+            // The images are in UTF-8. Without tables, `check_readable` is called only for its side effect: it sets
+            // `client_encoding` to UTF-8 until the transaction ends.
             check_readable(link, &[]).await?;
         }
+
+        // Run the same queries in the client's session, and compare the hashes.
         let with_params = |query: &ImageQuery| {
             let params = query
                 .params

@@ -1,10 +1,11 @@
-//! What a local transaction has shown of its changes: where its other changes probably are, and when all of them have been found.
+//! The *evidence* of a local transaction says where the changes that no statement has returned probably are, and when all of them
+//! have been found.
 //!
 //! Every INSERT and UPDATE of a row creates one row version, and every UPDATE and DELETE removes one. The server counts both. Once
 //! as many versions of each kind have been seen, no other change of that table exists.
 //!
-//! This guides the search for changes that no statement has returned (`super::search`). The search first reads only the rows
-//! whose keys the transaction has mentioned, and can stop as soon as the versions add up.
+//! This guides the search for those changes at the commit (`super::search`). The search first reads only the rows whose keys the
+//! transaction has mentioned, and can stop as soon as the versions add up.
 //!
 //! For example, a transaction updates row 1 twice, and a trigger inserts row 2. The server counts 3 created and 2 removed
 //! versions. The search finds the current versions of both rows (2 created), and the committed version of row 1 (1 removed). The
@@ -17,7 +18,7 @@ use atone_sql::table::{Captured, Datum, Row};
 use atone_undo_log::images::postgres::likely_rows::MentionedValues;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The evidence of one local transaction. Table names are those of lock keys.
+/// The evidence of one local transaction. Its tables are named as in lock keys.
 #[derive(Default)]
 pub(crate) struct Evidence {
     /// The values in the transaction's statements and returned rows that could be keys of the changed rows.
@@ -45,6 +46,8 @@ impl Evidence {
     pub(crate) fn of(branch: &mut Branch) -> Self {
         let mut evidence =
             Self { mentioned: std::mem::take(&mut branch.specific.mentioned), ..Self::default() };
+
+        // Add up the server's counts by table, since each partition has its own.
         for (oid, name) in &branch.specific.written {
             // A table that was never counted is never proved complete.
             let versions = branch.specific.row_versions.get(oid).copied().unwrap_or(RowVersions::UNKNOWN);
@@ -70,7 +73,7 @@ impl Evidence {
         evidence
     }
 
-    /// Notes rows of this table from which a foreign key may have cascaded.
+    /// Notes deleted or updated rows of this table, from which a foreign key may have cascaded. It keeps their referenced values.
     pub(crate) fn note_removed<'r>(&mut self, table: &str, rows: impl Iterator<Item = &'r Captured>) {
         let values = self.removed.entry(table.to_owned()).or_default();
         for key in rows.flat_map(|row| &row.references.referenced) {
@@ -83,8 +86,9 @@ impl Evidence {
         self.counted.get(table).copied().unwrap_or(RowVersions::UNKNOWN)
     }
 
-    /// How many versions are known to have been created and removed. `made` are the transaction's own rows that a search has
-    /// found, and `replaced` the committed rows that it no longer sees. `None` if the search has missed a returned row.
+    /// How many versions are known to have been created and removed. The caller compares that with `counted`. A search has found
+    /// both lists: `made` has the current rows that this transaction has written, and `replaced` the committed rows that it has
+    /// updated or deleted. `has_key` says that the table has a key. `None` if the search has missed a returned row.
     pub(crate) fn seen(
         &self,
         table: &str,
@@ -106,8 +110,8 @@ impl Evidence {
                 Some(last) => {
                     let now = current.get(key)?;
 
-                    // A local write returns only keys, so its last version counts as the current one. Other values mean that a
-                    // trigger or cascade has written the row again.
+                    // A local write returns only keys and no values, so its last version counts as the current one. Otherwise the
+                    // values are compared. If they differ, a trigger or cascade has written the row again.
                     last.0.is_empty() || last == *now
                 }
                 None => false,

@@ -41,12 +41,12 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
         branch.specific.large_objects = Box::pin(created_large_objects(link, &writes)).await?;
     }
 
-    // The `evidence` is what the statements have mentioned and returned. It lets a search find its rows without a scan. It is
-    // taken now, because the steps below change the returned rows.
+    // The `evidence` has the values in the transaction's statements and returned rows. A search tries those as keys before it
+    // scans a table. It is taken now, because the steps below change the returned rows.
     let evidence = if may_need_search(branch) { Evidence::of(branch) } else { Evidence::default() };
 
-    // In each table whose keys were updated (`moved`), compute the net change of its rows. If that is not possible, the table is
-    // searched.
+    // In each table whose keys were updated (`moved`), `collapse` replaces the returned rows by their net changes. The table is
+    // searched instead if it is unexplained, or if `collapse` lacks an old value.
     for name in std::mem::take(&mut branch.specific.moved) {
         if branch.specific.unexplained.contains_key(&name)
             || !key_changes::collapse(branch, &name, &mut after)
@@ -96,7 +96,8 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
     Ok(after)
 }
 
-/// Drops what is known of the tables that will be searched. The search finds all their changes.
+/// Drops the changes and after images of the tables that will be searched, because the search finds all their changes. The rows
+/// that a read has only locked (`Change::Locked`) stay.
 fn drop_uncaptured(branch: &mut Branch, after: &mut AfterImages) {
     let Branch { changes, tables, specific: PostgresBranch { uncaptured, .. }, .. } = branch;
     let stays = |table: usize| !uncaptured.contains(&tables[table].name);
@@ -108,6 +109,7 @@ fn drop_uncaptured(branch: &mut Branch, after: &mut AfterImages) {
 struct ReturnedChange<'a> {
     /// The row's index in [`Branch::changes`].
     place: usize,
+    /// The index of its table in `Branch::tables`.
     table: usize,
     row: &'a Captured,
     /// The statement has deleted the row.
@@ -141,7 +143,8 @@ fn returned_changes(branch: &Branch) -> impl Iterator<Item = ReturnedChange<'_>>
 /// How many before images one query reads.
 const READ_AT_ONCE: usize = 1_000;
 
-/// Before images by table index and canonical key.
+/// Before images by table index and canonical key, which is the key as bytes that are equal whenever the database considers the
+/// keys equal.
 type Before = HashMap<(usize, Datum), Captured, foldhash::fast::RandomState>;
 
 /// Where the before images of the returned rows are.
@@ -163,7 +166,9 @@ async fn find_before_images(
     let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
     let mut seen =
         HashSet::with_capacity_and_hasher(branch.changes.len(), foldhash::fast::RandomState::default());
-    // If nothing else has written, the first statement on a row saw its before image.
+    // `all_returned`: the statements have returned every change. Only then, and only in a self-contained table, are the old
+    // values from the first statement on a row taken as its before image. For all other rows, `wanted` collects the keys to read,
+    // by table.
     let all_returned = branch.specific.uncaptured.is_empty() && branch.specific.unexplained.is_empty();
 
     // `left` is a row as a statement has left it. Only the first appearance of each row counts.
@@ -177,7 +182,7 @@ async fn find_before_images(
 
     let mut bytes = 0;
     // A `Charge` is a part of the proxy's memory budget. The branch's own charge covers before images of the size of its after
-    // images, so this one takes only the bytes beyond that, and no further rows.
+    // images, so this one takes only the bytes beyond that. It counts 0 rows, since the branch has been charged for them.
     let mut memory = Charge::default();
     for (table, rows) in wanted {
         let rows: Vec<&Captured> = rows.into_values().collect();
@@ -197,8 +202,11 @@ async fn find_before_images(
     Ok(images)
 }
 
-/// The first table in which an updated or deleted row has no before image, because a trigger or cascade has changed its
-/// key. All before images of such tables are `fetched`.
+/// The first table in which an updated or deleted row has no before image, because a trigger or cascade has changed its key. For
+/// example, a trigger has changed the key 1 to 2. The statement returns row 2, of which the service account finds no committed
+/// version.
+///
+/// Only tables with triggers or unexplained changes are examined. All their before images are in `fetched`.
 fn table_with_changed_key(branch: &Branch, fetched: &Before) -> Option<String> {
     let mut exists = BTreeMap::new();
     for left in returned_changes(branch) {

@@ -6,7 +6,7 @@
 //! session holds its row locks throughout, so no global transaction can take the rows in between.
 //!
 //! Deferred constraints fire before the branch is registered, through `SET CONSTRAINTS ALL IMMEDIATE`. Their writes are then
-//! captured, and their failure is definite.
+//! captured, and a violation fails the transaction before the coordinator knows of the branch.
 //!
 //! A transaction is *counted* if the proxy has read the server's row counters, its statistics of changed rows for each table, as
 //! a baseline. A later reading then shows writes that no statement has returned, such as those of triggers
@@ -39,16 +39,17 @@ pub(crate) use finish::{Committed, FailedCommit, commit_action, commit_error_res
 use local::commit_checked;
 pub(crate) use search::search_tables;
 
-/// Commits the transaction whose writes are in `branch`. `commit` is the Execute message of the client's COMMIT, unless a Sync commits.
+/// Commits the transaction whose writes are in `branch`. Outside a global transaction, `branch` only serves the lock check.
+/// `commit` is the Execute message of the client's COMMIT, or `None` if a Sync commits.
 pub(crate) async fn commit_writes(
     link: &mut Link,
     txn: &mut Transaction,
     mut branch: Branch,
     commit: Option<&[u8]>,
 ) -> Result<Committed, End> {
-    // End the period in which a cancel request may reach the server for the client's last statement.
+    // The client's last statement is over, so the deadlock monitor must no longer interrupt it.
     link.pipeline.close_gate().await;
-    // From here on a cancel request would hit the proxy's own statements.
+    // Hold back the client's cancel requests too, since they would hit the proxy's own statements.
     let _suspended = link.server.cancellable.suspend().await;
 
     // The evidence is what the transaction's statements have mentioned and counted. It serves a search for rows that none has
@@ -59,8 +60,8 @@ pub(crate) async fn commit_writes(
         None => commit_checked(link, txn, branch, commit).await?,
     };
 
-    // Reset what belongs to this transaction. `named` has the local writes that gave their rows by key, but could not return
-    // them.
+    // Reset what belongs to this transaction. `named` has the keys of local writes that could not use RETURNING, but whose text
+    // names their rows, as in `WHERE id = 7`.
     link.settings.transaction_ended();
     txn.reservations.release();
     txn.writes.counters.forget();
@@ -68,11 +69,11 @@ pub(crate) async fn commit_writes(
     Ok(committed)
 }
 
-/// Queues the *proof*, a query that fails if the row counters show any write, if the commit needs nothing else. Returns whether
-/// it did. The transaction then commits in the same round trip.
+/// Queues the *proof* if the commit needs nothing else, and returns whether it did. The proof is a query that fails if the row
+/// counters show any write. The transaction then commits in the same round trip.
 ///
-/// The proof suffices for a counted transaction that is believed to have only read. It does not suffice where local writes are
-/// checked, since a write must then be checked against the global locks rather than fail.
+/// The proof suffices for a counted transaction (`expects_counts`) that is believed to have only read. It does not suffice where
+/// local writes are checked, since a write must then be checked against the global locks rather than fail.
 pub(crate) fn queue_proof(link: &mut Link, txn: &Transaction) -> bool {
     let suffices =
         expects_counts(link, txn) && !txn.writes.may_have_written() && !txn.checks_local_writes(link);
@@ -83,8 +84,10 @@ pub(crate) fn queue_proof(link: &mut Link, txn: &Transaction) -> bool {
 }
 
 /// Fires deferred triggers and constraints before the last reading of the row counters. Their writes belong to the branch, and
-/// their errors come before it is registered. `always`: do so even if the catalog shows none, provided that the transaction is
-/// counted.
+/// their errors come before it is registered.
+///
+/// With `always`, a counted transaction does so even if the catalog shows no deferrable triggers. Some callers pass false,
+/// because some server versions log a warning for SET CONSTRAINTS outside a block.
 pub(crate) async fn fire_deferred(link: &mut Link, txn: &Transaction, always: bool) {
     // Deferred code matters to a counted transaction, and to a branch that may have written. `may_defer` says whether the
     // database has deferrable triggers at all.

@@ -34,11 +34,12 @@ pub(crate) fn invalid(what: &'static str) -> io::Error {
 
 /// Why a stage does not go on. The session turns this into the client's error in one place.
 pub(crate) enum Stop {
-    /// A message has failed, and the client has that error.
+    /// An earlier message of the batch has failed, and the client has that error. The server skips all messages up to the next
+    /// Sync.
     Skipped,
     /// The proxy fails the statement with this error, which the client has not got yet.
     Refused(ClientError),
-    /// One of the proxy's queries has got this ErrorResponse, which concerns the client.
+    /// One of the proxy's queries has got this ErrorResponse, such as a cancellation. It is passed on to the client.
     Server(Bytes),
     /// The session ends.
     End(End),

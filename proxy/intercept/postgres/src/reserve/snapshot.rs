@@ -1,8 +1,11 @@
 //! The snapshot of a block at REPEATABLE READ or SERIALIZABLE, when a branch has been undone since it was taken.
 //!
-//! The snapshot may include a branch's undecided change. The undo of that change is a later write, unlike a database's own
-//! rollback. So a statement either fails on the restored row, or does not see it. If the client has read nothing yet, the block
-//! can begin anew. Otherwise a write or locking read that may miss a restored row fails with a serialization error.
+//! The snapshot may include a branch's undecided change. The undo of that change is a later write, which the snapshot does not
+//! show. For example, a branch has set `state` from 'open' to 'paid' before the snapshot, and is undone after it. An UPDATE of
+//! that row by its key then fails with a serialization error, but one with `WHERE state = 'open'` would silently miss it.
+//!
+//! If the client has read nothing yet, the block can begin anew. Otherwise a write or locking read that may miss a restored row
+//! fails with a serialization error.
 //!
 //! A *block* is a transaction between BEGIN and COMMIT. The proxy opens an *internal* one where the client has none. A *mark* is
 //! a point in the order in which this proxy has learned of registrations and undos. `txn.snapshot_mark` is a mark from before the
@@ -38,15 +41,16 @@ pub(crate) async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Re
         return Ok(true);
     };
 
-    // Otherwise begin the transaction again, if it has done nothing yet. The rollback destroys its portals, so `portals` has the
-    // Binds that create them again.
+    // Otherwise begin the transaction again, if this is its first statement and the server confirms that it has not written. The
+    // rollback destroys its portals, so `portals` has the Binds that create them again.
     let may_begin =
         txn.is_at_start(link) && kept.iter().all(Option::is_some) && !link.batch.has_unknown_portals();
     let Some(portals) = link.binds().filter(|_| may_begin) else { return Ok(false) };
     link.pipeline.command("ROLLBACK AND CHAIN", ReplyAction::Drop);
     send(link, txn).await?;
 
-    // `skips` means that a message has failed, and the client has its error.
+    // `skips` means that a message has failed, and the client has its error. Otherwise a new transaction has begun, to which the
+    // earlier reading of the server's row counters does not apply.
     if !link.skips() {
         txn.snapshot_mark = mark;
         txn.writes.counters.forget();

@@ -27,8 +27,9 @@ pub(crate) struct LockedRows {
 
 /// Checks the rows that a read has locked, and in a global transaction adds them to the branch.
 ///
-/// `rerun` is `Ok` if the read can run again, and otherwise has the reason why not. If it can, this may return the rows that
-/// others hold, instead of waiting for them. `Ok(None)` means that the read need not run again.
+/// `rerun` is `Ok` if the read can run again, and otherwise has the reason why not. If it can, this may return `Ok(Some(…))` with
+/// the rows that others hold, instead of waiting for them. The caller then takes the read back and runs it again. `Ok(None)`
+/// means that the read's result stands.
 pub(crate) async fn check_locked_rows(
     link: &mut Link,
     txn: &mut Transaction,
@@ -55,7 +56,8 @@ pub(crate) async fn check_locked_rows(
         // global locks.
         let entry = entry_of(&resource, Some(*oid)).await?;
         let Some(entry) = entry.filter(|entry| !entry.is_unprotected(&resource.rules)) else { continue };
-        // A row can be skipped only by its key.
+        // The whole table is checked if it has too many rows. The same holds for SKIP LOCKED on a table without a key, because a
+        // row can be skipped only by its key.
         let by_table =
             overflow.contains_key(oid) || locking.skips && entry.table.as_ref().is_ok_and(|t| t.is_keyless());
         let has_row_keys = entry.table.is_ok() && !by_table;
@@ -64,15 +66,15 @@ pub(crate) async fn check_locked_rows(
             continue;
         };
 
-        // `folds` has the lowercase forms of `citext` key values, which only the server can compute. With `false`, the values of
-        // expression indexes are not computed, as they would be for written rows.
+        // `folds` has the lowercase forms of `citext` key values, which only the server can compute. `false` leaves out the
+        // values of expression indexes, which only written rows need.
         let of_table = || rows.iter().filter(|row| row.target == *oid);
         let folds = folds_of(&link.resource, requested, &entry, of_table(), false)
             .await
             .map_err(|e| ClientError::backend(&e))?;
         for row in of_table() {
             let captured = match row.found != row.target && !layout.partitioned {
-                // An inheritance child, with its own key.
+                // The row is in an inheritance child, which has a key of its own. So that child table is checked as a whole.
                 true => None,
                 false => keys_of(requested, &entry, &row.row, &folds),
             };
@@ -93,7 +95,8 @@ pub(crate) async fn check_locked_rows(
         txn.writes.check_row_limit(&resource, keyed_rows.len())?;
     }
 
-    // With SKIP LOCKED, or if the read can run again and all its rows have keys, only ask which rows others hold.
+    // With SKIP LOCKED, or if the read can run again and all its rows have keys, only ask which rows others hold. The session
+    // then does not wait for a global lock while it has the row locks.
     let only_asks = locking.skips || rerun.is_ok() && wanted.tables.is_empty();
     if only_asks {
         // If the read cannot run again, one held row is enough to fail it.

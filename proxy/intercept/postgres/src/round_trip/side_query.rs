@@ -3,6 +3,10 @@
 //!
 //! The proxy uses such *side queries* to resolve names, read settings and find the keys that a statement will lock. In a
 //! transaction block the query runs under a savepoint that is rolled back. In an idle session it is a transaction of its own.
+//!
+//! The client's own messages wait in the queue `link.pipeline`. A side query gets a separate queue (`beside`), and its replies do
+//! not reach the client. The exception is the notifications and changed settings among them (`keep_async`). `link.skips()` says
+//! that a message of the client has failed, so the server skips all others up to the next Sync.
 
 use super::sending::send_statements;
 use crate::{
@@ -103,7 +107,8 @@ pub(crate) async fn side_query_keeping(
     Ok(ran.map(|(mut ran, _)| ran.kept.pop().unwrap_or_default()).unwrap_or_default())
 }
 
-/// Like [`side_query`], for a query that stays prepared while its table has this `version`.
+/// Like [`side_query`], for a frequent query, which stays prepared on the connection. It is reused only while its table has this
+/// schema `version`.
 pub(crate) async fn recurring_query(
     link: &mut Link,
     txn: &mut Transaction,
@@ -118,6 +123,9 @@ pub(crate) async fn recurring_query(
         send_statements(link, txn).await?;
     }
     let types = Vec::from_iter(params.iter().map(|param| param.kind));
+
+    // Take the prepared statement for this text out of the session's cache, or get a name for a new one (`is_new`). It goes back
+    // into the cache only if it succeeds.
     link.drop_outdated_statements();
     let kept = link.statements.own.take(sql, &types, version);
     let queue = |pipeline: &mut Pipeline| {
@@ -147,8 +155,8 @@ pub(crate) async fn recurring_query(
     }
 }
 
-/// The row of a query for the session's settings. It takes no lock and cannot fail, so it needs no savepoint. A block therefore
-/// counts as `Implicit`, for which none is set.
+/// Runs a query for the session's settings, and returns at most one row. Such a query takes no lock and cannot fail, so it needs
+/// no savepoint. `Block` is therefore replaced by `Implicit`, which sets none.
 pub(crate) async fn read_settings(
     link: &mut Link,
     txn: &mut Transaction,
@@ -229,7 +237,8 @@ async fn recover(
     error: Message,
     is_synced: bool,
 ) -> Result<(), Stop> {
-    // A Sync ends the server's skipping, and in a block the savepoint ends the failure. An implicit transaction is lost.
+    // After an error the server skips all messages up to a Sync. A block has also failed, which the rollback to the savepoint
+    // repairs. An implicit transaction cannot be repaired.
     let mut recovered = is_synced;
     if !recovered {
         pipeline.sync();

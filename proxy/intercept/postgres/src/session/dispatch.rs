@@ -4,7 +4,8 @@
 //! control, one of Atone's commands, a refusal, or a statement that runs unchanged.
 //!
 //! A statement that runs *unchanged* gets no extra columns, and `Unchanged` says how its writes are found and its reply is
-//! checked. A *captured* one is rewritten to return its rows. `Reserved` is what the wait for its rows has learned.
+//! checked. A *captured* one is rewritten to return its rows. `Reserved` is what the wait for its rows has learned, such as the
+//! checks that must follow the statement. The *row counters* are the server's counts of changed rows for each table.
 //!
 //! The stages usually only queue the statement. They return a `Check`, which tells the caller what must be verified before the
 //! client gets the result: nothing, the global locks of the rows that a read has locked, or the buffered reply.
@@ -33,7 +34,8 @@ use atone_proxy_io::wire::postgres::{BodyReader, Message};
 use atone_sql::postgres::{Class, Counted};
 
 impl Session {
-    /// Handles the client's Execute message.
+    /// Handles the client's Execute message, which names a portal and the most rows to return. An `Execution` is that portal's
+    /// statement with its Bind.
     pub(super) async fn on_execute(&mut self, message: &Message) -> Result<(), End> {
         let link = &mut self.link;
         let mut reader = BodyReader(message.body());
@@ -71,7 +73,8 @@ impl Session {
         };
 
         // Fail a write that may overwrite a commit which one of the session's reads has not seen. Then let a read with FOR UPDATE
-        // wait for the undecided transactions that have added or removed children of its rows.
+        // wait for the undecided transactions that have added or removed children of its rows. `may_have_set` says that the
+        // session's isolation level may have changed since its start.
         refuse_stale_save(link, txn, execution).await?;
         await_children(link, txn, execution, reads.may_have_set()).await?;
         match route {
@@ -86,7 +89,8 @@ impl Session {
         Ok(Check::None)
     }
 
-    /// What the route of this statement depends on.
+    /// What the route of this statement depends on. `isolated` says that the session may use `read_committed`. `fenced` says that
+    /// a fence keeps global transactions out of all tables that the called routine can reach.
     pub(super) fn situation(&self, statement: &Statement) -> Situation {
         let Self { link, txn, .. } = self;
 
@@ -113,13 +117,16 @@ impl Session {
         let Self { link, txn, .. } = self;
 
         // An XA branch needs no images. It needs no row counters either, if the text shows all that the write can change.
-        // `BY_TEXT` then runs it without either.
+        // `BY_TEXT` then runs it without either. `open_write` binds its *stand-in*, the same statement kept prepared without its
+        // tag, if it can have one.
         if link.resource.backend.mode() == Mode::Xa
             && let Some(tables) = Box::pin(note_self_contained_statement(link, txn, execution)).await?
         {
             stand_in::open_write(link, execution, tables);
             return self.run_unchanged(Unchanged::BY_TEXT, execution, reserved).await;
         }
+
+        // The changes are learned from RETURNING if possible, and otherwise only from the row counters.
         match choose_method(link, txn, execution).await? {
             Method::Returning => self.capture(execution, reserved).await,
             Method::Counters => self.run_unchanged(Unchanged::WRITE, execution, reserved).await,
@@ -139,6 +146,8 @@ impl Session {
     ) -> Result<Check<'a>, Stop> {
         let Self { link, txn, .. } = self;
         let statement = &execution.statement;
+
+        // As in `write`, an XA branch needs no capture if the text shows all that the statement can lock.
         if link.resource.backend.mode() == Mode::Xa
             && Box::pin(note_self_contained_statement(link, txn, execution)).await?.is_some()
         {
@@ -153,7 +162,8 @@ impl Session {
         self.run_unchanged(otherwise, execution, reserved).await
     }
 
-    /// Queues the statement with the extra columns that return its rows.
+    /// Queues the statement with the extra columns that return its rows. Only a read that may have to run again, such as one with
+    /// SKIP LOCKED, leaves a check to the caller.
     async fn capture<'a>(&mut self, execution: &'a Execution, reserved: Reserved) -> Result<Check<'a>, Stop> {
         let repeatable = capture(&mut self.link, &mut self.txn, execution, reserved).await?;
         Ok(repeatable.map_or(Check::None, Check::LockedRows))
@@ -184,7 +194,8 @@ impl Session {
             return Ok(read.buffered(link).map_or(Check::None, |read| Check::Reply(Box::new(read))));
         }
 
-        // Otherwise only queue it. A stand-in, which is the same statement kept prepared without its tag, may run in its place.
+        // Otherwise only queue it. Its stand-in may run in its place, unless a check for hidden rows must follow. `link.open`
+        // queues the messages that must precede the Execute, and `run_watched` queues the Execute.
         let stand_in = if reserved.has_checks() { None } else { StandIn::open(link, txn, execution) };
         link.open(execution);
         run_watched(link, txn, how.watch, execution).await?;

@@ -60,7 +60,8 @@ impl Session {
         connected: Connected,
     ) -> Self {
         // `given` has the `atone` settings with which the session starts, from the server's configuration, ALTER ROLE or ALTER
-        // DATABASE.
+        // DATABASE. It also has the server's `identity`, a text that tells it from the database's other servers. `key` is the
+        // session's cancel key.
         let Connected { client, database, startup, parameters, key, status, given } = connected;
         let server = ServerConnection::new(database, key, cancels, given.identity);
         let account = startup.get("user").unwrap_or_default().to_owned();
@@ -76,7 +77,9 @@ impl Session {
         };
         txn.binding.activity().set_account(account.as_bytes());
 
-        // `fit` says whether the session may enter global transactions.
+        // `fit` says whether the session may enter global transactions. The configuration may require an xid for all writes of
+        // this account, or for those to the `required` tables. Its local writes are then checked, even if those of other accounts
+        // are not.
         let fit = fit(resource.backend.database(), &startup);
         let requires_xid = resource.rules.requires_xid(&account);
         let required = Vec::from_iter(resource.rules.tables_required_of(&account).map(str::to_owned));
@@ -99,7 +102,8 @@ impl Session {
         self.txn.binding.activity()
     }
 
-    /// Serves the client until a side disconnects, an operator kills it, or until `stop` between local transactions.
+    /// Serves the client until a side disconnects or an operator kills the session. `stop` begins the proxy's shutdown, which
+    /// ends the session only between local transactions.
     #[dyn_future]
     pub async fn run(mut self, stop: CancellationToken) {
         let activity = self.txn.binding.activity().clone();
@@ -144,7 +148,8 @@ impl Session {
     }
 
     /// Ends a session that an operator has killed. A running statement is cancelled, because the server would notice the closed
-    /// connection only after it. Its client may have half a message, and so gets no error.
+    /// connection only after it. The client of a running statement may have received half a message, so only an idle client gets
+    /// an error.
     async fn end_killed(mut self) {
         if self.txn.binding.activity().phase() != Phase::Active {
             let farewell = error::fatal_response(&ClientError::killed());
@@ -163,8 +168,8 @@ impl Session {
             Box::pin(self.link.resource.backend.wake()).await;
         }
 
-        // Intercept if the next message needs it, and all bytes before it have been forwarded. `free` has the bytes that still
-        // wait to be forwarded in each direction.
+        // Intercept if the next message needs it, and all bytes before it have been forwarded. `free` has the numbers of bytes
+        // that the relay has approved and not forwarded yet, from the client and from the server.
         if self.scan_client()? && self.relay.free() == (0, 0) {
             self.drain_relay().await?;
             boxed(|| self.intercept(stop)).await?;
@@ -184,6 +189,10 @@ impl Session {
             self.txn.reservations.leave_tables();
         }
         self.txn.binding.show(if waits { Phase::idle(!idle) } else { Phase::Active });
+
+        // NOTIFY messages are held back until their senders are decided, and may then be inserted between two messages of the
+        // server. `duplex` reads or forwards bytes on either socket. After DDL, `report_before_reply` tells the coordinator
+        // before the client gets the rest of its reply.
         let may_notify = !self.link.notifications.is_empty() && self.relay.is_between_server_messages();
         tokio::select! {
             event = duplex(&mut self.link.client, &mut self.link.server.packets, self.relay.free()) => {

@@ -58,7 +58,8 @@ pub(crate) use unchecked::UncheckedWrites;
 pub(crate) use versions::Analysed;
 pub(crate) use write_set::{Confirmation, ConfirmedBy, MissedRows, PendingCheck, Running, WriteSet};
 
-/// Why a statement cannot be taken back. Only SKIP LOCKED shows these to the client.
+/// This text and the next two say why a statement cannot be taken back. The client sees one only if a read with SKIP LOCKED meets
+/// a row with a global lock, and would have to run again to skip it.
 pub(crate) const AFTER_ERROR: &str = "SKIP LOCKED cannot skip it after an error";
 const BEHIND_OTHERS: &str = "SKIP LOCKED cannot skip it after other statements of a pipeline or multi-statement query: put them \
      between BEGIN and COMMIT, or run the read first";
@@ -128,7 +129,8 @@ impl Transaction {
         self.snapshot_mark = resource.undecided.mark();
     }
 
-    /// A statement has arrived, perhaps with a tag.
+    /// Tells the `write_log` that a statement has arrived. That log reports failed and committed writes to the coordinator.
+    /// `tagged` is the xid in the statement's tag.
     pub(crate) fn statement_begun(&self, statement: &Statement, tagged: Option<Xid>) {
         self.binding.write_log.statement_begun(self.binding.joined().or(tagged), statement.plan.clone());
     }
@@ -146,8 +148,8 @@ impl Transaction {
         }
     }
 
-    /// Makes a global commit wait for this local transaction, if it has written or has queued a write. `writes`: it is about to
-    /// write.
+    /// Makes a global commit wait for this local transaction, if it has written or has queued a write. `writes` says that it is
+    /// about to write, which counts too. If the announcement fails, the client gets a fatal error.
     pub(crate) fn announce_branch(&mut self, client: &mut Packets, writes: bool) {
         if let Some(xid) = self.binding.xid()
             && (writes || self.binding.open_branch.has_written || self.writes.may_have_changed_rows())
@@ -182,7 +184,8 @@ impl Transaction {
         ClientError::lock_check(self.binding.xid(), error)
     }
 
-    /// Like [`Self::lock_error`]. An autocommit write may run again instead, if the holder is rolling back.
+    /// Like [`Self::lock_error`], but it also records the cause. If the holder is rolling back, an autocommit write may then run
+    /// again instead of failing.
     pub(crate) fn retryable_lock_error(&mut self, error: &CheckError) -> ClientError {
         if let CheckError::Call(call) = error {
             self.binding.retry.note_call(call);
@@ -192,8 +195,9 @@ impl Transaction {
 
     /// Waits until the transactions that now hold rows of `tables` are decided.
     ///
-    /// Waiting for the tables to be free could starve: FOR UPDATE and foreign keys do not conflict with the table locks of CREATE
-    /// TRIGGER and CREATE INDEX. Rows that this session has locked cannot gain a new holder.
+    /// It does not wait until the tables have no holders at all, which might never happen. New ones can arrive even while CREATE
+    /// TRIGGER or CREATE INDEX has a table locked, because FOR UPDATE and foreign keys do not conflict with those table locks.
+    /// The present holders suffice, since rows that this session has locked cannot gain a new one.
     pub(crate) async fn await_tables(
         &self,
         link: &mut Link,
@@ -209,7 +213,7 @@ impl Transaction {
         }
     }
 
-    /// Sends the queued messages and reads their replies, without recording them.
+    /// Sends the queued messages and reads their replies. It does not add the returned rows to the write set.
     pub(crate) async fn run_pipeline(&mut self, link: &mut Link) -> std::io::Result<RunResult> {
         if link.block.is_explicit() {
             // `false`: no further write is about to run, so only the earlier and the queued writes count.
@@ -224,7 +228,8 @@ impl Transaction {
         link.reply.bytes.truncate(at);
         link.reply.bytes.extend(response);
 
-        // `poison` binds a statement that does not exist, so the server raises an error.
+        // `poison` binds a statement that does not exist, so the server raises an error. The queued statements in `running` will
+        // then return no rows.
         link.pipeline.poison();
         let ran = link.run_internal().await?;
         debug_assert!(ran.error.is_some());
@@ -265,21 +270,22 @@ impl Transaction {
             let binds = link.binds().unwrap_or_default();
             let mut ran = self.run_pipeline(link).await?;
             link.observe(&mut ran);
-            // The baseline belonged to that transaction.
+            // The first reading of the row counters, with which later ones are compared, belonged to that transaction.
             self.writes.counters.forget();
             binds.iter().for_each(|bind| link.bind(bind, ReplyAction::Drop));
         }
         Ok(())
     }
 
-    /// The local transaction is being rolled back.
+    /// Gives up the reservations and the writes of a local transaction that is being rolled back. A global commit no longer waits
+    /// for it.
     pub(crate) fn discard(&mut self, link: &mut Link) {
         self.binding.open_branch.roll_back(&mut link.client);
         self.reservations.release();
         self.writes.discard();
     }
 
-    /// The relay has passed a ReadyForQuery on.
+    /// Follows a ReadyForQuery that the relay has passed on, whose status may say that the transaction has failed or ended.
     pub(crate) fn relayed_ready(&mut self, link: &Link) {
         self.unchecked.ready(link.block.is_idle());
         if link.block.status() == FAILED {
@@ -293,7 +299,8 @@ impl Transaction {
         }
     }
 
-    /// The client's Sync has been answered.
+    /// Resets the state of the batch, once the client's Sync has been answered. If no block is open, it resets that of the
+    /// transaction too.
     pub(crate) fn synchronized(&mut self, link: &mut Link) {
         self.unchecked.synchronized();
 
@@ -302,7 +309,8 @@ impl Transaction {
             self.keep_locked(link);
         }
 
-        // A guess at a write's table that is still open has not been confirmed, so it ends as after an error (`true`).
+        // The proxy may have predicted which table a write's name means. A prediction that is still open here was never
+        // confirmed, so `true` makes the session forget what its names mean, as after an error.
         self.targets.take_prediction(true);
         self.writes.running.clear();
         self.writes.to_check.clear();
@@ -334,7 +342,8 @@ impl Transaction {
             return reservations.release();
         }
 
-        // True: these keys add to those that are still reserved. False: they are all keys of the branch.
+        // With `true`, the keys add to those that are still reserved. With `false`, they are all keys of the branch, and replace
+        // the reserved ones. `None` means that there is no branch.
         match self.writes.newly_locked() {
             Some((locks, true)) => reservations.keep(xid, locks),
             Some((locks, false)) => reservations.keep_only(xid, locks),

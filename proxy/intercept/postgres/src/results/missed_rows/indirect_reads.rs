@@ -5,9 +5,9 @@
 //! looks for those tables' names in the statement's text and in the source of the *code* that it may have run: triggers, rules,
 //! defaults, policies and functions.
 //!
-//! A mark is an advisory lock on (hash of the xid XOR kind, table OID), so `classid # hash` gives its kind back: 0 for inserts,
-//! -1 for updates, -2 for deletes, and a column's number for an assigned key column. The locks of a prepared transaction have no
-//! `pid`.
+//! A mark's lock has two keys. In `pg_locks`, `objid` is the table's OID, and `classid` is the hash of the xid XOR the mark's
+//! *kind*. So `classid # hash` gives the kind back: 0 for inserts, -1 for updates, -2 for deletes, and a column's number for an
+//! assigned key column. The locks of a prepared transaction have no `pid`.
 
 use super::queries;
 use crate::{
@@ -21,7 +21,7 @@ use atone_proxy_io::wire::postgres::text_at;
 use atone_sql::postgres::{Class, may_search};
 
 /// Returns the OID of the statement's table `$2`, and the names of the marked tables with their partitions and ancestors. `$1` is
-/// the hash of the xid.
+/// the hash of the xid. Each row has the OID and one name. Without marks, there is one row whose name is NULL.
 const MARKED: &str = "WITH RECURSIVE marked(id) AS (SELECT objid FROM pg_catalog.pg_locks WHERE pid IS NULL \
     AND locktype = 'advisory' AND objsubid = 2 AND (classid::pg_catalog.int4 # $1::pg_catalog.int4) BETWEEN -2 AND 0 \
     AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()) \
@@ -30,8 +30,9 @@ const MARKED: &str = "WITH RECURSIVE marked(id) AS (SELECT objid FROM pg_catalog
     SELECT t::pg_catalog.oid, (SELECT relname FROM pg_catalog.pg_class WHERE oid = id) \
     FROM pg_catalog.to_regclass(nullif($2, '')) t LEFT JOIN marked ON true";
 
-/// The text `$1`, the code attached to the relations that the transaction has used, and the routines that these name.
-/// No rows if it has run no write.
+/// Returns one row for each piece of source code to search: the statement's text `$1`, the code attached to the relations that
+/// the transaction has locked, and the routines whose names occur in any of those. It returns no rows if the transaction has run
+/// no write. OIDs below 16384 belong to built-in objects, which are left out.
 const SOURCES: &str = "WITH RECURSIVE used AS (SELECT relation, mode = 'RowExclusiveLock' AS written \
     FROM pg_catalog.pg_locks WHERE pid = pg_catalog.pg_backend_pid() AND relation >= 16384), \
     sources(source) AS (SELECT $1::pg_catalog.text COLLATE \"C\" \
@@ -71,7 +72,8 @@ pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &St
         return Ok(());
     }
 
-    // Look for their names in all the code that it may have run.
+    // Look for their names in all the code that it may have run. `may_search` ignores the target of an INSERT, and is true for
+    // any dynamic SQL.
     let sources = queries::run(link, SOURCES, &[Param::text(statement.plan.code())]).await?;
     let mut sources = sources.iter().filter_map(|row| text_at(row, 0));
     match sources.any(|source| marked.iter().any(|table| may_search(source, table))) {
@@ -81,7 +83,8 @@ pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &St
 }
 
 /// Whether a write may run a trigger, cascade or function, in whichever schema its table is. Unlike `runs_code`, it needs no OID,
-/// so it serves a caller that skips `check` and its query.
+/// so it serves a caller that skips `check` and its query. `plain_tables` lists the tables of that name only if a write to any of
+/// them changes only its own rows.
 pub(crate) async fn may_run_code(link: &Link, statement: &Statement) -> bool {
     let Some(name) = &statement.plan.traits.plain_target else { return true };
     !backend_of(&link.resource).plain_tables(name).await.is_ok_and(|tables| !tables.is_empty())

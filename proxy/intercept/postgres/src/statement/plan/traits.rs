@@ -57,12 +57,14 @@ pub(crate) struct Traits {
     pub(crate) may_lock: bool,
     /// The statement begins or ends a block. In a pipeline the server reports that only at the Sync.
     pub(crate) moves_block: bool,
+    /// Whether the statement begins a block or sets its isolation level.
     pub(crate) block_role: BlockRole,
     /// The statement is a ROLLBACK TO, whether or not the savepoint's name can be read.
     pub(crate) rolls_back_to: bool,
     /// The statement returns table rows, and has no write in its text.
     pub(crate) returns_table_rows: bool,
-    /// The statement reads tables without locking or writing rows, as a query or through a cursor.
+    /// The statement reads tables, as a query or through a cursor, and its text neither locks nor writes rows. It may call
+    /// functions.
     pub(crate) is_plain_read: bool,
     /// The statement may run a query, a subquery or a join. DDL does so only to fill a table.
     pub(crate) may_run_query: bool,
@@ -152,7 +154,8 @@ impl Traits {
             _ => text.contains(&b'('),
         };
 
-        // For a write, `write` has the outline and the block of the INSERT, UPDATE or DELETE itself.
+        // For a write, `write` has the outline and the `Block` of the INSERT, UPDATE or DELETE itself. That is the parsed query
+        // block with its clauses, and has nothing to do with a transaction block.
         let write =
             outline.filter(|_| is_write).and_then(|outline| Some((outline, outline.main_block().ok()??)));
         let plain_target = write.filter(|_| !calls).and_then(|(outline, block)| target(outline, block));
@@ -217,7 +220,8 @@ pub(crate) fn has_inner_semicolon(text: &[u8]) -> bool {
     memchr::memchr(b';', &text[..end]).is_some()
 }
 
-/// Whether a write inserts, returns rows, or has a name in its condition, unlike in `WHERE true` or `WHERE 1 = 1`.
+/// Whether a write may need the right to read its table: it inserts, has RETURNING, or has a name in its condition. `WHERE true`
+/// and `WHERE 1 = 1` have no name.
 fn may_read_target(outline: &Outline<'_>, write: &Block) -> bool {
     let has_name = |clause: &Clause| {
         let condition = outline.part(&clause.body);
@@ -234,7 +238,8 @@ fn returned_column(outline: &Outline<'_>, write: &Block) -> Option<String> {
     Some(outline.part(result)).filter(|result| result.is_dotted_name())?.last_name()
 }
 
-/// Whether a write contains a SELECT with a locking clause, and is not only planned by an `EXPLAIN` without `ANALYZE`.
+/// Whether a write contains a SELECT with a locking clause that does not name the written table. An `EXPLAIN` without `ANALYZE`
+/// does not count, because it runs nothing.
 fn says_lock(text: &str) -> bool {
     let says = |word: &[u8]| mentions(text.as_bytes(), word);
     // ANALYZE or ANALYSE.
@@ -304,6 +309,8 @@ fn fills_table(sql: &[u8]) -> bool {
 /// Whether the statement contains `INTO atone.undo_log`.
 fn inserts_undo_row(text: &[u8]) -> bool {
     const WORDS: [&[u8]; 4] = [b"INTO", b"atone", b".", b"undo_log"];
+
+    // `matched` counts the `WORDS` that have just occurred in a row. `true` lexes with `standard_conforming_strings` on.
     let mut matched = 0;
     stream(text, true).map_while(Result::ok).any(|token| {
         let word = token.text(text);
@@ -319,7 +326,8 @@ fn target(outline: &Outline<'_>, write: &Block) -> Option<String> {
         Some(insert) => &insert.table,
         None => write.sources.first()?.table()?,
     };
-    // How the server folds other letters depends on its encoding.
+    // The name must be ASCII, because how the server folds other letters depends on its encoding. A write that starts at the
+    // first token has no WITH clause.
     outline.part(name).last_name().filter(|name| name.is_ascii() && write.span.start == 0)
 }
 
