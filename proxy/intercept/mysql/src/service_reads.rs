@@ -21,8 +21,8 @@ use atone_sql::table::Table;
 use quick_cache::Equivalent;
 use std::time::{Duration, Instant};
 
-/// How long a read waits for a permit. The permits limit how many of these reads run at once. After that, the client's statement
-/// runs without it.
+/// How long a read waits for one of the permits that limit how many of these reads run at once. If it gets none, the client's
+/// statement runs without the read.
 const READ_QUEUE_WAIT: Duration = Duration::from_secs(1);
 /// How long it is remembered that an account may run a query.
 const RIGHTS_TTL: Duration = Duration::from_secs(60);
@@ -39,6 +39,8 @@ pub(crate) async fn is_allowed(
     let frontend = link.frontend.clone();
     for table in &names.tables {
         let entry = frontend.planner(settings, Scope::Global).entry(table).await;
+
+        // `entry.table` is an error for anything whose rows the proxy cannot capture, such as a view.
         if !entry.is_ok_and(|entry| entry.table.is_ok()) {
             return Ok(false);
         }
@@ -47,8 +49,8 @@ pub(crate) async fn is_allowed(
     if frontend.service_reads.allowed.get(&key).is_some_and(|checked| checked.elapsed() < RIGHTS_TTL) {
         return Ok(true);
     }
-    // The given `settings` may only be predicted, so first compare them with the session's real ones. Then have the session
-    // prepare the query, at which the server checks its privileges.
+    // The given `settings` may be a prediction from a cache, so first compare them with the session's real ones. Then have the
+    // session prepare the query, at which the server checks its privileges.
     let allowed = link.settings().await?.fingerprint() == settings.fingerprint()
         && syntax_error(&mut link.server, query.as_bytes()).await?.is_none();
     if allowed {
@@ -62,7 +64,8 @@ pub(crate) async fn may_read_table(link: &mut Link, table: &Table) -> Result<boo
     may_select(link, table, "*").await
 }
 
-/// Drops the condition of these rows, unless the session may read the columns that it compares.
+/// `rows` stands for the rows of one table that meet a condition. This drops the condition, unless the session may read the
+/// columns that it compares.
 ///
 /// The proxy waits only for undecided rows that meet the condition. A client could time that wait, and so learn values that it
 /// may not read. Without the condition, any undecided row of the table counts.
@@ -75,7 +78,7 @@ pub(crate) async fn limit_to_readable(link: &mut Link, rows: &mut Restricted) ->
     Ok(())
 }
 
-/// Whether the session may select this list from a table.
+/// Whether the session may run `SELECT list FROM table`.
 pub(crate) async fn may_select(link: &mut Link, table: &Table, list: &str) -> Result<bool, End> {
     may_run(link, &query_of_list(table, list)).await
 }
@@ -122,8 +125,8 @@ pub(crate) async fn time_zone(link: &mut Link) -> Result<Option<String>, End> {
 }
 
 /// Runs a query through the service account, once for each of the `visibilities`: on the `Committed` rows, or on the `Latest`,
-/// which include uncommitted changes. `context` is the schema and the time zone, which is `None` for UTC. Returns `None` if the
-/// query fails, or if no permit becomes free in time.
+/// which include uncommitted changes. `context` is the schema and the time zone, which is `None` for UTC. Each run returns at
+/// most `MAX_KEYS` rows. Returns `None` if the query fails, or if no permit becomes free in time.
 pub(crate) async fn read(
     frontend: &Frontend,
     context: (&str, Option<&str>),

@@ -75,7 +75,8 @@ impl KeyChange {
             return None;
         }
 
-        // Index the new rows by their keys. `unread` keeps each of them until it is paired.
+        // Index the new rows by their keys. `unread` keeps each of them until it is paired, and `places` gives a key's index in
+        // it.
         let mut places: HashMap<Vec<Datum>, usize> = HashMap::new();
         let mut unread: Vec<Option<Captured>> = Vec::new();
         for (at, row) in found.into_iter().enumerate() {
@@ -145,7 +146,8 @@ fn old<'r>(table: &Table, row: &'r Row) -> Vec<&'r [u8]> {
     table.key_values(row)
 }
 
-/// Normalizes values that have several text forms, by dropping the trailing zeros of a fraction and a time of midnight.
+/// Normalizes values that have several text forms, by dropping the trailing zeros of a fraction and a time of midnight. It is
+/// unrelated to the field `KeyChange::plain`.
 fn plain(kind: &ColumnKind, value: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(value);
     let fraction = |text: &str| text.trim_end_matches('0').trim_end_matches('.').to_owned();

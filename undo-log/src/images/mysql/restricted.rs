@@ -1,9 +1,9 @@
 //! Writes a query with a client's condition anew, token by token, so that the service account can run it. That account has more
 //! rights than the client, so it must not run the client's text as it is.
 //!
-//! The result has only the keywords and functions of `RESERVED`, `KEYWORDS` and `FUNCTIONS`, the server's further `Builtins`,
-//! quoted names that are never called, operators, numbers and strings without escapes. It has no comment, variable, locking
-//! clause or second statement, and lexes alike in every `sql_mode`.
+//! The result has only the keywords and functions of `RESERVED`, `KEYWORDS` and `FUNCTIONS`, the further functions that this
+//! server has built in (`Builtins`), quoted names that are never called, operators, numbers and strings without escapes. It has
+//! no comment, variable, locking clause or second statement, and lexes alike in every `sql_mode`.
 //!
 //! A *numbered marker*, such as `?0`, stands for one of the statement's values (`super::fragments`).
 
@@ -38,7 +38,7 @@ const FUNCTIONS: &str = "ABS AVG CAST CEIL CHAR_LENGTH COALESCE CONCAT COUNT CUR
 #[derive(Debug, PartialEq, Eq)]
 pub struct RestrictedQuery {
     fragments: Fragments,
-    /// The mode in which the values are read.
+    /// The client's `sql_mode`, under which the values are lexed.
     mode: SqlMode,
 }
 
@@ -71,7 +71,8 @@ pub(super) fn restricted_literal(literal: &str, is_introduced: bool, mode: SqlMo
     if is_number || literal == "NULL" || string.is_some_and(|string| string.bytes().all(is_plain)) {
         return Some(Cow::Borrowed(literal));
     }
-    // Put a stand-in for the character set before the literal, so that it does not get a second one, and remove that again.
+    // `rewrite` puts `_utf8mb4` before a string that it writes in hexadecimal, unless a character set precedes it. If the query
+    // has one there, `_binary` stands in for it during the rewrite, and is removed again.
     let introducer = if is_introduced { "_binary " } else { "" };
     let rewritten = restricted(&format!("{introducer}{literal}"), mode, Builtins::Common)?;
     Some(Cow::Owned(rewritten.strip_prefix(introducer)?.to_owned()))

@@ -3,9 +3,12 @@
 //! A local transaction must not commit such a change, because the undo would overwrite it or fail. The proxy uses these queries
 //! where it could not capture the transaction's own rows.
 //!
+//! `History` and `key_values` tell which rows to look at. `rows_with`, `lockable` and `ownership_tests` build the queries.
+//! `excluding` is for a write with SKIP LOCKED, and keeps it away from those rows in the first place.
+//!
 //! An undo record lists its `tables`, each as a `Shape` with the columns of that time, and its `rows`, each as a `RowEntry` with
-//! its key and after image. Its `changes` have the before image of each step. A value is *damaged* if its bytes are not valid for
-//! its column's type.
+//! its key and after image. The record's `changes` have the before image of each step. A `Captured` is a row image with its lock
+//! keys. A value is *damaged* if its bytes are not valid for its column's type.
 
 use super::column::MySqlColumn;
 use super::{
@@ -110,9 +113,11 @@ pub fn key_values(table: &Table, mut canonical: &[u8], shown: &str) -> Option<Ve
     canonical.is_empty().then_some(values)
 }
 
-/// Rewrites a write that has a subquery with SKIP LOCKED, so that the subquery also skips the rows with these keys. Its
-/// parameters become literals, from `params`. `write` is its analysis. None unless that subquery reads just this table. `schema`
-/// is the session's default.
+/// Rewrites a write that has a subquery with SKIP LOCKED, so that the subquery also skips the rows with these keys. Returns
+/// `None` unless the subquery reads just this table.
+///
+/// `write` is the statement's analysis, `params` has the literals that replace its parameters, and `schema` is the session's
+/// default schema.
 pub fn excluding(
     sql: &str,
     mode: SqlMode,
@@ -141,12 +146,14 @@ pub fn excluding(
     let (start, end) =
         read.filter.as_ref().map_or((read.condition, read.condition), |filter| (filter.start, filter.end));
     let (start, end) = (block.start + start, block.start + end);
+
+    // `before` is what precedes the exclusion: the subquery's own condition and AND, or else a new WHERE.
     let before = read.filter.map_or("WHERE".to_owned(), |_| format!("({}\n) AND", part(start..end)));
     // The exclusion uses IS NOT TRUE. With NOT IN the server might choose another index, and lock every row that it scans.
     Some(format!("{} {before} ({rows}) IS NOT TRUE {}", part(0..start), part(end..sql.len())))
 }
 
-/// Reads the rows that have one of these values in these columns.
+/// The queries that read the rows which have one of these values in these columns.
 pub fn rows_with(table: &Table, columns: &[&str], values: &[Vec<String>]) -> Vec<String> {
     let (list, name) = (select_list(table), name_of(table));
     let query = |values| format!("SELECT {list} FROM {name} WHERE {}", has_values(columns, values));
@@ -176,11 +183,12 @@ pub fn lockable<'r>(
     (values.chunks(ROWS_PER_QUERY).map(query).collect(), tried)
 }
 
-/// Queries by which a client's session tells its own row locks from those of others. There is one for each key, and it fails at
-/// once if another transaction has the row with that key locked exclusively. A last one clears their errors, which MariaDB would
-/// keep. None if a key is damaged.
+/// Queries by which a client's session tells its own row locks from those of others. There is one for each key. It asks for a
+/// shared lock without waiting, and so fails at once if another transaction has that row locked exclusively. A last query clears
+/// their errors, which MariaDB would keep. None if a key is damaged.
 pub fn ownership_tests(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<String>> {
-    // On MariaDB either setting would turn the test into a rollback of the transaction.
+    // On MariaDB, either of these two settings would turn the test into a rollback of the transaction. The first is switched off
+    // for the query. With the second on, the condition is false, so the query locks no row.
     const NO_SNAPSHOT: &str = "/*M!110402 SET STATEMENT innodb_snapshot_isolation = OFF FOR */";
     const NO_ROLLBACK: &str = "/*M! NOT @@innodb_rollback_on_timeout AND */";
     let from = format!("SELECT 1 FROM {} FORCE INDEX ({})", name_of(table), identifier(&table.key.name));

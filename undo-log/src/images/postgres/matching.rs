@@ -25,7 +25,8 @@ pub struct Matching<'r> {
 }
 
 impl<'r> Matching<'r> {
-    /// The rows with the same keys as `rows`. In a table without a key, every copy of them.
+    /// The rows with the same keys as `rows`. In a table without a key, every copy of them. Unlike `copies`, it always has one
+    /// parameter for each value, and no arrays.
     pub fn rows(table: &Table, rows: &[&'r Row]) -> Self {
         if table.is_keyless() {
             return Self::copies_by_values(table, rows);
@@ -120,15 +121,17 @@ impl<'r> Matching<'r> {
 
 /// The condition that a row of `t` is a copy of one of `rows`, which the query `wanted` gives.
 ///
-/// Some types have no `=`, and others call different values equal. So the text forms of the rows are compared. The comparison of
-/// further columns only lets the server use an index. The condition uses IN and not OR, because the server joins a subquery by an
-/// index or a hash, but would try each part of an OR on each row.
+/// Some types have no `=`, and others call different values equal. So the text forms of the rows are compared. The `INDEXABLE`
+/// columns are also compared by themselves, which only serves to let the server use an index. The condition uses IN and not OR,
+/// because the server joins a subquery by an index or a hash, but would try each part of an OR on each row.
 fn is_copy(table: &Table, rows: &[&Row], wanted: &str) -> String {
     // A column with a NULL in some wanted row cannot be compared by `=`.
     let is_indexable = |at: &usize| {
         let name = kind(table, *at).strip_prefix("pg_catalog.");
         name.is_some_and(|name| INDEXABLE.contains(&name)) && rows.iter().all(|row| row.0[*at].is_some())
     };
+
+    // `own` lists those columns of the table, and `given` the same ones of the wanted rows.
     let mut own = String::new();
     let mut given = String::new();
     for at in (0..table.columns.len()).filter(is_indexable) {

@@ -67,13 +67,16 @@ pub(crate) async fn capture_inserted(
     let generated = &plan.entry.as_mysql().generated;
     let limits = &plan.entry.as_mysql().limits;
     let probes = Probes { table, generated, limits, given, rows: given.values(plan, table, evaluated) };
+
+    // Only the number of rows is checked here, so the size is given as 0.
     refuse_too_large(&link.resource, branch, probes.rows.len(), 0)?;
 
     // Read the state before the statement. For a table without a key, that is its `baseline` (`super::keyless`). Otherwise it is
     // the rows that an upsert may overwrite: `write.conflict` says whether the INSERT keeps, updates or replaces an existing row.
     //
     // `watch` has the watched rows of each table. Its first table is the INSERT's own, and the others are those that a cascade
-    // reaches. A hit is a table row that has one of the evaluated unique values.
+    // reaches. A hit is a table row that has some of the evaluated unique values. Its `lookups` say which, each as the index of a
+    // unique key and that of a row of the INSERT.
     let mut watch = Watch::default();
     let mut hits = Vec::new();
     watch.table(&plan.entry);
@@ -103,7 +106,8 @@ pub(crate) async fn capture_inserted(
         read_before(link, &mut watch).await?;
     }
 
-    // Run the statement. It is rewritten if its queries need locking clauses, or if evaluated values must be written into it.
+    // Choose the statement's text. It is rewritten if its queries need locking clauses, or if evaluated values must be written
+    // into it.
     let mut rewritten =
         given.locked_statement.clone().or_else(|| given.rewritten(plan, job.sql(), &probes.rows));
 
@@ -114,6 +118,9 @@ pub(crate) async fn capture_inserted(
     if is_proved && rewritten.is_none() && !job.statement.command.is_query() && !link.mysql.is_mariadb() {
         rewritten = Some(probe::text_of(job.sql(), 0..job.sql().len(), write, &plan.params));
     }
+
+    // Run it. The last argument says that the server may generate keys. The write's warnings are saved, because the next queries
+    // overwrite them.
     let mut ran = send_write(link, job, rewritten, table.auto_increment.is_some()).await?;
     ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
 
@@ -361,6 +368,8 @@ async fn find_numbered(
     let mut next = u128::from(first);
     let new = |watched: &Watched| watched.after.iter().filter(|row| !watched.has(row)).count();
     while missing > 0 {
+        // Lock and read the next `missing` rows, in the order of their numbers. The query skips rows that other sessions have
+        // locked.
         let query = probe::numbered_from(table, column, index, next, missing);
         let rows = images::read_own(&mut link.server, table, &[query]).await?;
         let last = rows

@@ -1,4 +1,5 @@
-//! A planned write that is about to run, and the result of its run.
+//! The values that the steps of a write's capture pass around. `Job` is the write before it runs, `Ran` is the server's reply to
+//! it, and `Attempt` tells the driver whether it must run again.
 
 use super::write_error::WriteError;
 use crate::{
@@ -16,9 +17,11 @@ use bytes::Bytes;
 pub(crate) struct Job<'a> {
     /// The plan for this run, with its values.
     pub plan: &'a RunPlan,
+    /// The client's command and its SQL.
     pub statement: &'a Statement,
     /// The plan that all runs of the statement share. The offsets in `plan.write` refer to its text.
     pub shared: &'a Plan,
+    /// The session's settings, such as `sql_mode`.
     pub settings: &'a Settings,
     /// The write is a local transaction of its own.
     pub autocommit: bool,
@@ -42,12 +45,13 @@ impl Job<'_> {
 pub(crate) struct Ran {
     /// The write's OK packet, or the packet that ends its rows.
     pub payload: Bytes,
+    /// `payload`, parsed.
     pub ok: OkPacket,
     /// The rows of RETURNING.
     pub returned: Option<ReturnedRows>,
-    /// The write's saved diagnostics, if the proxy has run queries since.
+    /// The write's warnings and counts. They are saved if the proxy runs queries after the write, because those overwrite them.
     pub diagnostics: Option<Diagnostics>,
-    /// The distance between generated keys just before the write, if it was read.
+    /// The distance between generated keys (`auto_increment_increment`) just before the write, if it was read.
     pub step: Option<u64>,
 }
 
@@ -60,14 +64,15 @@ pub(crate) type Compared = (Ran, Result<(), WriteError>);
 pub(crate) enum Attempt {
     /// The client has its reply.
     Answered,
-    /// The client has the server's error for a duplicate key.
+    /// The client has the server's error for a duplicate key. That is told apart because InnoDB keeps a shared lock on the
+    /// existing row, so the session keeps its reservation.
     Duplicate,
     /// The write was rolled back, and must run again.
     Repeat,
 }
 
 impl Attempt {
-    /// The client has this error of the server.
+    /// The end of a run whose server error, with this code, has been sent to the client.
     pub(crate) fn failed_with(code: u16) -> Self {
         if code == DUPLICATE_KEY { Self::Duplicate } else { Self::Answered }
     }

@@ -9,7 +9,8 @@
 //! The scope is read before and after. Such a table may have several equal rows, or *copies*, and the whole row serves as their
 //! key. The copies that the scope has lost are `gone`, and those that it has gained are `new`.
 //!
-//! A `RowEffect` says what may happen to a row: whether it is deleted, and which columns change.
+//! A `Captured` is a row image with its lock keys. A `RowEffect` says what may happen to a row: whether it is deleted, and which
+//! columns change.
 
 use crate::{plan::RowEffect, transaction::Branch};
 use atone_proxy_branch::Change;
@@ -30,7 +31,8 @@ pub(crate) struct Watched {
     keys: HashSet<Datum>,
     /// Everything that may happen to any of them.
     pub effect: RowEffect,
-    /// The columns that may get another value than NULL, in lower case. A scope cannot restrict them.
+    /// The columns to which the statement may give any value, in lower case. A scope cannot restrict them. A column that can only
+    /// become NULL, as by `ON DELETE SET NULL`, is not among them.
     open: BTreeSet<String>,
     /// The keys of the rows that a cascade reaches.
     pub cascaded: HashSet<Datum>,
@@ -168,7 +170,8 @@ impl Watched {
             found.new = after.into_iter().filter(|row| !keys.contains(&row.key.bytes)).collect();
         }
 
-        // A row that is gone without a DELETE, or new without an INSERT, must have moved to another key or have come from one.
+        // A row that is gone without a DELETE, or new without an INSERT, must have moved to another key or have come from one. So
+        // without a DELETE each gone row needs a new one, and without an INSERT each new row needs a gone one.
         let gone = found.gone.len();
         let new = found.new.len();
         ((effect.deletes || gone <= new) && (inserts || new <= gone)).then_some(found)
@@ -181,7 +184,8 @@ impl Difference {
         self.gone.len() + self.changed.len() + self.new.len()
     }
 
-    /// Turns each changed row into one that is gone and one that is new. `after` includes their after images.
+    /// Turns each changed row into one that is gone and one that is new. `after` includes their after images. This is for a row
+    /// that REPLACE has overwritten, where an UPDATE could not restore it.
     pub(crate) fn split_changed(&mut self, after: Vec<Captured>) {
         let keys: HashSet<&Datum> = self.changed.iter().map(|row| &row.key.bytes).collect();
         self.new.extend(after.into_iter().filter(|row| keys.contains(&row.key.bytes)));

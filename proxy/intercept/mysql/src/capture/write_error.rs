@@ -1,4 +1,4 @@
-//! The ways in which a captured write fails, and what each means for the local transaction.
+//! The ways in which a write fails while the proxy captures its rows, and what each means for the local transaction.
 //!
 //! `Aborted` always rolls the local transaction back. After `Refused`, `Server` or `Failed`, a client's open transaction normally
 //! goes on. It does not if the server has rolled it back, or if the proxy has interrupted the statement as a deadlock victim.
@@ -53,17 +53,18 @@ pub(crate) fn rows_of(result: QueryResult) -> Result<Vec<TextRow>, WriteError> {
     }
 }
 
+/// The result of one of the proxy's queries has exceeded its limit.
 pub(crate) fn too_many() -> WriteError {
     let what = "the statement matches too many rows (max_rows) or too many bytes";
     WriteError::Refused(ClientError::too_large(what))
 }
 
-/// Rolls the local transaction back. A retry may succeed.
+/// The error that rolls the local transaction back, for a cause that a retry may overcome.
 pub(crate) fn aborted(cause: &str) -> WriteError {
     WriteError::Aborted(error::rolled_back(cause))
 }
 
-/// An image does not fit the table's description.
+/// The error for an image that does not fit the table's description.
 pub(crate) fn altered() -> WriteError {
     aborted("a row image does not match its table, which was altered")
 }
@@ -78,6 +79,7 @@ pub(crate) fn table_of(entry: &Entry) -> Result<&Table, WriteError> {
     entry.table.as_ref().map_err(|_| altered())
 }
 
+/// A write shares the code that reads images with phase one, so that code fails with a `CommitError`.
 impl From<CommitError> for WriteError {
     fn from(error: CommitError) -> Self {
         match error {
@@ -98,6 +100,7 @@ impl From<CommitError> for WriteError {
             | CommitError::Unrestorable(table, why) => Self::Aborted(ClientError::table(&table, &why)),
             error @ CommitError::OtherRows(_) => Self::Aborted(ClientError::commit_failed(None, &error)),
             CommitError::Changed(_) => aborted("its table changed"),
+            // These come from the later steps of a commit, and not from reading images. Any of them ends the session.
             CommitError::Call(_)
             | CommitError::Stopped(_)
             | CommitError::Lost

@@ -5,7 +5,8 @@
 //! `UPDATE … WHERE state = 'paid'` in the same global transaction would silently miss that row.
 //!
 //! A locking read with the same condition waits for the row, as a DELETE does. So the proxy runs one ahead of the UPDATE. That
-//! wait could never end, so `PreparedWait` notices it, and fails the statement.
+//! wait could never end, because the branch keeps its lock until the global transaction is decided. The proxy notices such a wait
+//! (`PreparedWait`), and fails the statement.
 
 use crate::{
     capture::{WriteError, rows_of},
@@ -22,7 +23,8 @@ use atone_undo_log::images::mysql::lock_matching;
 use std::sync::Arc;
 
 /// Refuses a write with a join, subquery, trigger or routine that could miss the rows of a prepared branch of its own global
-/// transaction. The rows that such a write reads cannot be locked ahead.
+/// transaction. The rows that such a write reads cannot be locked ahead. This matters only below REPEATABLE READ, where a write's
+/// subqueries take no locks.
 pub(crate) async fn refuse_indirect_reads(
     link: &mut Link,
     tx: &mut Transaction,
@@ -33,8 +35,8 @@ pub(crate) async fn refuse_indirect_reads(
         return Ok(());
     }
 
-    // A statement that cannot be read as a write counts as one with a query. Without a query of its own, a write may still reach
-    // one in a view, routine or trigger.
+    // A query is a subquery, a join, or the SELECT of an INSERT. A statement that cannot be analysed as a write counts as one
+    // with a query. Without a query of its own, a write may still reach one in a view, routine or trigger.
     let has_query = plan
         .write()
         .map_or(true, |write| write.has_query || write.join.is_some() || write.rows.query.is_some());
@@ -64,7 +66,7 @@ pub(crate) async fn lock_ahead(
     let plan = &*input.sql.plan;
     refuse_indirect_reads(link, tx, plan, settings).await?;
 
-    // Only an UPDATE skips locked rows, and at REPEATABLE READ it does not.
+    // Only an UPDATE skips locked rows. At REPEATABLE READ it waits for them too.
     if !plan.says(b"UPDATE") || link.isolation_level(settings).await? == IsolationLevel::RepeatableRead {
         return Ok(());
     }
@@ -74,8 +76,8 @@ pub(crate) async fn lock_ahead(
         return Ok(());
     }
     // The locking read evaluates the write's condition (`tail`) a further time. That is not allowed if the write assigns a
-    // variable, or calls a function that cannot be repeated or may write. The condition is then left out, and all rows of the
-    // table are locked.
+    // variable, or calls a function that cannot be repeated or may write. `literals` is then `None`, so the condition is left
+    // out, and all rows of the table are locked.
     let tail = write.tail.clone().map_or("", |tail| &sql[tail]);
     let planner = link.frontend.planner(settings, Scope::Global);
     let repeatable = !write.assigns_variable
@@ -86,8 +88,8 @@ pub(crate) async fn lock_ahead(
     Ok(())
 }
 
-/// Whether the write is an UPDATE that may skip a locked row. A join and a lookup by primary key always wait. `pinned` has the
-/// columns to which the condition gives one value.
+/// Whether the write is an UPDATE that may skip a locked row. A join and a lookup by primary key always wait. `write.pinned` has
+/// the columns to which the condition gives one value, as in `id = 7`.
 async fn may_skip_own_rows(link: &Link, write: &Write, settings: &Settings) -> Result<bool, BackendError> {
     if write.verb != Verb::Update || write.join.is_some() {
         return Ok(false);

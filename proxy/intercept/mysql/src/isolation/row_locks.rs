@@ -71,7 +71,8 @@ pub(crate) async fn lock_rows(
     // The client's read sets FOUND_ROWS() anew, so the old value need not be saved before the proxy's queries.
     link.server.found.will_be_replaced();
 
-    // Only one BEGIN is sent, even if the read with added columns fails and the key query follows it.
+    // `added_at` is set if the read itself is to identify its row. Only one BEGIN is sent, even if the read with added columns
+    // fails and the key query follows it.
     let mut begins = autocommit;
     if let Some(at) = read.added_at {
         if std::mem::take(&mut begins) {
@@ -87,7 +88,7 @@ pub(crate) async fn lock_rows(
 }
 
 /// Runs the read itself, with the columns that identify its row added at the offset `at`. `None`: that has not worked, and a key
-/// query must lock the row.
+/// query must lock the row. The client's reply is held back in the result.
 async fn read_once(
     link: &mut Link,
     read: &Read<'_>,
@@ -95,6 +96,8 @@ async fn read_once(
     autocommit: bool,
     max_rows: Option<usize>,
 ) -> Result<Option<LockedRows>, LockFailure> {
+    // `keys` is a definition of the table with only its key columns. With `takes_image` the read gets the row's whole image
+    // instead, because the row is likely to be written next.
     let (Some(added), [(entry, keys)]) = (&read.plan.added, read.tables()) else { return Ok(None) };
     let (columns, table) = match (&added.image, &entry.table) {
         (Some(image), Ok(whole)) if read.takes_image => (image, whole),
@@ -118,7 +121,7 @@ async fn read_once(
     let mut taken = LockedRows { count: rows.len() as u64, reply: Some(reply), ..LockedRows::default() };
     for row in rows {
         let Some(row) = mysql_images::decode(table, row) else { return Ok(None) };
-        // Of a locked row only the key is used.
+        // The check for global locks needs only the row's key. The whole row is kept in `image`, if it was read.
         let key = Captured {
             key: row.key.clone(),
             row: Row(Vec::new()),
@@ -170,7 +173,8 @@ fn identify(
     };
     taken.count += rows.len() as u64;
 
-    // Each result row has the key columns of all tables, one table after the other.
+    // Each result row has the key columns of all tables, one table after the other. `places` gives, for each table, the index of
+    // that row in `taken.rows`.
     for mut row in rows {
         let mut places = vec![None; tables.len()];
         for ((entry, table), place) in tables.iter().zip(&mut places) {
@@ -185,6 +189,7 @@ fn identify(
                     *place = Some(taken.rows.len());
                     taken.rows.push((entry.clone(), captured));
                 }
+                // The key cannot be decoded, so the table counts as a whole.
                 None => drop(taken.whole.insert(entry.name.clone())),
             }
         }
@@ -206,7 +211,7 @@ fn refuse_too_many(
     Ok(taken)
 }
 
-/// Runs a key query. In `autocommit`, a transaction begins first.
+/// Runs a key query. In `autocommit`, a transaction begins first. `query` is `None` if none could be built.
 async fn query_keys(
     link: &mut Link,
     read: &Read<'_>,

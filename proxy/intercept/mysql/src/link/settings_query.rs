@@ -16,7 +16,8 @@ use super::{
 use crate::settings::{SETTINGS_QUERY, Settings};
 use atone_sql::mysql::sql::hex;
 
-/// Computes [`Settings::fingerprint`] on the server.
+/// Computes [`Settings::fingerprint`], the settings as one text, on the server. `hidden_code!` adds the settings under which a
+/// statement runs stored code that the proxy would not find.
 const FINGERPRINT_SQL: &str = concat!(
     "CAST(CONCAT_WS('|', @@sql_mode, @@character_set_client, @@character_set_connection, \
     IFNULL(@@character_set_results, ''), ",
@@ -25,7 +26,7 @@ const FINGERPRINT_SQL: &str = concat!(
 );
 
 /// The settings query. If the connection does not know yet which server it has reached, a further column reads that server's
-/// *identity*. With `predicted`, it fails unless the prediction is right.
+/// *identity*, a text that changes with a restart or failover. With `predicted`, the query fails unless the prediction is right.
 pub(crate) fn settings_query(link: &Link, predicted: Option<&Settings>) -> String {
     let mut query = SETTINGS_QUERY.to_owned();
     if link.server.identity().is_none() {
@@ -39,7 +40,8 @@ pub(crate) fn settings_query(link: &Link, predicted: Option<&Settings>) -> Strin
     one_row(&query)
 }
 
-/// Stores the result of [`settings_query`]. An error is ignored.
+/// Stores the result of [`settings_query`]. An error is ignored. The identity is in the column after the `Settings::COLUMNS` of
+/// the settings.
 pub(crate) fn store_settings(link: &mut Link, result: &QueryResult) {
     if let (None, Some(identity)) = (link.server.identity(), result.text(Settings::COLUMNS)) {
         link.server.identified(&identity);
@@ -49,8 +51,9 @@ pub(crate) fn store_settings(link: &mut Link, result: &QueryResult) {
     }
 }
 
-/// Pipelines the queries in `before` and then a command. With `reads_settings`, the settings query goes first.
-/// Returns the results of `before`. Those of the queries `behind` the command stay unread.
+/// Sends the queries in `before`, the client's command and the queries in `behind`, without waiting in between. With
+/// `reads_settings`, the settings query goes first. Returns the results of `before`. The caller must read the replies to the
+/// command and to `behind`.
 pub(crate) async fn send_between(
     link: &mut Link,
     before: &[&str],
@@ -58,6 +61,7 @@ pub(crate) async fn send_between(
     command: &Command,
     behind: &[&str],
 ) -> Result<Vec<QueryResult>, End> {
+    // The proxy may have turned the multi-statement option on for its own queries. The command must run with the client's choice.
     link.server.restore_multi_statements(&command.payload).await?;
     let query = reads_settings.then(|| settings_query(link, None));
     let mut all: Vec<&str> = query.as_deref().into_iter().chain(before.iter().copied()).collect();

@@ -42,7 +42,8 @@ impl Default for StateTracker {
 }
 
 impl StateTracker {
-    /// Follows an OK packet that is not relayed as is. `ours`: it answers one of the proxy's queries.
+    /// Follows an OK packet that is not relayed as is. With `ours`, it answers one of the proxy's queries, so each flag that it
+    /// newly sets becomes ours.
     pub(super) fn observe_reply(&mut self, payload: &[u8], ok: &OkPacket, ours: bool) {
         let Some(state) = changes::transaction(payload, ok) else { return };
         for (at, (now, before)) in state.iter().zip(self.real).enumerate() {
@@ -56,8 +57,9 @@ impl StateTracker {
         }
     }
 
-    /// Notes that the reply to the proxy's ping has carried a report of the state. On a direct connection the client's next reply
-    /// would have carried it, so the proxy adds it there.
+    /// Notes that the reply to a ping has carried a report of the state. The proxy pings after an error, to learn whether the
+    /// transaction is still open. On a direct connection the client's next reply would have carried it, so the proxy adds it
+    /// there.
     pub(super) fn report_swallowed(&mut self) {
         self.must_report = true;
     }
@@ -68,7 +70,7 @@ impl StateTracker {
     }
 
     /// The client has written. Its write would have set every flag that the proxy's queries have set, so those are no longer
-    /// ours. The exceptions are `UNSAFE` and `SENT`.
+    /// ours. The exceptions are `UNSAFE` and `SENT`, which a write need not set.
     pub(crate) fn wrote(&mut self) {
         self.ours &= UNSAFE | SENT;
     }
@@ -83,7 +85,7 @@ impl StateTracker {
         self.ours == 0 && !self.must_report && self.real == self.reported
     }
 
-    /// Rewrites an OK packet with the state that the client must see.
+    /// Rewrites an OK packet with the state that the client must see. An ERR packet, which starts with `0xff`, stays as it is.
     pub(super) fn send_reply<'a>(&mut self, payload: &'a [u8]) -> Cow<'a, [u8]> {
         let Some(ok) = OkPacket::read(payload).filter(|_| payload[0] != 0xff) else {
             return Cow::Borrowed(payload);
@@ -102,6 +104,9 @@ impl StateTracker {
         if own == reported {
             return Cow::Borrowed(payload);
         }
+
+        // The packet lists changes of the session's state, each with its kind. Replace the one for the transaction, and keep the
+        // others.
         let mut all = changes::of(payload, &ok);
         all.retain(|(kind, _)| *kind != TRANSACTION);
 

@@ -22,9 +22,9 @@ use atone_proxy_isolation::{restricted::Restricted, table_uses::Namesakes};
 use atone_sql::stored_code::{RowUse, Searches};
 use std::time::Instant;
 
-/// Waits for the undecided changes that hide rows from `searches`. Those are the searches of a local statement of which only the
-/// names are known (`local::unparsed`), and of the routines and triggers that it runs. `reach` has the tables that they may
-/// write, and `literals` the statement's values.
+/// Waits for the undecided changes that hide rows from `searches`. The statement is one that the proxy does not analyse, and of
+/// which it knows only the names in its text (`local::unparsed`). `searches` are its own, and those of the routines and triggers
+/// that it runs. `reach` has the tables that they may write, and `literals` the statement's values.
 ///
 /// Returns what must be checked before the commit. `None` means that the statement has failed, and that its error has been sent.
 pub(crate) async fn reserve_for_routines(
@@ -34,6 +34,7 @@ pub(crate) async fn reserve_for_routines(
     literals: &Literals,
     reach: &Reach,
 ) -> Result<Option<Vec<WriteEntry>>, End> {
+    // Some sessions must not wait, such as one under LOCK TABLES.
     if !may_reserve(link, tx) {
         return Ok(Some(Vec::new()));
     }
@@ -79,6 +80,7 @@ pub(crate) async fn reserve_for_routines(
             Err(error) => return link.fail(&ClientError::backend(&error)).await.map(|()| None),
         };
         for search in searches {
+            // `on` gives the search's condition for this table, or `None` if the search can miss no row there.
             let Some(restriction) = entry.table.as_ref().ok().and_then(|table| search.on(table)) else {
                 continue;
             };
@@ -86,7 +88,7 @@ pub(crate) async fn reserve_for_routines(
 
             // A client can time a wait, so the condition may use only columns that it may read. That check costs a query, and
             // matters only while the table has undecided rows. `limit_to_readable` drops any other condition, so that every row
-            // counts. The `None` here and below is the statement's xid.
+            // counts. The `None` here and below says that the statement has no xid.
             if link.resource.undecided.has_holders(&entry.name, None) {
                 limit_to_readable(link, &mut rows).await?;
             }
@@ -94,7 +96,8 @@ pub(crate) async fn reserve_for_routines(
         }
     }
 
-    // Wait for the rows that are hidden now.
+    // Wait for the rows that are hidden now. `check` is what later finds the rows that the searches have missed. It is restarted
+    // after the wait, so that an undo which has ended the wait does not fail the statement.
     let resource = link.resource.clone();
     let mut check = MissCheck::of_conditions(uses, None);
     let locks = check.hidden_now(&resource.undecided, literals).await;

@@ -6,6 +6,9 @@
 //! `tx.sources` carries that check through the stages of the write. It starts as `Unchecked`, and becomes `Passed`, or `Undone`
 //! if a writer was rolled back.
 //!
+//! A `Reading` describes what a statement reads, and how. `Rerun` is what the statement keeps from run to run, such as its budget
+//! of repeats. A *mark* is a point in the history of the proxy's copy of the global locks.
+//!
 //! Two functions also serve checked reads. `needs_own_transaction` tells whether a read must be wrapped in a transaction, and
 //! `fail_checked` fails a statement of either kind.
 
@@ -119,8 +122,9 @@ impl Session {
         // `restart` has the statements that begin the client's transaction again. They cannot restore an XA transaction.
         let restart = restart.as_ref().filter(|_| link.server.xa().is_none());
 
-        // After an undo the write runs again, if its transaction can begin anew, it may be repeated, and its budget allows.
-        // Otherwise the client gets the error of `verdict`, or else the reply in `held`, which may be an error too.
+        // After an undo the write runs again, if its transaction can begin anew, the write may be repeated (`repeats`), and its
+        // budget has a run left (`spend`). Otherwise the client gets the error of `verdict`, or else the reply in `held`, which
+        // may be an error too.
         let was_undone = matches!(tx.sources.take(), Some(Sources::Undone));
         if !(was_undone && (autocommit || restart.is_some()) && reading.repeats && rerun.spend()) {
             return match verdict {
@@ -131,7 +135,9 @@ impl Session {
             };
         }
 
-        // A row that it has read was undone. Take the run back.
+        // A row that it has read was undone. Take the run back: drop its warnings, and note that the client does not get its
+        // error. In an open transaction, `restart` rolls back and begins again, so the proxy forgets that transaction's state
+        // too.
         link.diagnostics.statement_discarded();
         tx.binding.write_log.retrying();
         if let Some(restart) = restart {
@@ -149,7 +155,7 @@ impl Session {
     }
 
     /// Waits for the writers of the rows that a statement will read. A statement for which the account lacks a privilege does not
-    /// wait, because the delay would tell its client something of those rows.
+    /// wait, because the delay would tell its client something of those rows. `Stands` means that the statement may run.
     pub(super) async fn await_sources(
         &mut self,
         reading: &Reading,

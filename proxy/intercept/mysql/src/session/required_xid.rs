@@ -62,6 +62,9 @@ pub(crate) async fn missing_xid(link: &mut Link, statement: &Statement) -> Resul
 pub(crate) async fn sole_table(link: &mut Link, sql: &Sql) -> Result<Option<String>, End> {
     let settings = link.settings().await?;
     let mysql = link.mysql.clone();
+
+    // `sql_under` gives the statement as these settings read it. It `is_readable` if the proxy's lexer agrees with the server's
+    // on it.
     let sql = link.sql_under(sql, &settings);
     let target = sql.plan.sole_target().filter(|_| sql.is_readable());
     let Some(target) = target else { return Ok(None) };

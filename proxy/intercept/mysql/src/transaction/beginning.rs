@@ -9,7 +9,7 @@ use atone_sql::mysql::{
     sql::{SqlMode, tokens},
 };
 
-/// The most savepoints that are set again.
+/// The most savepoints that are set again. A transaction with more is `pinned`.
 const MAX_SAVEPOINTS: usize = 1000;
 
 /// What the local transaction has done, as far as it matters for beginning it again.
@@ -21,7 +21,8 @@ pub(crate) struct Beginning {
     pub savepoints: Vec<String>,
     /// The transaction may have read a table or taken its snapshot. A new beginning may lose what protects those reads.
     pub has_read: bool,
-    /// The transaction has written or locked, which a new beginning would lose.
+    /// The transaction cannot begin again: it may have written or locked, which a new beginning would lose, or it has too many
+    /// savepoints.
     pub pinned: bool,
 }
 
@@ -31,8 +32,8 @@ impl Beginning {
         let class = &plan.facts().class;
         match class {
             Class::Begin => {
-                // WITH CONSISTENT SNAPSHOT takes the snapshot at once. The level is for this new transaction only if none was
-                // open.
+                // WITH CONSISTENT SNAPSHOT takes the snapshot at once. If a transaction is open, `level` belongs to that one,
+                // which the BEGIN commits. Otherwise it was set for the new one.
                 let has_read = plan.says(b"SNAPSHOT");
                 *self = Self { level: self.level.filter(|_| !open), has_read, ..Self::default() };
             }

@@ -38,6 +38,7 @@ impl OwnRows {
                     own.tables.extend(tables.written.iter().cloned())
                 }
                 WriteEntry::Unknown(Reach::Everything, _) => own.has_any_table = true,
+                // This entry has the conditions of routines, and no written rows.
                 WriteEntry::Searched(..) => {}
             }
         }
@@ -61,8 +62,8 @@ impl OwnRows {
         own
     }
 
-    /// Adds the rows among these locks. If a table has locks on unique values there but none on a row key, the rows are not
-    /// known, so any row of it counts.
+    /// Adds the rows that these exclusive and counter locks name. A lock on the index `PRIMARY` names a row, and any other lock
+    /// only a unique value. If a table has only the latter, its rows are not known, so any row of it counts.
     fn add_keys(&mut self, locks: &Locks) {
         let all = locks.exclusive.iter().chain(locks.counter.iter());
         let (rows, values): (Vec<_>, Vec<_>) = all.partition(|key| key.index() == "PRIMARY");
@@ -97,6 +98,7 @@ impl OwnRows {
         (self.tables.is_empty() && !self.has_any_table).then_some(self.keys)
     }
 
+    /// Whether the writes may have changed the row with this key.
     pub(crate) fn may_have(&self, key: &LockKey) -> bool {
         self.has_any_table || self.tables.iter().any(|table| table == key.table()) || self.keys.contains(key)
     }

@@ -1,13 +1,13 @@
 //! Locking reads that may have to be repeated, above all to make SKIP LOCKED also skip rows that have only a global lock. The
 //! module has nothing to do with the isolation level REPEATABLE READ.
 //!
-//! The session releases the row locks that it just took. The service account takes a *hold*: it briefly locks the rows in
-//! question. Then the statement runs again. The database itself skips those rows, so LIMIT, ORDER BY and joins keep their
-//! meaning.
+//! If such a read returns rows with global locks of other transactions, the session releases the row locks that it just took. The
+//! service account takes a *hold*: it briefly locks those rows in the database. Then the statement runs again. The database
+//! itself skips those rows, so LIMIT, ORDER BY and joins keep their meaning.
 //!
 //! In a *block*, a transaction that began with BEGIN, the locks are released by rolling back to a savepoint set before the read.
 //! Outside one, the read must be first in its implicit transaction, which is rolled back. A `Rewind` is one of these two ways to
-//! *take a run back*. Keeping the locks would block their holders' undo for as long as the client likes.
+//! *take a run back*. If the session kept the locks, it would block the undo of those rows for as long as the client likes.
 //!
 //! A read that polls an empty queue without SKIP LOCKED is repeated in the same way. It has reserved nothing, so it may lock a
 //! job that has just arrived. It then waits for that job without the row lock.
@@ -56,8 +56,9 @@ impl<'a> RepeatableRead<'a> {
     pub(super) fn skipping(link: &mut Link, txn: &mut Transaction, read: Rewritten<'a>) -> Self {
         let rewind = txn.rewind(link, &read.execution.statement, SAVEPOINT);
 
-        // `rewind` is the way back, or the reason why there is none. `queue` gets it twice: to set the savepoint, and as `Ok` if
-        // the read can run again. Otherwise the client gets the reason if the read meets a global lock.
+        // `rewind` is the way back, or the reason why there is none. `queue` gets it twice. The first time it sets the savepoint.
+        // The last argument is `Ok` if the read can run again. Otherwise it has the reason, which the client gets if the read
+        // meets a global lock.
         read.queue(link, txn, rewind.ok(), rewind.map(drop));
         Self { read, purpose: Purpose::Skipping, rewind: rewind.ok(), hold: None }
     }
@@ -69,7 +70,8 @@ impl<'a> RepeatableRead<'a> {
         read: Rewritten<'a>,
     ) -> Result<Option<Self>, Stop> {
         if !txn.writes.running.is_empty() {
-            // Taking this read back must not affect earlier ones.
+            // Earlier writes or locking reads are still queued. They run first, so that taking this read back does not affect
+            // them.
             send(link, txn).await?;
             link.proceed()?;
         }
@@ -104,12 +106,15 @@ impl<'a> RepeatableRead<'a> {
         txn: &mut Transaction,
         budget: &mut Budget,
     ) -> Result<RunVerdict, Stop> {
-        // `locked` has the rows of the result that other global transactions hold, if there are any. `Hold::during` awaits a
-        // step, and releases the hold if the step outlasts the hold's time limit.
+        // `locked` has the rows of the result that have global locks of other transactions, if there are any, and the `failure`
+        // that the client gets if they cannot be skipped. `Hold::during` awaits a step, and releases the hold if the step
+        // outlasts the hold's time limit.
         let locked = Hold::during(&mut self.hold, Box::pin(exchange(link, txn))).await?.locked;
         let Some(rewind) = self.rewind else { return Ok(RunVerdict::Passed) };
         let Some(LockedRows { rows, failure }) = locked else {
             link.proceed()?;
+
+            // This run stands, so its savepoint is no longer needed.
             rewind.release(&mut link.pipeline);
             return Ok(RunVerdict::Passed);
         };

@@ -4,7 +4,7 @@
 //!
 //! The branch has one `Change::Returned` for each row that a statement has returned: `row` has its values, `old` those before the
 //! statement, and `gone` says that it was deleted. `collapse` follows these to get each row's first state (`before`) and last
-//! state (`now`). `net` then pairs the two.
+//! state (`now`). `net` then pairs each last state with a first one, by the rows' keys and values.
 
 use crate::transaction::Branch;
 use atone_proxy_branch::{AfterImages, Change};
@@ -12,9 +12,10 @@ use atone_sql::table::{Captured, Datum};
 use atone_undo_log::images::postgres::search::{Net, net};
 use std::collections::BTreeMap;
 
-/// Replaces a table's returned rows with their net changes. It adds the rows' last states to `after`. Returns false, and changes
-/// nothing, unless every old value is known.
+/// Replaces the returned rows of the table `name` with their net changes. It adds the rows' last states to `after`. Returns
+/// false, and changes nothing, unless every old value is known.
 pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages) -> bool {
+    // `at` is the table's index in `branch.tables`, once one of its rows has been met.
     let mut at = None;
     // Each current row, with the index of the before image that it came from.
     let mut now: BTreeMap<Datum, (Captured, Option<usize>)> = BTreeMap::new();
@@ -30,8 +31,7 @@ pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages)
             continue;
         }
 
-        // Give up if a row's old values are unknown, or if the branch has two descriptions of the table. `at` is the table's
-        // index.
+        // Give up if a row's old values are unknown, or if the branch has two descriptions of the table.
         if !(*gone || old.is_known()) || at.is_some_and(|at| at != *table) {
             return false;
         }
@@ -43,6 +43,9 @@ pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages)
             now.extend(arriving.drain(..).map(|(row, from)| (row.key.bytes.clone(), (row, from))));
             current = *statement;
         }
+
+        // An old row that is in `now` is the result of an earlier statement. Any other is a first state. An inserted row has no
+        // `old`.
         let from = old.and_then(|old| match now.remove(&old.key.bytes) {
             Some((_, from)) => from,
             None => {
@@ -74,8 +77,8 @@ pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages)
 
 /// Adds net changes to the branch.
 ///
-/// `at` is the table's index. `New` is an inserted row. `Was` and `Gone` are the before images of an updated and of a deleted
-/// row. `Moved` has both images of a row whose key has changed.
+/// `at` is the table's index. `New` is an inserted row, which the branch calls `Resolved` because its values are known. `Was` and
+/// `Gone` are the before images of an updated and of a deleted row. `Moved` has both images of a row whose key has changed.
 pub(crate) fn record(branch: &mut Branch, at: usize, net: Vec<Net>) {
     branch.changes.extend(net.into_iter().map(|change| match change {
         Net::New(row) => Change::Resolved(at, vec![row]),

@@ -1,14 +1,15 @@
 //! Checks before the local commit that the server will accept the before images again.
 //!
-//! An old row may violate a constraint that was added with NOT VALID, or loaded with checks off. A CHECK may have expired, and the
-//! table's code may need something of the writer's session that the undo does not have.
+//! An old row may violate a constraint that was added with NOT VALID, or loaded with checks off. A CHECK may have expired, and
+//! the table's code may need something of the writer's session that the undo does not have. `branch.environment` has the session
+//! settings under which the undo will run.
 //!
 //! An *orphan* is an old row whose foreign key references no row. The undo can restore it only without the server's foreign key
 //! checks.
 //!
 //! A PostgreSQL table is *plain* if its column types, indexes and properties are all on a list of those that the undo is known to
-//! restore. `unlisted` has whatever goes beyond that list. The undo of such a table is *rehearsed*: the service account tries it
-//! with the real before images.
+//! restore. `unlisted` has whatever goes beyond that list. The undo of a table that is not plain is *rehearsed*: the service
+//! account tries it with the real before images.
 //!
 //! `suppressible_foreign_keys` is set if the undo may turn the server's foreign key checks off for the table.
 
@@ -48,7 +49,9 @@ pub(crate) async fn check_restorable(
 
         // The table's own expressions must work in the undo's session.
         if entry.depends_on_session() {
-            // The undo passes through every version of a row, also of one that the branch has inserted.
+            // The undo passes through every version of a row, also of one that the branch has inserted. A table without a key is
+            // checked even without before images: the undo of an INSERT plans a query, which may run the code of the table's
+            // indexes.
             let own = branch.changes.iter().filter(|change| change.table() == at);
             let images = Vec::from_iter(own.filter_map(Change::before_image).map(|image| &image.row));
             if (!images.is_empty() || entry.table.as_ref().is_ok_and(Table::is_keyless))
@@ -124,7 +127,8 @@ async fn rehearse(
             Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => None,
         });
     }
-    // The undo finds a row by its present key, so the server must take those values back too.
+    // The undo finds a row by its present key, and sends those values too. So if an `unlisted` column is in a key, or in a table
+    // without one, the after images must pass the rehearsal as well.
     let unlisted = &branch.tables[table].as_postgres().unlisted.columns;
     let has_unlisted_key =
         |table: &Table| table.is_keyless() || unlisted.iter().any(|name| table.is_in_a_key(name));
@@ -144,7 +148,8 @@ async fn rehearse(
     rehearsed.map_err(CommitError::Backend)
 }
 
-/// An identity column that an update of this table has changed, as a trigger can.
+/// An identity column that an update of this table has changed, as a trigger can. Each update's before image is compared with the
+/// row that this update has produced.
 fn changed_identity<'b>(branch: &'b Branch, table: usize, after: &AfterImages) -> Option<&'b str> {
     let entry = branch.tables[table].as_postgres();
     let description = branch.description(table).filter(|_| !entry.identities.is_empty())?;
@@ -197,7 +202,9 @@ async fn find_orphans<'b>(
     rows: &[Images<'b>],
 ) -> Result<Vec<(&'b Captured, String)>, CommitError> {
     let (Ok(table), mut orphans) = (&entry.table, Vec::new()) else { return Ok(Vec::new()) };
-    // A row needs no query if the branch has deleted all its parents, as in a cascade, because those parents did exist.
+    // A row needs no query (`is_known`) if the branch has deleted all its parents, as in a cascade, because those parents did
+    // exist. A row's `referenced` has its values that other rows may reference, and `parents` has those that it references
+    // itself.
     let deleted = branch.changes.iter().filter_map(|change| match change {
         Change::Deleted(at, row) => Some((branch.tables[*at].name.as_str(), row)),
         _ => None,
@@ -227,8 +234,8 @@ async fn find_orphans<'b>(
         }
         let images: Vec<&Row> = candidates.iter().map(|row| &row.row).collect();
         let found = match backend.orphans(entry, key, &images).await {
-            // The service account may be unable to read the parent table. That is no reason to refuse the commit, because the
-            // undo does not need that right for the server's own check of the key.
+            // The service account may be unable to read the parent table, or to run its owner's code safely (`OwnerCode`). That
+            // is no reason to refuse the commit, because the undo does not need that right for the server's own check of the key.
             Err(BackendError::OwnerCode(..)) => continue,
             Err(error) if error.is_permanent() => continue,
             found => found.map_err(CommitError::Backend)?,

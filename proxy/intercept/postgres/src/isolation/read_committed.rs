@@ -18,7 +18,7 @@ use atone_proxy_io::wire::{
     text::{mentions, mentions_atone},
 };
 
-/// Returns the isolation settings.
+/// Returns the session's `atone.isolation`, `atone.lock_wait` and `transaction_isolation`.
 const READING: &str = "SELECT pg_catalog.current_setting('atone.isolation', true), \
     pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation')";
 
@@ -41,7 +41,7 @@ pub(crate) struct Reads {
     given: bool,
     /// The session has mentioned the setting.
     mentioned: bool,
-    /// The last message that was inspected has ended a batch: it was a Sync, a Query or a FunctionCall.
+    /// The last message that was inspected has ended a batch: it was a Sync (`S`), a Query (`Q`) or a FunctionCall (`F`).
     between_batches: bool,
 }
 
@@ -79,14 +79,16 @@ impl Reads {
     ) -> Result<(), ClientError> {
         let tag = message.tag;
         let statements = about.new_statements();
-        // The name of the setting may be a literal or a parameter.
+        // The name of the setting may be a literal or a parameter, so the whole message is searched.
         let mentions_isolation = || mentions(message.body(), b"isolation");
+
+        // `names_atone`: the word `atone` occurs in the message's SQL, outside its comments.
         if about.carried().is_some_and(|carried| carried.names_atone) {
             self.mentioned |= mentions_isolation();
             let inserts_undo_row = statements.iter().any(|statement| statement.plan.traits.inserts_undo_row);
             let lock_wait = statements.first().and_then(|first| first.plan.session.lock_wait.as_ref());
-            // A client must not insert into the undo table. Where writes are captured, the row counters reveal such a write, so
-            // it need not be refused here.
+            // A client must not insert into the undo table. Where the proxy captures the session's writes, the server's counts of
+            // changed rows reveal such a write, so it need not be refused here.
             if !link.block.has_failed() && !txn.captures(link) && inserts_undo_row {
                 return Err(error::undo_table());
             } else if let Some(wait) = lock_wait.filter(|_| !link.block.has_failed()) {
@@ -96,15 +98,16 @@ impl Reads {
 
         // A Bind may pass the name to `set_config`.
         self.mentioned |= tag == b'B' && mentions_atone(message.body()) && mentions_isolation();
-        // The client may have learned of an undo's end from another proxy. That undo must not fail its retry too.
-        // `expects_retry`: a statement of this session has just failed. `catch_up` brings the proxy's copy of the global locks
-        // up to date.
+        // A statement of this session has just failed (`expects_retry`), perhaps because of an undo. The client may have learned
+        // from another proxy that the undo has ended, while this proxy does not know yet. So `catch_up` brings the copy of the
+        // global locks up to date, or the same undo could fail the retry too.
         if self.between_batches && link.turn.expects_retry() && link.resource.coordinator.connected() {
             link.resource.undecided.catch_up().await;
         }
         self.between_batches = matches!(tag, b'S' | b'Q' | b'F');
         if self.is_enabled() {
-            // A proxy that has just started waits for its first leader.
+            // A proxy that has just started gets its copy of the global locks from the coordinator's leader. Only the wait for
+            // that matters here, and not the result.
             link.resource.undecided.await_mark().await;
         }
         Ok(())
@@ -118,8 +121,8 @@ impl Reads {
             return Ok(true);
         }
 
-        // With `Gate`, the result has `passed` set if the setting is valid and is not `read_committed`. `skips`: a message has
-        // failed.
+        // `Gate` evaluates the query's first column: it sets `passed` if the setting is valid and is not `read_committed`.
+        // `skips` says that a message has failed, so that the read will not run.
         let held = query_after_queue(link, txn, settings_query(link), ReplyAction::Gate).await?;
         Ok(!held.passed && !link.skips())
     }
@@ -147,8 +150,11 @@ impl Reads {
     }
 }
 
-/// The moment before the snapshot of a statement that is sent after `now`, whatever the level of its transaction. At REPEATABLE
-/// READ, a statement that is not the first of its transaction may use an older snapshot.
+/// A moment that certainly precedes the snapshot of a statement that is sent after `now`. A `Moment` is a point in the history of
+/// the proxy's copy of the global locks.
+///
+/// That is usually `now`. But if the session may use REPEATABLE READ or SERIALIZABLE, a statement that is not the first of its
+/// transaction may use the transaction's snapshot. `txn.snapshot_mark` precedes that one.
 pub(crate) fn earliest_snapshot(link: &Link, txn: &Transaction, now: Moment) -> Moment {
     let is_first = !link.block.is_open() && link.batch.is_first();
     if txn.reads.may_keep_snapshot() && !is_first { now.min(txn.snapshot_mark) } else { now }

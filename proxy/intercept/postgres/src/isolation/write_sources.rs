@@ -4,8 +4,10 @@
 //! The statement first waits for the undecided changes to those rows, while it has no row locks (`await_sources`). Branches may
 //! commit until it has taken its snapshot, so the rows are checked again after it, as those of a read are (`Sources::check`).
 //!
-//! A *mark* is a moment in the history of the proxy's copy of the global locks. A statement is *quiet* since a mark if no
-//! undecided change has concerned its tables since then.
+//! A *mark* (`Moment`) is a point in the history of the proxy's copy of the global locks. A statement is *quiet* since a mark if
+//! no undecided change has concerned its tables since then. `seems_quiet` is a guess before the statement, and `was_quiet` the
+//! certain answer after it. A *block* is a transaction that began with BEGIN, and a *batch* is the client's messages up to a
+//! Sync.
 
 use super::{
     read_committed::{Reads, earliest_snapshot, has_snapshot_per_statement, settings_query},
@@ -33,7 +35,7 @@ use atone_sql::stored_code::{RowUse, Searches};
 pub(crate) struct Sources {
     /// The moment before its snapshot.
     since: Moment,
-    /// `None` if their tables have had no undecided rows so far.
+    /// The rows that it reads. `None` if they were not worked out, because the statement seemed quiet before it ran.
     rows: Option<TableUses>,
 }
 
@@ -59,7 +61,8 @@ pub(crate) async fn await_sources(
     }
 
     // The proxy's cached catalog may lack some of the views, routines and triggers that the statement runs. That matters only if
-    // some table has undecided changes, so only then is the cache confirmed.
+    // some table has undecided changes, so only then is the cache confirmed. `reads_as` is the session's own global transaction,
+    // whose changes do not count.
     if !link.resource.undecided.seems_quiet(
         link.resource.undecided.mark(),
         txn.binding.reads_as(),
@@ -79,7 +82,7 @@ pub(crate) async fn await_sources(
 
     // Find the session's level and the moment before the snapshot. The settings are queried only if the session may have changed
     // its level, or if an older snapshot would matter. They are `atone.isolation`, `atone.lock_wait` and `transaction_isolation`,
-    // in columns 0 to 2.
+    // in columns 0 to 2. `may_query` is false for a procedure that could not commit after a query of the proxy.
     let place = Place::before_statement(link);
     let may_query = may_query_before(link, txn, statement);
     let now = link.resource.undecided.mark();
@@ -100,8 +103,8 @@ pub(crate) async fn await_sources(
         return Ok(Some(Sources { since, rows: None }));
     }
 
-    // First reserve the rows that the statement writes, which may have to wait. If that wait came after the mark is taken, the
-    // undos during it would count against the statement. `limit: 0` means all rows.
+    // Reserve the rows that the statement writes, before the mark of `check` is taken. The reservation may wait, and an undo
+    // between that mark and the check could fail the statement. `limit: 0` means all rows.
     let keeps_snapshot = txn.reads.may_keep_snapshot() && link.block.is_open();
     Box::pin(reserve(link, txn, &Execution { limit: 0, ..execution.clone() })).await?;
     let rows = Box::pin(source_rows(link, txn, execution, since)).await?;
@@ -112,8 +115,8 @@ pub(crate) async fn await_sources(
         locks: RowLocks::None,
     };
 
-    // `await_writers` returns a new mark if a writer was undone since `check.since`. It may then not have waited for anybody, so
-    // it is repeated once with that mark.
+    // `await_writers` returns a new mark if a writer was undone since `check.since`. It may then not have waited for any writer,
+    // so it is repeated once with that mark.
     for _ in 0..2 {
         let Some(mark) = check.await_writers(link, txn).await? else { break };
         check.since = mark;
@@ -160,7 +163,8 @@ async fn source_rows(
     Ok(rows)
 }
 
-/// Whether the next statement of a block takes a new snapshot, if need be because the block begins again.
+/// Whether the next statement of a block takes a new snapshot. `renew_snapshot` brings that about if it can, by beginning the
+/// block again. Otherwise the block's isolation level decides.
 async fn has_fresh_snapshot(link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
     if renew_snapshot(link, txn).await? {
         return Ok(true);
@@ -177,6 +181,7 @@ impl Sources {
         txn: &mut Transaction,
         execution: &Execution,
     ) -> Result<(), Stop> {
+        // There is nothing to check if the statement has failed.
         link.proceed()?;
         if was_quiet(link, txn, &execution.statement, self.since).await {
             return Ok(());

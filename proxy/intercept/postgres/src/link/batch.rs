@@ -1,13 +1,14 @@
 //! Tracks the current *batch*: the client's messages from one ReadyForQuery to its next Sync or simple Query.
 //!
-//! Outside a block, the statements of a batch form one implicit transaction, which the Sync commits. The proxy must therefore know
-//! whether anything has run before it may send a Sync of its own, or roll a statement back by failing the transaction.
+//! Outside a *block*, which is a transaction that began with BEGIN, the statements of a batch form one implicit transaction,
+//! which the Sync commits. A Sync of the proxy would commit the earlier statements, and failing the transaction to take one
+//! statement back would roll them back. So the proxy must know whether anything has run.
 //!
 //! A simple Query normally ends a batch too. From PostgreSQL 18 on, a Query that follows an Execute outside a block leaves the
 //! implicit transaction open.
 //!
-//! With Execute, Query and then directly Sync, that server commits nothing and rolls the transaction back. The proxy detects that
-//! rollback, and reports the branch as failed. Errors thus come earlier than without the proxy, never later.
+//! If a Sync directly follows such a Query, that server commits nothing and rolls the transaction back. The proxy detects that
+//! rollback, and reports the branch as failed. The client may thus get an error earlier than without the proxy, but never later.
 //!
 //! `Batch` is told of each event, by methods named after the event, and answers questions about the state. The message tags here
 //! are `P` (Parse), `B` (Bind), `D` (Describe), `E` (Execute), `S` (Sync), `Q` (Query) and `F` (FunctionCall). A *control
@@ -137,7 +138,8 @@ impl Batch {
         self.message_handled(tag);
     }
 
-    /// The relay stops while replies are outstanding. `synced`: its last message has ended a batch.
+    /// The relay stops while replies are outstanding. `synced`: its last message has ended a batch. Otherwise a statement is
+    /// assumed to have run.
     pub(crate) fn relay_interrupted(&mut self, synced: bool) {
         self.current.executed = !synced;
     }
@@ -184,13 +186,14 @@ impl Batch {
     }
 
     /// The Sync that follows has been sent already, or the server need not get it. `status` is the one for its ReadyForQuery.
-    /// `None`: it must still be sent.
+    /// `None` means that neither is so, and that the Sync must still be sent.
     pub(crate) fn sync_answered(&mut self, status: Option<u8>) {
         let unanswered = if self.sync_follows() { NextSync::Follows } else { NextSync::Later };
         self.current.sync = status.map_or(unanswered, NextSync::Answered);
     }
 
-    /// Records that the client's Sync has arrived. Returns its status if it has been answered.
+    /// Records that the client's Sync has arrived. If `sync_answered` has dealt with it, this returns the status for its
+    /// ReadyForQuery, and does so only once.
     pub(crate) fn sync_received(&mut self) -> Option<u8> {
         let NextSync::Answered(status) = self.current.sync else { return None };
         self.current.sync = NextSync::Follows;
@@ -207,6 +210,7 @@ impl Batch {
         self.current.sync = if sync_follows { NextSync::Follows } else { NextSync::Later };
     }
 
+    /// Notes an Execute. Outside a block it opens an implicit transaction, even if it does not reach the server.
     fn executed(&mut self, outside_block: bool, reaches_server: bool) {
         self.current.executed |= reaches_server;
         if outside_block && !self.is_implicit() {

@@ -1,14 +1,16 @@
 //! The transaction block: whether one is open, who opened it, and whether it has failed.
 //!
-//! A client opens an *explicit* block with BEGIN. The proxy opens an *internal* one where the server would treat several statements
-//! as a block, or where a statement must not commit before its check. Without a block, the statements up to a Sync form an
-//! *implicit* transaction, which `batch` follows.
+//! A client opens an *explicit* block with BEGIN. The proxy opens an *internal* one where the server would treat several
+//! statements as a block, or where a statement must not commit before its check. Without a block, the statements up to a Sync
+//! form an *implicit* transaction, which the module `batch` follows.
 //!
 //! The client's *batch* is its messages up to a Sync or a simple Query. The *relay* is the session's fast path, which forwards
 //! the messages that the proxy need not intercept.
 //!
 //! `Block` also finds the message that may take the block's snapshot. The session notes that moment, because the snapshot may
 //! still show a change that is undone later.
+//!
+//! Methods that are named after an event, such as `ended`, tell `Block` that it has happened.
 
 use crate::statement::BlockRole;
 use atone_proxy_branch::ClientError;
@@ -22,6 +24,7 @@ pub(crate) const OPEN: u8 = b'T';
 /// ReadyForQuery status: the open transaction has failed.
 pub(crate) const FAILED: u8 = b'E';
 
+/// Which block is open, if any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     None,
@@ -117,6 +120,8 @@ impl Block {
             (Position::First | Position::Other, BlockRole::Begins) if self.is_idle() => Position::Opening,
             (Position::First | Position::Other, _) => Position::Other,
         };
+
+        // A Parse counts only for the first statement of its block.
         self.has_parsed &= self.position == Position::First;
     }
 
@@ -181,7 +186,8 @@ impl Block {
         }
     }
 
-    /// The proxy has rolled the transaction back. The client still believes in an explicit block.
+    /// The proxy rolls the transaction back. That ends an internal block. An explicit one stays, because the client still
+    /// believes that it is open.
     pub(crate) fn abandoned(&mut self) {
         if self.is_internal() {
             self.kind = Kind::None;

@@ -1,7 +1,7 @@
 //! What the server's replies to a pipeline contained.
 //!
-//! A *captured* statement is a write or locking read to which the proxy has added columns with its rows. "Write" in an index or a
-//! map stands for either, by its position among the captured statements of the round trip.
+//! A *captured* statement is a write or locking read to which the proxy has added columns with its rows. The captured statements
+//! of a round trip are numbered in order. Below, "write" stands for either kind, and a write's index is that number.
 //!
 //! A *pipeline* is the messages that the proxy sends in one round trip: the client's, mixed with its own queries. The *reply* is
 //! what the client gets of the answers.
@@ -17,14 +17,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// The reply to a read, held back until its check.
 #[derive(Debug, Default)]
 pub(crate) struct Held {
+    /// Its messages, as the server has sent them.
     pub frames: Vec<u8>,
     /// The offset of its CommandComplete.
     pub complete: Option<usize>,
     /// Why the reply was discarded.
     pub overflow: Option<Overflow>,
-    /// The results of the proxy's queries before and after the read.
+    /// The results of the proxy's queries that belong to the read's check, before and after the read.
     pub query_results: Vec<Rows>,
-    /// The client has got a part of it.
+    /// The client has got a part of the reply.
     pub has_begun: bool,
     /// The read has ended with the pipeline's error, after it had begun to run.
     pub has_failed: bool,
@@ -101,7 +102,7 @@ impl CapturedRow {
     }
 }
 
-/// The part of a write's reply that waits for another Execute.
+/// The part of a write's reply that waits for another Execute, because the client's Execute has asked for fewer rows.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Unfetched {
     /// The number of rows already sent.
@@ -113,7 +114,7 @@ pub(crate) struct Unfetched {
 /// The result of one round trip.
 #[derive(Debug, Default)]
 pub(crate) struct RunResult {
-    /// The rows of each of the proxy's queries.
+    /// The rows of each of the proxy's queries, except those that are in `held`.
     pub kept: Vec<Rows>,
     /// The captured rows.
     pub captured: Vec<CapturedRow>,
@@ -127,7 +128,7 @@ pub(crate) struct RunResult {
     pub unfetched: BTreeMap<usize, Unfetched>,
     /// Locking reads with more rows to fetch.
     pub suspended: BTreeSet<usize>,
-    /// The server has skipped everything after this error.
+    /// The first error. The server has skipped everything after it.
     pub error: Option<FirstError>,
     /// The status of ReadyForQuery, if one arrived.
     pub ready: Option<u8>,
@@ -141,7 +142,7 @@ pub(crate) struct RunResult {
     pub named: usize,
     /// For each statement that the proxy has described for itself: its ParameterDescription, and its RowDescription or NoData.
     pub descriptions: Vec<Vec<u8>>,
-    /// ParameterStatus values.
+    /// The name and value of each setting that a ParameterStatus has reported.
     pub parameters: Vec<(String, String)>,
     /// The server warned that the commit may not be replicated.
     pub may_be_unreplicated: bool,

@@ -1,4 +1,5 @@
-//! The statement with which a session waits on the server. See [`atone_proxy_isolation::server_wait`].
+//! Makes a session's wait in the proxy visible to the server, by a query that waits there for as long. See
+//! [`atone_proxy_isolation::server_wait`].
 //!
 //! While a session waits in the proxy for a global lock, the server takes it for idle, so `pg_cancel_backend` and the statement's
 //! timeouts would miss it. A long wait therefore runs a query that waits for an advisory lock. The service account holds that
@@ -25,7 +26,7 @@ use atone_proxy_isolation::server_wait::{BoxFuture, ServerWait, Stopped, WaitKin
 use bytes::Bytes;
 use std::time::Instant;
 
-/// lock_not_available
+/// The SQLSTATE `lock_not_available`, with which `lock_timeout` fails a statement.
 const LOCK_TIMEOUT: &str = "55P03";
 
 /// What a session's waits need to know of its connection, and what they leave behind.
@@ -33,7 +34,7 @@ const LOCK_TIMEOUT: &str = "55P03";
 pub(crate) struct Waits {
     /// How the last round trip has ended. `None` if the server can run no statement.
     ending: Option<Ending>,
-    /// [`Packets::sends`] at that time. Once that has changed, the server's state is not known.
+    /// The connection's count of sends ([`Packets::sends`]) at that time. Once that has changed, the server's state is not known.
     sends: u64,
     /// The notifications and changed settings that have arrived during a wait.
     async_messages: Vec<u8>,
@@ -101,8 +102,9 @@ impl Waits {
     }
 }
 
-/// A query that waits for the advisory lock, and releases it at once. The wait of a lock check (`Check`) fails at the server's
-/// `lock_timeout`. The other kinds have limits of their own, so their query turns that setting off, and restores it afterwards.
+/// A query that waits for the advisory lock, and releases it at once. The wait of a check for global locks (`Check`) fails at the
+/// server's `lock_timeout`. The wait for a reservation, and one after which the statement may go on (`Optional`), have limits of
+/// their own, so their query turns that setting off, and restores it afterwards.
 fn query(lock: WaitLockId, kind: WaitKind) -> String {
     let lock = lock.for_postgres();
     let wait = format!(
@@ -184,6 +186,7 @@ impl ServerWait for ServerConnection {
         })
     }
 
+    /// Completes at the client's next cancel request.
     fn cancel_request(&self, _: Instant) -> BoxFuture<'static, ()> {
         Box::pin(self.cancellable.cancelled())
     }

@@ -4,7 +4,8 @@
 //! skipped after an error, the statement that had its name comes back.
 //!
 //! A *handle* is a client's name for a statement that several tagged texts share (`super::shared`). The server knows that
-//! statement under a name of the proxy, and the handle keeps its own tag.
+//! statement under a name of the proxy, and the handle keeps its own tag. A new handle first gets a statement of its own. At the
+//! end of its batch it *moves* to an older one, if that has the same text and the server describes both alike.
 //!
 //! The statements of Parse messages are in `parsed`. Those of SQL's PREPARE are in `by_sql`, `prepares` and `lockers`. The
 //! unnamed statement has the empty name. Its Parse is *withheld* if the server has not got it (`super::withheld_parse`).
@@ -32,16 +33,18 @@ const CAPACITY: usize = 20_000;
 /// A name and the statement that it referred to before a Parse or Close. `None`: there is nothing to restore.
 type Before = Option<(Vec<u8>, Arc<Statement>)>;
 
+/// What the proxy knows of the prepared statements of one session.
 #[derive(Default)]
 pub(crate) struct Statements {
     /// The statements that the proxy has prepared for itself on this connection.
     pub own: OwnStatements,
+    /// The statements of Parse messages, by their names on the server.
     parsed: BTreeMap<Vec<u8>, Arc<Statement>>,
     /// The names in `parsed`, the oldest first.
     order: VecDeque<Vec<u8>>,
-    /// Set while the server lacks the unnamed statement. That is in `parsed` too.
+    /// Set while the server lacks the unnamed statement. `parsed` has that statement all the same.
     pub(super) withheld: Option<WithheldParse>,
-    /// The names that stand for a shared statement. That is in `parsed`, under the server's name for it.
+    /// The names that stand for a shared statement. `parsed` has that statement under the server's name for it.
     handles: Handles,
     /// The last seen value of a number that changes when a new table, function or type may hide an older one of the same name.
     names_version: u64,
@@ -63,6 +66,7 @@ pub(crate) struct Statements {
 }
 
 impl Statements {
+    /// The statement that a Parse has given this name. `find` also knows the reads that were prepared in SQL.
     pub(crate) fn get(&self, name: &[u8]) -> Option<Arc<Statement>> {
         self.parsed.get(self.on_server(name)).cloned()
     }
@@ -142,7 +146,8 @@ impl Statements {
         self.parsed.get(self.on_server(name)).or_else(by_sql)
     }
 
-    /// The statements of a message with this body. A Bind may also name a read that was prepared in SQL.
+    /// The statements of a message with this body. A Bind may also name a read that was prepared in SQL. `subject` takes that
+    /// name from the body.
     pub(crate) fn all_of<'a>(&'a self, about: &'a Subject, body: &[u8]) -> &'a [Arc<Statement>] {
         match about {
             Subject::Bind(None) => self.find(subject(b'B', body)).map_or(&[], std::slice::from_ref),
@@ -228,7 +233,8 @@ impl Statements {
             self.names_changed();
         }
 
-        // Most statements prepare an empty list of names. One that may prepare any name invalidates all that is known.
+        // `names` are those that the statement may prepare, which usually is none. A statement that may prepare any name
+        // invalidates all that is known.
         let Prepares::Named { names, only_reads } = &changes.prepares else { return self.forget_all() };
         for name in names {
             self.prepares.remove(name);
@@ -237,7 +243,8 @@ impl Statements {
             if has_room {
                 self.prepares.insert(name.clone(), statement.clone());
             }
-            // If the name was already in use, the server keeps the old statement.
+            // If the name was already in use, the server keeps the old statement. So the name counts as a read only if both are
+            // reads.
             let known = self.by_sql.entry(name.clone()).or_insert(reads);
             *known &= reads;
             if statement.plan.traits.may_lock {
@@ -260,7 +267,7 @@ impl Statements {
         self.own.forget_all();
     }
 
-    /// The relay forwards a Query or Parse.
+    /// Records a Query or Parse that the session forwards as bytes, without intercepting it.
     pub(crate) fn relayed(&mut self, about: &Subject) {
         if about.statements().iter().any(|statement| statement.plan.session.may_deallocate) {
             self.own.forget_all();
@@ -272,7 +279,7 @@ impl Statements {
                 query.statements.iter().for_each(|statement| self.observe(statement));
             }
             Subject::Parse(parsed) => self.parse_sent(&parsed.name, &parsed.statement, false),
-            // The server answers a malformed Parse too.
+            // No Bind comes here, so this is a Parse that the proxy cannot read. The server answers that too.
             Subject::Bind(_) | Subject::Nothing => self.unanswered.push_back(None),
         }
     }
@@ -280,7 +287,8 @@ impl Statements {
     /// Records a Parse. `is_late`: it follows an Execute of the same batch.
     pub(crate) fn parse_sent(&mut self, name: &[u8], statement: &Arc<Statement>, is_late: bool) {
         self.observe(statement);
-        // A Parse under a name in use fails, and keeps the old statement. The unnamed one is always dropped.
+        // A Parse under a name in use fails, and keeps the old statement. The unnamed one is always dropped. `sent` is a
+        // statement's text, and with the same text there is nothing to restore.
         let before = self.get(name).filter(|before| !name.is_empty() && before.sent() != statement.sent());
         self.unanswered.push_back(before.map(|before| (name.to_vec(), before)));
         self.replace(name, statement, is_late);

@@ -5,6 +5,8 @@
 //!
 //! A row is *hidden* if it met the statement's condition until an undecided change.
 //!
+//! `Locks` collects the keys: `given` adds those from the statement's values, and `matched` those of a row that was read.
+//!
 //! `ExpectedRows` is what the statement's text says of its rows, and its `Intent` is what happens to them: insert, update, delete
 //! or a shared lock. `txn.targets` caches which table a name means in the session. `Folds` are the key values that only the
 //! server can compute, such as those of a unique index on an expression.
@@ -35,7 +37,8 @@ use atone_sql::{
 use atone_undo_log::images::postgres::{ExpectedRows, Folds, KeySources, ProposedRows};
 use std::sync::Arc;
 
-/// Returns the OID of the relation named `$1`, and whether the client may read all of its columns.
+/// Returns the OID of the relation named `$1`, and whether the client may read all of its columns. Only a table, a partitioned
+/// table or an index is found, and no temporary one.
 ///
 /// A wait tells the client something of a table's rows, so it must be allowed to read at least one column.
 /// `to_regclass` fails for a schema that the client may not use, which a view or a routine can name.
@@ -89,7 +92,9 @@ pub(crate) async fn find_table(
     name: &str,
     may_query: bool,
 ) -> Result<Option<Arc<Entry>>, Stop> {
-    // Try the cache first. `Some(None)`: the name has lately meant no table.
+    // Try the cache first. `Some(None)`: the name has lately meant no table. `may_be_plain` is false for a name that cannot be
+    // resolved, such as one with a database prefix. A table that DDL has locked gets no entry, because the statement must wait
+    // for it in the server.
     let guessed = txn.targets.guess(name);
     if guessed == Some(None) || !may_be_plain(link, name) {
         return Ok(None);
@@ -121,7 +126,8 @@ impl<'a> ExpectedKeys<'a> {
         let plan = &execution.statement.plan;
         let mut entries = Vec::with_capacity(plan.tables.len());
         for name in &plan.tables {
-            // Where the lookup of its own table fails, the statement would fail too.
+            // The `true` lets the lookup ask the server even in an implicit transaction. Where the lookup of its own table fails,
+            // the statement would fail too.
             let mut entry = find_table(link, txn, name, true).await?;
             if let Some(found) = &entry
                 && compares_unreadable_column(link, txn, execution, found).await?
@@ -143,7 +149,8 @@ impl<'a> ExpectedKeys<'a> {
         if let Some(sources) = self.tables.key_sources() {
             return self.keys_from(sources);
         }
-        // Only a read can find the rows of a join.
+        // Only a read can find the rows of a join. Otherwise there is no table with global locks, and `All` says that nothing is
+        // left to read.
         let entries = self.tables.entries();
         let is_join = entries.len() > 1 && entries.iter().any(Option::is_some);
         (Locks::default(), if is_join { Named::Nothing } else { Named::All })
@@ -156,6 +163,9 @@ impl<'a> ExpectedKeys<'a> {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
             return (locks, Named::All);
         };
+
+        // `complete` says that no query for further rows is needed: the statement is an INSERT, or its WHERE lists values of the
+        // row key. `names_rows` says that its condition gives some unique key.
         let (given, complete) = sources.given_keys(table, layout, &|marker| self.execution.argument(marker));
         locks.given(&entry.name, &given, self.rows.intent);
         let named = match (complete, given.names_rows) {
@@ -234,6 +244,9 @@ impl<'a> ExpectedKeys<'a> {
                 break;
             };
             let Some(keys) = cascade.child.table_keys() else { continue };
+
+            // `matching` selects the rows that the write matches, and `cascade.rows` the child rows that it reaches from them.
+            // `list` is a child's record.
             let list = keys.layout.key_parts(keys.table, None).in_hexadecimal("c");
             let sql = format!("SELECT {list} FROM ({}) c", cascade.rows(&matching.sql, quote));
             let records = self.records(link, txn, &Filled { sql, ..matching }).await?;
@@ -271,6 +284,8 @@ impl<'a> ExpectedKeys<'a> {
             return Ok(None);
         };
         let params = self.execution.params(&query.params);
+
+        // An Execute may fetch only `limit` rows of a locking read. A `limit` of 0 means all rows.
         let limit = if self.execution.limit > 0 && self.rows.is_read() {
             self.execution.limit.min(MAX_KEYS)
         } else {
@@ -299,6 +314,8 @@ impl<'a> ExpectedKeys<'a> {
             else {
                 return Ok(None);
             };
+
+            // The first argument of `keys_of` says that the records of this table have only its keys.
             for row in records
                 .iter()
                 .filter_map(|record| keys_of(std::slice::from_ref(entry), entry, record, &folds))
@@ -356,8 +373,8 @@ pub(crate) async fn compares_unreadable_column(
     Ok(compared.any(|name| unreadable.iter().any(|row| text_at(row, 0) == Some(&name))))
 }
 
-/// The keys of a statement outside any global transaction, taken from its text and parameters. It serves a statement whose rows
-/// the proxy cannot have returned. `None` unless they are all keys that must be checked for global locks.
+/// The keys of a statement outside any global transaction, taken from its text and parameters. It serves a statement to which the
+/// proxy cannot add columns that return the keys. `None` unless the result has every key that must be checked for global locks.
 pub(crate) async fn rows_named_by(
     link: &Link,
     txn: &Transaction,
@@ -366,6 +383,8 @@ pub(crate) async fn rows_named_by(
     let statement = &execution.statement;
     let plan = &statement.plan;
     let ([name], Some(rows)) = (statement.tables(), plan.expected_rows()) else { return Ok(None) };
+
+    // A function or view might write or lock further rows.
     let is_understood = link.uses_utf8() && !statement.calls() && !statement.has_hidden_effects();
     if !is_understood || !txn.checks_local_writes(link) || txn.targets.has_ddl() {
         return Ok(None);
@@ -388,6 +407,7 @@ pub(crate) async fn rows_named_by(
         Class::Write(write) if write.verb == Verb::Delete => {
             table.derived.is_empty() && table.referenced.iter().flat_map(|key| &key.parts).all(is_in_row_key)
         }
+        // A locking read qualifies unless it also returns rows of tables that it does not lock.
         Class::Locking(Some(_)) => !plan.traits.reads_unlocked_tables,
         _ => false,
     };

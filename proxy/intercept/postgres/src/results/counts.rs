@@ -26,7 +26,7 @@ const NOT_KEPT: &str = "it was created in this transaction";
 /// The start of the name of a session's schema for temporary tables. The server lets nobody else use it.
 const TEMPORARY_SCHEMA: &str = "pg_temp_";
 
-/// Records the result of a baseline query.
+/// Records `rows`, the result of a baseline query, for the tables that `request` covers.
 pub(crate) fn set_baseline(
     link: &mut Link,
     txn: &mut Transaction,
@@ -44,7 +44,8 @@ pub(crate) fn set_baseline(
     is_valid.and(counted)
 }
 
-/// The counts to assume if `track_counts` is off. Local writes are never refused, so only their returned rows are checked.
+/// The counts to assume if `track_counts` is off. In a global transaction that is an error, because uncaptured changes would go
+/// unnoticed. Writes outside one are never refused, so only their returned rows are checked.
 fn without_counts(link: &Link, txn: &Transaction) -> Result<Counts, ClientError> {
     if !txn.checks_local_writes(link) {
         return Err(error::unprotected(UNCOUNTED));
@@ -73,12 +74,14 @@ pub(crate) async fn compare_counts(
         return Ok(Vec::new());
     };
 
-    // Large objects and, in a global transaction, the system catalogs are handled apart from ordinary tables.
+    // `all` has each table whose count the captured rows do not explain. Large objects and, in a global transaction, the system
+    // catalogs are handled apart from ordinary tables.
     let all = txn.writes.counters.check(counts, Counters::has_written(rows));
     let mut in_catalogs = Vec::new();
     for uncaptured in &all {
         // `note_counted` returns whether the change belongs to large objects. A local transaction may still join a global one, so
-        // its large objects are noted too. A change to an existing one cannot be undone, and needs an XA branch.
+        // its large objects are noted too. A change to an existing one (`has_other_change`) cannot be undone, and needs an XA
+        // branch. It is refused if the mode allows none (`may_prepare`).
         let noted = if !large_objects::note_counted(&mut txn.writes.large_objects, uncaptured, &all) {
             if !txn.checks_local_writes(link) && temporary_tables::may_explain(uncaptured) {
                 in_catalogs.push(uncaptured.clone());
@@ -142,6 +145,8 @@ pub(crate) async fn note_uncaptured(
     *branch.specific.unexplained.entry(entry.name.clone()).or_default() +=
         uncaptured.counted - uncaptured.captured;
     branch.specific.counted += counted;
+
+    // The limit includes `counted`, so there are no further rows to add.
     txn.writes.check_row_limit(resource, 0)
 }
 
@@ -160,6 +165,8 @@ pub(crate) fn leaves_to_xa(resource: &Resource, writes: &mut WriteSet, entry: &E
     let leaves = needed && !entry.non_transactional;
     if leaves {
         let branch = writes.open_branch();
+
+        // Setting `xa` makes it an XA branch. Its rows are not captured, so every row of the table counts as written.
         branch.xa.get_or_insert_default().tables.whole(entry);
         branch.written_rows.add_table(&entry.name);
     }

@@ -5,7 +5,10 @@
 //!
 //! Some writes return no keys at all, because RETURNING would change what the client sees: with views, rules or row security, or
 //! without the SELECT privilege. The *row counters*, the server's counts of changed rows for each table, then show what they have
-//! written. A *baseline* is their reading before the write.
+//! written. A *baseline* is their reading before the write. `counters.captured` notes how many rows a write has returned, so that
+//! only further counted rows are *uncaptured*.
+//!
+//! The keys are collected in a `Branch`, although there is no global transaction. `branch.specific` is its part for PostgreSQL.
 
 use super::returned::{Returned, folds_of, keys_of};
 use crate::{
@@ -30,8 +33,8 @@ const DEFINITIONS: [u32; 6] = [1249, 1259, 2606, 2611, 2618, 2620];
 /// Records the keys of the rows that a write returned.
 ///
 /// Each of the `rows` has two OIDs: `target` is the table that the statement names, and `found` is the table or partition that
-/// holds the row. `overflow` counts, for each table, the rows that were not kept. `requested` are the tables for which the
-/// statement has returned only keys, and not whole rows.
+/// holds the row. `overflow` counts, for each table, the rows that were too many to keep. `requested` are the tables for which
+/// the statement has returned only keys, and not whole rows.
 pub(crate) async fn record_keys(
     link: &Link,
     writes: &mut WriteSet,
@@ -66,8 +69,9 @@ pub(crate) async fn record_keys(
         return Ok(());
     };
 
-    // Compute the rows' keys. A table that inherits from this one has its own key, so it is only noted. `folds` are the parts of
-    // keys that only the server can compute. `true` includes the values of index expressions, which written rows need.
+    // Compute the rows' keys. A table that inherits from this one (an *heir*) has its own key, so it is marked as a whole below.
+    // A partition's rows count as the table's own. `folds` are the parts of keys that only the server can compute. `true`
+    // includes the values of index expressions, which written rows need.
     let mut heir_oids = BTreeSet::new();
     let mut keys = Vec::with_capacity(rows.len());
     let own = rows.iter().filter(|row| row.found == target || layout.partitioned);
@@ -78,6 +82,8 @@ pub(crate) async fn record_keys(
         }
         folds => folds.map_err(|e| ClientError::backend(&e))?,
     };
+
+    // The lock check needs only a row's keys, so its values are dropped.
     let key_of = |bytes: &Vec<u8>| {
         let captured = keys_of(requested, &entry, bytes, &folds)?;
         Some(Captured { row: Row(Vec::new()), ..captured })
@@ -99,7 +105,7 @@ pub(crate) async fn record_keys(
     }
 
     // A row's key may have changed if the statement assigns it, or updates a table with triggers or without a key. Only the old
-    // rows would then show the old keys.
+    // rows would then show the old keys. `assigned` has the columns of the SET list, so an INSERT with any is an upsert.
     let is_key = |column: &String| table.key.parts.iter().any(|p| table.columns[p.column].name == *column);
     let identity_column = table.auto_increment.map(|c| &table.columns[c].name);
     let assigns_key = assigned.iter().any(|column| is_key(column) || Some(column) == identity_column);
@@ -123,7 +129,7 @@ pub(crate) async fn record_keys(
         let at = branch.table(&entry);
         add_returned_rows(branch, at, keys, write);
         if std::mem::take(&mut branch.may_change_references) {
-            // The rows' previous references are unknown.
+            // The write may have changed foreign key values, and the old ones are unknown.
             mark_whole_table(writes, target, &entry, only_deletes);
         }
     }
@@ -152,8 +158,9 @@ pub(crate) async fn record_uncaptured(
         }
         return Ok(());
     }
-    // Without a baseline (`cumulative`), the counts may include the undo records of this session's earlier branches. `identity`
-    // is empty until the session first enters a global transaction, so an empty one rules those out.
+    // Without a baseline (`cumulative`), the counts may include the undo records of this session's earlier branches. Those are
+    // the proxy's own writes. There can be none if the session has never entered a global transaction, which an empty
+    // `server.identity` shows.
     if uncaptured.table == UNDO_LOG && uncaptured.cumulative && !link.server.identity.is_empty() {
         return Ok(());
     }

@@ -2,10 +2,11 @@
 //! *row counters* are the server's counts of changed rows for each table (`transaction::counters`).
 //!
 //! The proxy *predicts* that a name in a write or locking read means the same table as at the session's last use of it.
-//! `txn.targets.written` has that table's OID for each name, and an `Entry` is the cached description of a table. A write is
-//! *self-contained* if it names only built-ins and the columns of a table without triggers, cascades or user code. RETURNING then
-//! shows all that it changes, so the counters need not be read. A locking read of such tables skips the counters too, as does a
-//! `SELECT` that follows an xid tag, if it names no view or function that is known to write.
+//! `txn.targets.written` has that table's OID for each name, and an `Entry` is the cached description of a table.
+//!
+//! A write is *self-contained* if it names only built-ins and the columns of a table without triggers, cascades or user code.
+//! RETURNING then shows all that it changes, so the counters need not be read. A locking read of such tables skips the counters
+//! too, as does a `SELECT` that follows an xid tag, if it names no view or function that is known to write.
 //!
 //! Two things must then be confirmed, once for each name in a branch: that the name meant this table, and that the table's
 //! definition is the one that the proxy knows.
@@ -35,7 +36,7 @@ use atone_sql::postgres::Class;
 use atone_undo_log::images::postgres::STAMP;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The table that a name has meant to a statement, which holds a lock on it.
+/// What the server has reported of the table that a name has meant to a statement. The statement holds a lock on that table.
 pub(crate) struct Sighting {
     /// The table's OID.
     table: u32,
@@ -52,8 +53,8 @@ pub(crate) async fn predicted_table(
 ) -> Option<Arc<Entry>> {
     let [name] = statement.tables() else { return None };
     let is_candidate = match statement.class() {
-        // The text must reach only its own table, and no parameter may have a user's type, which could run code. Once the
-        // counters are read anyway, a prediction saves nothing.
+        // The text must reach only its own table (`contained`), and no parameter may have a user's type, which could run code.
+        // Once the counters are read anyway, a prediction saves nothing.
         Class::Write(write) => {
             write.contained.is_some()
                 && !txn.writes.counters.are_expected()
@@ -62,7 +63,8 @@ pub(crate) async fn predicted_table(
         _ => !statement.calls(),
     };
 
-    // `reached.global.writes`: a view or function that the statement names is known to write.
+    // `reached` has the known side effects of the views and functions that the statement names. Its `global` has those that count
+    // inside a global transaction, and `local` those that count outside one.
     if !is_candidate || link.effects_of(statement).reached.global.writes {
         return None;
     }
@@ -138,6 +140,7 @@ pub(crate) fn queue_confirmation(
 /// 4. The session's setting `atone.lock_wait`.
 /// 5. The stamp that an analysis in this transaction has.
 fn queue_probe(link: &mut Link, txn: &mut Transaction, name: &str, predicted: u32) {
+    // The server may analyse the probe again, so a schema version that was noted provisionally for it is dropped.
     txn.targets.versions.probe_queued(predicted);
     let sql = || {
         format!(
@@ -158,6 +161,7 @@ pub(crate) fn is_probe_result(rows: &Rows) -> bool {
 impl Sighting {
     /// Reads the result of the probe for the `predicted` table, and records the session's lock wait.
     pub(crate) fn by_probe(link: &mut Link, predicted: u32, result: &Rows) -> Result<Self, ClientError> {
+        // `queue_probe` lists the columns. The indexes here count from 0.
         let column = |at| result.first().and_then(|row| text_at(row, at)).unwrap_or_default();
         let table = column(1).parse().unwrap_or_default();
         let stamp = Stamp::read(column(2), column(3));
@@ -273,6 +277,8 @@ pub(crate) async fn confirm_afterwards(
         link.pipeline.sync();
     }
     let mut ran = link.run_internal().await?;
+
+    // The probe is one of the proxy's own prepared statements. If it was new, an error means that it must be prepared again.
     link.statements.own.answered(ran.error.is_some());
     if let Some(FirstError { message: error, .. }) = ran.error {
         return Err(Stop::Server(error.frame));

@@ -1,8 +1,12 @@
 //! Adds the rows that a write returned in a global transaction to its branch, as images.
 //!
-//! The proxy has added columns to the write's `RETURNING`, so the server sends each changed row in binary format. From release 18 it also
-//! sends the row's old version. Where the returned rows do not show the whole change, the table is marked as *uncaptured*, and the
-//! commit searches it for the transaction's changes.
+//! The proxy has added columns to the write's `RETURNING`, so the server sends each changed row in binary format. From release 18
+//! it also sends the row's old version. Where the returned rows do not show the whole change, the table is marked as
+//! *uncaptured*, and the commit searches it for the transaction's changes.
+//!
+//! The *row counters* are the server's counts of changed rows for each table. `counters.captured` notes the returned rows, so
+//! that any further counted ones show as uncaptured. A table's `layout` describes its binary rows. `folds` are the key values
+//! that only the server can compute, such as those of a unique index on an expression.
 
 use super::counts::{leaves_to_xa, note_uncaptured};
 use crate::{
@@ -55,7 +59,8 @@ pub(crate) async fn record_rows(
     let layout = layout.ok_or_else(|| ClientError::internal("a table without a layout"))?;
     refuse_assigned_identity(table, write)?;
 
-    // Decode the rows. A table that inherits from this one has its own key and columns, so its rows are only counted.
+    // Decode the rows. A partition's rows count as the table's own. A table that inherits from this one (an *heir*) has its own
+    // key and columns, so its rows are only counted.
     let is_own = |row: &&CapturedRow| row.found == row.target || layout.partitioned;
     let records = Vec::from_iter(rows.iter().filter(is_own).flat_map(CapturedRow::records));
     let folds =
@@ -103,6 +108,8 @@ pub(crate) async fn record_rows(
     } else {
         add_returned_rows(branch, table_index, images, write);
     }
+
+    // If the branch becomes an XA branch, its `marks` tell later statements which tables it has written.
     txn.writes.marks.note_captured(write.verb, target);
 
     // The commit searches the inheriting tables for their rows.
@@ -150,8 +157,8 @@ fn add_keyless_rows(branch: &mut Branch, table_index: usize, rows: Vec<RowImages
     }
 }
 
-/// A column that is `GENERATED ALWAYS AS IDENTITY` accepts only its next value, so no UPDATE could write the old one back.
-/// One that is a part of the key is left to [`may_change_keys`].
+/// Refuses a write that assigns a column that is `GENERATED ALWAYS AS IDENTITY`. That accepts only its next value, so no UPDATE
+/// could write the old one back. Such a column that is a part of the key is left to [`may_change_keys`].
 fn refuse_assigned_identity(table: &Table, write: &Write) -> Result<(), ClientError> {
     match identity_column(table) {
         Some(identity) if write.assigned.contains(identity) && !is_in_key(table, identity) => {
@@ -181,6 +188,7 @@ fn has_other_definition(branch: &Branch, entry: &Arc<Entry>) -> bool {
     branch.tables.iter().any(is_other)
 }
 
+/// Whether it is an INSERT with `ON CONFLICT DO UPDATE`. `assigned` has the columns of the SET list.
 fn is_upsert(write: &Write) -> bool {
     write.verb == Verb::Insert && !write.assigned.is_empty()
 }

@@ -13,7 +13,7 @@ use crate::{
     transaction::Transaction,
 };
 
-/// Runs the queue and records the results.
+/// Runs the queue and records the results, such as the rows that a write has returned.
 pub(crate) async fn send(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     if link.pipeline.is_empty() { Ok(()) } else { exchange(link, txn).await.map(drop) }
 }
@@ -42,8 +42,8 @@ pub(crate) async fn send_last(link: &mut Link, txn: &mut Transaction) -> Result<
     record_results(link, txn, ran).await.map(drop)
 }
 
-/// Runs the queue, and then one of the proxy's prepared queries. Its rows are in `Held::query_results`, which is empty if
-/// anything fails.
+/// Runs the queue, and then one of the proxy's prepared queries. `action` says what to do with its reply, and must be one that
+/// keeps the rows in `Held::query_results`. That is empty if anything fails.
 pub(crate) async fn query_after_queue(
     link: &mut Link,
     txn: &mut Transaction,
@@ -61,7 +61,9 @@ pub(crate) async fn query_after_queue(
 /// Sends the client the error with which a stage of its statement has stopped, and makes the local transaction fail as a server
 /// error would. An error of an earlier message takes precedence.
 pub(crate) async fn report(link: &mut Link, txn: &mut Transaction, stop: Stop) -> Result<(), End> {
-    // `Ok` is the server's ErrorResponse. `Err` is the proxy's error, which is recorded only if the client really gets it.
+    // With `Skipped`, the client has an error already. In `response`, `Ok` is the server's ErrorResponse, and `Err` the proxy's
+    // error. `error_response` also counts the running write as failed, so it is called only once the client is sure to get this
+    // error.
     let response = match stop {
         Stop::Skipped => return Ok(()),
         Stop::End(end) => return Err(end),

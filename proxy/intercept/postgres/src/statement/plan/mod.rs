@@ -14,7 +14,7 @@
 //! The parts that only some sessions need, such as the conditions for `read_committed`, are made when the first one asks.
 //!
 //! A *template* is a statement's text with a *marker*, such as `$1`, in place of each literal. An *outline* is the statement's
-//! parsed structure (`atone_sql::outline`).
+//! parsed structure (`atone_sql::outline`). Its *class* is its kind: a read, a write, a locking read, a BEGIN and so on.
 
 mod by_key;
 mod definition;
@@ -68,7 +68,7 @@ pub(crate) use tables::TablePlan;
 use traits::Traits;
 pub(crate) use traits::{BlockRole, has_inner_semicolon};
 
-/// The most words of a statement that are followed to tables.
+/// `Plan::words` looks at only this many names and keywords of a statement.
 const MAX_WORDS: usize = 256;
 
 /// The value of `standard_conforming_strings`.
@@ -114,6 +114,7 @@ pub(crate) struct Plan {
     sql: Arc<str>,
     /// Counts the text against the memory budget, since a prepared statement keeps it for as long as its session likes.
     _memory: Charge,
+    /// `sql` is a template, so other statements share this plan.
     is_template: bool,
     strings: Strings,
     /// Its structure, from which most of the plan follows. `None` if the text cannot be lexed.
@@ -193,6 +194,8 @@ impl Plan {
             }
             _ => Vec::new(),
         };
+
+        // Only a text with one of these words can name `atone` or set `atone.xid`, so any other is not scanned for that.
         let may_carry = mentions_atone(text) || mentions(text, b"set_config");
         let carried =
             if may_carry { carrier::in_postgres(text, standard_strings) } else { Default::default() };
@@ -228,7 +231,7 @@ impl Plan {
         words.iter().any(|word| self.first_word.eq_ignore_ascii_case(word))
     }
 
-    /// The beginning of its text with `?` for each literal that the template has kept.
+    /// The beginning of its text, to be shown to operators. Any literal that is still in the template is replaced by `?`.
     pub(super) fn redacted(&self) -> &str {
         let text = self.sql.as_bytes();
         self.on_demand.redacted.get_or_init(|| redact(text, stream(text, self.standard_strings()), MAX_TEXT))
@@ -262,9 +265,9 @@ impl Plan {
         self.outline.as_deref()
     }
 
-    /// Whether the statement writes or locks one table, and has no name with a schema and no overlong name. Those would need a
-    /// new Parse. The server checks the right to use a name's schema, and sends a notice for a name that it truncates, only when
-    /// it parses a text.
+    /// Whether the statement writes or locks one table, and has no name with a schema and no overlong name. Only then may the
+    /// proxy keep a repeated Parse of it from the server (`link::withheld_parse`). The server checks the right to use a name's
+    /// schema, and sends a notice for a name that it truncates, only when it parses a text.
     pub(crate) fn has_only_plain_names(&self) -> bool {
         *self.on_demand.has_only_plain_names.get_or_init(|| {
             let reference = match &self.class {
@@ -313,6 +316,8 @@ impl Plan {
     pub(crate) fn has_sources(&self) -> bool {
         let traits = &self.traits;
         *self.on_demand.has_sources.get_or_init(|| {
+            // If the conditions are not understood, a statement with a query counts, unless it returns table rows and has no
+            // write.
             !traits.is_plain_read
                 && traits.may_run_query
                 && self.conditions().map_or(!traits.returns_table_rows, Conditions::has_sources)
@@ -375,7 +380,8 @@ impl Plan {
         })
     }
 
-    /// The statement's text without strings, comments and the name of the table that it writes.
+    /// The statement's text without strings, comments and the name of the table that it writes. Callers search it for the other
+    /// tables and the routines that it may use.
     pub(crate) fn code(&self) -> &str {
         self.on_demand.code.get_or_init(|| {
             let target = if let Class::Write(write) = &self.class { write.table.clone() } else { 0..0 };
@@ -383,7 +389,8 @@ impl Plan {
         })
     }
 
-    /// How a write or locking read comes to return its whole rows. `None` for any other statement.
+    /// The rewrite that adds columns to a write or locking read, so that it returns its whole rows. `None` for any other
+    /// statement.
     ///
     /// `columns` says whether the added columns also have the old rows, and the stamp (`results::prediction`).
     pub(crate) fn rewrite(&self, columns: Columns) -> Option<&Arc<Rewrite>> {
@@ -405,7 +412,8 @@ impl Plan {
     }
 }
 
-/// The shape identifies the statement in the reports of coverage and of failed writes.
+/// The *shape* is the statement without its literals, parameters and comments. It identifies the statement in the reports of
+/// coverage and of failed writes.
 impl HasShape for Plan {
     fn shape(&self) -> &Arc<Shape> {
         let text = self.sql.as_bytes();
