@@ -1,13 +1,20 @@
 //! Joins a local transaction to the global transaction that its statements are tagged with.
 //!
-//! A *tag* is an xid in a statement's comment or attributes, such as `/*atone_xid='XID'*/`. A plain read only records the tag, so
-//! it is relayed like any other. At the first statement that may write or lock, the session *enters* the global transaction: it
-//! binds its local transaction to the xid. A finished xid is refused later by *Register*, the request by which a branch takes its
-//! global locks at the local commit.
+//! A *tag* is an xid in a statement's comment or attributes, such as `/*atone_xid='XID'*/`. A session has *joined* an xid in
+//! either of two states, which its `Binding` keeps:
 //!
-//! A tag is *inherited* if it came only with a trace. Background work may inherit the trace of a request, and outlast the
-//! request's transaction. The coordinator is therefore asked about an inherited xid. If it has committed, a write under it is a
-//! *late write*, and runs as a local one. A write that can run again unnoticed leaves that question to its Register.
+//! * The tag is *recorded*. A plain read only notes it for the later statements of its local transaction, and is relayed like any
+//!   other read.
+//! * The session is *bound*, so its writes belong to the global transaction. To *enter* is to become bound, which happens at the
+//!   first statement that may write or lock.
+//!
+//! A finished xid is refused later by *Register*, the request by which a branch takes its global locks at the local commit.
+//!
+//! A *trace* is the context that a tracing library, such as OpenTelemetry, passes between services and writes into SQL comments.
+//! A tag is *inherited* if it came only within a trace, and *explicit* otherwise. Background work may inherit the trace of a
+//! request, and outlast the request's transaction. The coordinator is therefore asked about an inherited xid. If it has
+//! committed, a write under it is a *late write*, and runs as a local one. A write that can run again unnoticed leaves that
+//! question to its Register.
 //!
 //! `Carried` is what the lexer has found in one SQL text: its xids, its assignments to `atone.xid`, and its trace.
 
@@ -29,7 +36,8 @@ pub struct Comments {
 }
 
 impl Comments {
-    /// `None` unless the text has a valid tag, and concerns Atone in no other way.
+    /// `None` unless the text has a valid tag, and concerns Atone in no other way. So it must not assign `atone.xid`
+    /// (`settings`), or have the word `atone` outside its comments (`names_atone`), as `SELECT atone_leave()` has.
     pub fn of(text: &[u8], carried: &Carried) -> Option<Self> {
         let tag = read(carried, &[])
             .ok()
@@ -85,6 +93,14 @@ pub enum Access {
 
 /// Applies a statement's tag, or that of an earlier statement of its local transaction.
 /// `requires_xid`: the account may not write outside a global transaction.
+///
+/// Without either tag it does nothing. Otherwise the first case that fits ends it:
+///
+/// 1. The session is bound to this xid already, and stays so.
+/// 2. A repeatable write with an inherited tag enters without asking the coordinator, if nothing suggests that it is late.
+/// 3. An inherited xid has committed, so the tag is ignored. The coordinator is asked only if the answer changes the outcome.
+/// 4. The session may not join, and the statement is refused.
+/// 5. A write or a locking read enters. A plain read records the tag.
 pub async fn follow<S: ControlSession>(
     session: &mut S,
     tag: Option<Tag>,
@@ -97,8 +113,8 @@ pub async fn follow<S: ControlSession>(
     let recorded = binding.recorded_tag();
     let Some(mut tag) = tag.or(recorded) else { return Ok(()) };
 
-    // `same` is an error if the session has joined another xid. If it is bound to this xid already, an explicit tag only makes
-    // that binding explicit.
+    // Case 1. `same` is an error if the session has joined another xid. `binding.inherited` says that only inherited tags have
+    // bound the session, so an explicit tag clears it.
     let same = binding.check_same(tag.xid);
     if binding.is_bound() && same.is_ok() {
         binding.inherited &= tag.inherited;
@@ -110,14 +126,16 @@ pub async fn follow<S: ControlSession>(
         && !binding.resource().rules.refuses_late_writes
         && recorded.is_none_or(|recorded| recorded.inherited || recorded.xid != tag.xid);
 
-    // A write that can run again presumes that the transaction is active, which saves a request to the coordinator. It does not
-    // if the session has joined a transaction, knows of the commit, or has seen another xid since, which suggests a stale tag.
+    // Case 2. The write presumes that the transaction is active, which saves a request to the coordinator. It does not if the
+    // session has joined a transaction, knows of the commit, or has seen another xid since, which suggests a stale tag.
     if tag.inherited
         && access == Access::RepeatableWrite
         && joined.is_none()
         && !binding.knows_commit_of(tag.xid)
         && binding.tag_history.later_than(tag.xid).is_none()
     {
+        // `prepare_to_enter` refuses a session that cannot enter, as when it has written without an xid or its server is not the
+        // primary. On MySQL it also lets the account insert undo records.
         match Box::pin(session.prepare_to_enter()).await {
             Ok(()) => {
                 let binding = session.binding();
@@ -132,14 +150,15 @@ pub async fn follow<S: ControlSession>(
         }
     }
 
-    // Check that the session may join. A read must not follow writes that had no xid.
+    // `checked` says whether the session may join. It is `same`, with one more check for the first tagged read: that read must
+    // not follow writes that had no xid. A refusal waits until case 4, because case 3 may make the tag irrelevant.
     let checked = match same {
         Ok(()) if !enters && joined.is_none() => session.check_unwritten().await,
         same => same.map_err(ControlError::from),
     };
 
-    // The status of an inherited xid matters only if the statement would enter the transaction or be refused. That is
-    // `is_decisive`. If the transaction has committed, the statement runs as if it had no tag.
+    // Case 3. `is_decisive` says that the tag would make the statement enter the transaction or be refused. Only then is the
+    // status of an inherited xid worth a request. If the transaction has committed, the statement runs as if it had no tag.
     let is_decisive =
         checked.as_ref().map_or_else(|error| matches!(error, ControlError::Refused(_)), |()| enters);
     if tag.inherited && is_decisive && session.binding().has_committed(tag.xid).await {
@@ -156,7 +175,7 @@ pub async fn follow<S: ControlSession>(
         return Ok(());
     }
 
-    // Enter the global transaction, or only record the tag of a read.
+    // Cases 4 and 5.
     checked?;
     if enters {
         session.prepare_to_enter().await?;
@@ -168,7 +187,8 @@ pub async fn follow<S: ControlSession>(
     Ok(())
 }
 
-/// The xid that the session has joined, unless it is inherited and has committed.
+/// The xid that the session has joined, unless it is inherited and has committed. That case is counted in the metric
+/// `late_writes`, so call this once for each write.
 pub(crate) async fn unless_late(binding: &mut Binding) -> Option<Xid> {
     let xid = binding.joined()?;
     let tag = binding.recorded_tag();

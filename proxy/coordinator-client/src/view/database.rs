@@ -40,8 +40,9 @@ const MAX_GAPS: usize = 64;
 /// The undecided branches of one database, and the keys that other proxies have reserved there.
 ///
 /// `branches` has the branches, and `locks`, `tables` and `table_names` are indexes of it. `reserved` is an index of
-/// `reservations`. A new stream rebuilds all of those from its snapshot. `continue_from` then takes over the branches' times and
-/// the history: `undone`, `committed`, and the three fields about gaps.
+/// `reservations`. `xa_writes` is apart from both, because XA branches take no global locks. A new stream rebuilds all of those
+/// from its snapshot. `continue_from` then takes over the branches' times and the history: `undone`, `committed`, and the three
+/// fields about gaps.
 #[derive(Default)]
 pub struct Database {
     /// The leader's counts of this database's released branches, all and undone, as of the last event. `None` if the leader keeps
@@ -56,7 +57,8 @@ pub struct Database {
     reservations: BTreeMap<u64, Reservation>,
     /// The reservations of each key, by their id and their global transaction.
     reserved: KeyIndex<(u64, Option<Xid>)>,
-    /// What the XA branches of undecided transactions have written.
+    /// For each XA branch of an undecided transaction, an encoded description of the rows that it has written. The view does not
+    /// decode it. It is empty if those rows are not known.
     xa_writes: BTreeMap<Xid, BTreeMap<BranchId, Vec<u8>>>,
 
     /// The branches that have been undone lately.
@@ -151,7 +153,9 @@ impl Database {
     /// Takes over the history of the previous stream. If the counts prove that it lacks no branch, running statements and
     /// transactions can still be checked, so an election alone fails none of them. Call it when the snapshot is complete.
     pub(super) fn continue_from(&mut self, previous: Option<Self>, now: Moment) {
-        // A snapshot does not list the branches in the order of their registration, so none of them counts as older than another.
+        // A read takes a row's committed version from the oldest branch that has changed the row, so a wrong order would give it
+        // an undecided value. A snapshot does not list the branches in the order of their registration. They therefore all get
+        // the same moment, which tells a read that their order is unknown.
         let start = self.branches.values().map(|branch| branch.registered_at).min().unwrap_or(now);
         self.branches.values_mut().for_each(|branch| branch.registered_at = start);
 
@@ -174,9 +178,14 @@ impl Database {
         for (id, branch) in &previous.branches {
             match self.branches.get_mut(id) {
                 Some(same) => {
+                    // `registered_at` and `known_since` say when this proxy first heard of the branch, on the logical and on the
+                    // real clock. The second gives the age that limits a read's wait. `reported_at` is `FUTURE` until a report,
+                    // so `min` takes the first report that either stream has seen.
                     same.registered_at = branch.registered_at;
                     same.reported_at = same.reported_at.min(branch.reported_at);
                     same.known_since = branch.known_since;
+
+                    // A leader sends 0 for a branch that an earlier leader has registered, so `max` keeps the known id.
                     same.session = same.session.max(branch.session);
                 }
                 None => ended.push(*id),
@@ -329,7 +338,8 @@ impl Database {
         self.holders_in(table, xid).next().is_some()
     }
 
-    /// The descriptions of what the XA branches of an undecided transaction have written.
+    /// The descriptions of what the XA branches of an undecided transaction have written. Sessions of that same transaction read
+    /// them. A prepared branch is invisible even to those sessions, so a statement that may read its rows must fail.
     pub fn xa_writes(&self, xid: Xid) -> impl Iterator<Item = &Vec<u8>> {
         self.xa_writes.get(&xid).into_iter().flat_map(BTreeMap::values)
     }
@@ -349,11 +359,11 @@ impl Database {
         self.undone.has(xid) || self.branches_of(xid).next().is_some_and(|one| one.status != TxStatus::Active)
     }
 
-    /// Whether a check would pass without waiting: no other transaction has a conflicting lock on its keys, its tables, or its
-    /// parent tables.
+    /// Whether a check would pass without waiting, because no other transaction has a lock that conflicts with it. `check.tables`
+    /// must have no lock at all. `check.referred` are the *parent tables*, which the caller's rows may reference by foreign keys.
     pub fn is_free(&self, check: &Check) -> bool {
-        // An exclusive *existence* key means that its holder has added or removed a referenced row. A rollback could then remove
-        // a parent that the caller's rows refer to.
+        // An *existence* key locks the fact that a parent row exists, such as the customer of an order. Its holder has it
+        // exclusively if it has added or removed that row. A rollback could then remove a parent that the caller's rows refer to.
         let may_remove_parent = |table: &String| {
             let mut keys = self.holders_in(table, check.xid).flat_map(|branch| keys_in(&branch.keys, table));
             keys.any(|key| key.index().starts_with(EXISTENCE))
@@ -368,6 +378,7 @@ impl Database {
 
     /// Whether the leader might make a reservation wait, or refuse it. The proxy's own other reservations are not known here.
     pub fn is_contended(&self, request: &Reserve) -> bool {
+        // `request.parents` are the rows that the database will lock to check the statement's foreign keys. They count as shared.
         let mut wanted = with_modes(&request.keys, &request.shared).chain(with_modes(&[], &request.parents));
         // Sessions outside global transactions all have the xid `None`. The leader never makes one of them wait for another.
         let is_reserved = |key, mode| self.reserved.conflicting(key, mode).any(|(_, xid)| xid != request.xid);
@@ -375,11 +386,14 @@ impl Database {
             || request.xid.is_some_and(|xid| self.is_rolled_back(xid))
     }
 
-    /// Whether the history `undone` is complete for a statement that took its snapshot within `window`. It must have every undone
-    /// branch whose changes that snapshot may show. Only the tables for which `is_meant` holds count.
+    /// Whether the history `undone` is complete for a statement that took its snapshot within `window`, not whether there were
+    /// any undos. It is complete if it has every undone branch whose changes that snapshot may show. Only the tables for which
+    /// `is_meant` holds count.
     fn has_undos_of(&self, window: Window, is_meant: impl Fn(&str) -> bool) -> bool {
-        // A gap matters if it has ended within the window. The view was current at `until`, so a gap that has ended later has
-        // also begun later, and its branches are too new for the snapshot.
+        // A branch that came and went in a gap is missing from the history. Whether that matters depends on when the gap ended:
+        // * By `since`: the branch was undone before the snapshot, which does not show it.
+        // * After `until`: the view was current at `until`, so the gap also began later. The branch is too new for the snapshot.
+        // * In between: the snapshot may show the branch. That is also assumed for a forgotten gap that ended after `since`.
         let mut later_gaps = self.gaps.iter().take_while(|gap| **gap > window.since);
         let has_gap = self.forgotten_gap > window.since || later_gaps.any(|gap| *gap <= window.until);
         !has_gap && self.undone.has_all_after(window.since, is_meant)
@@ -437,6 +451,8 @@ impl Database {
         {
             let limit = budget.min(max_keys as usize).max(1);
             let (keys, has_more_exclusive) = first_keys(&branch.keys, tables, limit);
+
+            // `Scope::Changed` asks what a branch has changed, and a shared key stands for no change.
             let shared_keys = if matches!(scope, Scope::Changed(_)) { &[][..] } else { &branch.shared };
             let (shared, has_more_shared) = first_keys(shared_keys, tables, limit - keys.len());
             budget = budget.saturating_sub(keys.len() + shared.len());

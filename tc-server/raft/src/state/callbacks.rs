@@ -1,15 +1,19 @@
-//! Branches without an undo record: TCC branches, saga steps, messages and XA branches.
+//! Branches without an undo record of Atone: TCC branches, saga steps, messages, XA branches and Seata branches.
 //!
 //! A *TCC* branch (try, confirm, cancel) is finished by a call to a service. A *saga* is a list of steps, each with an *action*
 //! and usually a *compensation* that reverses it. A *target* is such a service, named in the coordinator's configuration. An *AT*
 //! branch is the ordinary kind: a local transaction with an undo record.
 //!
+//! *Messages* are those that an application publishes within the transaction. They wait in the *outbox*, a table in its database,
+//! and are delivered only after a commit. *Seata* is another coordinator, whose client library can use Atone instead. Such a
+//! client runs and finishes its own branches. Their `SeataMode` says how: by the client's own undo log (AT), by TCC or by XA.
+//!
 //! A *callback* is the pair of calls of a TCC branch or a saga step. The state makes no call itself. `Transaction::steps` derives
 //! from it what is due, and the leader makes those calls and logs their results. So a new leader goes on where the last stopped.
 //!
-//! A branch is *open* until it has failed or its phase two is done. An open branch has the status `Registered` while it waits for
-//! the leader, and `Blocked` while it waits for an operator. A *rollback-only* transaction is undecided, but can no longer
-//! commit.
+//! Here a branch is *open* until it has failed or its phase two is done. The leader's `open_branches.rs` uses the word for
+//! another thing, a local transaction that is still running. An open branch has the status `Registered` while it waits for the
+//! leader, and `Blocked` while it waits for an operator. A *rollback-only* transaction is undecided, but can no longer commit.
 
 use super::apply::invalid;
 use super::saga_ids::EndedSagas;
@@ -175,7 +179,8 @@ impl Transaction {
             .map(|(id, b)| (*id, b.as_ref()))
     }
 
-    /// What the leader must do now. TCC branches are independent of each other, and saga steps run one at a time.
+    /// What the leader must do now. TCC branches are independent of each other, and saga steps run one at a time. `seata_steps`
+    /// gives a `Step::Seata` for each Seata branch whose turn it is, in the order that Seata itself would use.
     pub fn steps(&self) -> Vec<Step> {
         let tcc = |operation| {
             let branches = self.registered().filter(|(_, b)| matches!(b.kind, Kind::Tcc(_)));
@@ -184,8 +189,8 @@ impl Transaction {
         match self.decision {
             // Its decision may have been lost when the cluster was rebuilt, so nothing happens until an operator decides.
             None if self.is_in_doubt() => Vec::new(),
-            // Only a rollback of many branches that are all AT branches has an `undo_order`. Such a transaction has nothing to
-            // call.
+            // `undo_order` is an index that finds the next undo in a rollback of many branches. It exists only while all open
+            // branches are AT branches, which proxies undo. So there is nothing to call, and the branches need not be searched.
             Some(_) if self.undo_order().is_some() => Vec::new(),
             // Before the decision, only a saga has work: the action of its first step that has not succeeded.
             None => match self.saga_steps().find(|(_, b)| b.kind.needs_action()) {
@@ -312,6 +317,9 @@ impl State {
         for (number, callback) in (1..).zip(steps) {
             let resource = callback.resource();
             let kind = Kind::Saga { callback: Box::new(callback), acted: false };
+
+            // The reply is not needed. Before it proposed the saga, the leader checked the number of steps and their payloads
+            // against limits below those of `add_branch`.
             self.add_branch((xid, BranchId::new(number)), (resource, None), kind);
         }
 

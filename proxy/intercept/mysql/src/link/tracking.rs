@@ -3,8 +3,9 @@
 //! The server reports each state change once, possibly in reply to one of the proxy's queries. The client
 //! must get the changes that it caused, and no others.
 //!
-//! For example, the proxy's image query sets the flag for a read, although the client has only written. The tracker notes such
-//! flags as *ours*, and blanks them in what the client gets, until a statement of the client would have set them too.
+//! For example, the proxy's image query sets the flag for a result set, although the client has only written. The tracker notes
+//! such flags as *ours*, and blanks them in what the client gets. That flag stays hidden until the client reads a result set
+//! itself. Most others, including those for a read, are shown from the client's next read or write on.
 
 use atone_proxy_io::wire::mysql::{
     changes::{self, TRANSACTION},

@@ -3,9 +3,18 @@
 //! A *table plan* is the part of a statement's plan that depends on the definitions of its tables. This one has the *key query*,
 //! which takes the same row locks as the read and returns the rows' keys.
 //!
-//! `Locking` is the analysis of the read's text: its tables, its clauses, and whether it is `plain`, which means one result row
-//! for each table row or join match. `Locks` wraps that, or says that the read locks nothing, or that its rows are `Unclear`. A
-//! call of an unknown function makes them unclear, and `KnownFunctions` lists those that do not.
+//! `Locking` is the analysis of the read's text. It has the read's tables and clauses, and these facts:
+//!
+//! * `single`: it reads one table.
+//! * `plain`: it has one result row for each table row or join match.
+//! * `skips`: it has SKIP LOCKED.
+//! * `nested`: the analysis is that of a derived table within a larger read.
+//!
+//! `Locks` wraps a `Locking`, or says that the read locks nothing, or that its rows are `Unclear`. A call of an unknown function
+//! makes them unclear, and `KnownFunctions` lists those that do not.
+//!
+//! The *values* of a read are its literals and parameters, numbered from 0 in the order of the text. The key query has a
+//! *numbered marker*, such as `?2`, where it needs one of them.
 
 use super::{
     method::PreparedQuery,
@@ -33,7 +42,9 @@ pub(crate) struct ReadPlan {
     /// How that text is split into tokens.
     pub(crate) mode: SqlMode,
     pub(crate) locking: Locking,
-    /// The indexes of the values that belong to its LIMIT.
+    /// The indexes of the values that are the row count and the offset of its LIMIT, such as `1..2` for `WHERE a = ? LIMIT ?`.
+    /// Drivers bind any type there, but a LIMIT allows only digits. So these values are converted, and are written as literals
+    /// even in a prepared key query.
     pub(crate) counts: Range<usize>,
     /// The read's tables that have no usable key, or cannot be protected for another reason. Their rows never have global locks.
     pub(crate) keyless: BTreeSet<String>,
@@ -56,8 +67,10 @@ impl ReadPlan {
     /// The server may convert a parameter in another way than its literal. For example, MySQL compares a YEAR column with the literal
     /// 25 as with 2025, and with the parameter 25 as with 25.
     pub(crate) fn prepared_keys(&self, query: &Fragments, values: &Values) -> Option<PreparedQuery> {
-        // With a YEAR column, two kinds of parameter are in doubt: a number from 1 to 99, and a string of zeros. The 0 is the
-        // index of the first parameter to look at.
+        // `are_years_alike` says that no YEAR column can tell a parameter from its literal. Either the read has no such column,
+        // or it has neither kind of doubtful parameter. One kind is a number from 1 to 99. The other is the text `'0'`, `'00'` or
+        // `'000'`, which is the year 0000 as a parameter, and 2000 as a literal. The argument 0 starts the search at the first
+        // value.
         let are_years_alike =
             self.has_no_year || !values.has_short_year(query) && !values.has_zero_as_text(0);
         if are_years_alike && values.compare_as_literals(query) {
@@ -80,7 +93,8 @@ pub(crate) struct AddedColumns {
 pub(crate) enum NoReadPlan {
     /// The read reads one table, which the catalog does not have. That is a temporary table, or an error.
     NoTable,
-    /// The rows that it locks cannot be determined.
+    /// The rows that it locks cannot be determined. In a global transaction, the caller refuses the read. Outside one, the read
+    /// is *checked by table*: it waits for all transactions that have a global lock on any row of the tables that it may read.
     Unclear,
 }
 
@@ -113,13 +127,12 @@ impl<C: Catalog> Planner<'_, C> {
                 Err(NoPlan::NoTable(_)) if locking.single && locking.nested.is_none() => {
                     return Err(NoReadPlan::NoTable);
                 }
-                // The caller refuses the read, or waits for every holder in the tables that it may reach.
                 Err(_) => return Err(NoReadPlan::Unclear),
             }
         }
 
-        // Find the indexes of the values in the LIMIT. The range ends with the locking clause. If the locking read is a derived
-        // table, later values belong to the outer read.
+        // Find the indexes of the values in the LIMIT. `locking.params` has the byte offset of each value. The range ends with
+        // the locking clause, because in a `nested` read the later values belong to the outer read.
         let index_of = |offset: usize| locking.params.partition_point(|at| *at < offset);
         let counts =
             locking.limit.as_ref().map_or(0..0, |limit| index_of(limit.start)..index_of(locking.clause.end));
@@ -190,7 +203,9 @@ impl<C: Catalog> Planner<'_, C> {
             (Locks::Of(locking), _) => Some((sql.to_owned(), locking)),
             // The read may lock rows in a derived table, as in `SELECT … FROM (SELECT … LIMIT 1) a FOR UPDATE`.
             // `with_inner_clause` repeats the locking clause inside that table, where `nested_locks` analyses it. Outside a
-            // global transaction that is not needed, since such a read is checked by table.
+            // global transaction that is not needed, since such a read is checked by table (see `NoReadPlan::Unclear`).
+            // Under `sql_select_limit` the read stays unclear. That limit cuts the outer read's result, which the analysis of
+            // the derived table does not cover.
             (Locks::Unclear, None) if self.scope == Scope::Global => {
                 let sql = with_inner_clause(sql.as_bytes(), plan.mode()).unwrap_or_else(|| sql.into());
                 let locking = nested_locks(&sql, plan.mode())?;
@@ -207,8 +222,10 @@ fn added_to(locking: &Locking, tables: &[Keyed]) -> Option<AddedColumns> {
     if !locking.single || !locking.plain || locking.skips || locking.nested.is_some() {
         return None;
     }
-    // The whole image is added only for FOR UPDATE, and only without a JSON column. JSON needs a check of its own before it is
-    // overwritten.
+
+    // The whole image is added only for FOR UPDATE, and only without a JSON column. The text of a JSON value does not tell a
+    // decimal from a double, for example. So before a write overwrites it, `refuse_inexact` must check that the undo could
+    // restore it exactly.
     let has_no_json = |table: &&Table| table.columns.iter().all(|column| column.kind != ColumnKind::Json);
     let whole = entry.protectable().ok().filter(|_| locking.exclusive).filter(has_no_json);
     Some(AddedColumns { key: added_columns(keys), image: whole.map(added_columns) })

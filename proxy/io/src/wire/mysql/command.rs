@@ -29,7 +29,7 @@ const SHUTDOWN: u8 = 0x08;
 const PROCESS_KILL: u8 = 0x0c;
 const REGISTER_SLAVE: u8 = 0x15;
 
-/// The kind of reply to a command. None for an unknown command.
+/// The kind of reply to a command. `None` for an unknown command, and for `CHANGE_USER`, which starts an authentication exchange.
 pub fn expect(command: u8) -> Option<Expect> {
     Some(match command {
         STMT_SEND_LONG_DATA | STMT_CLOSE | QUIT => Expect::Nothing,

@@ -7,9 +7,13 @@
 //! transaction that an earlier leader knew is *inherited*, and is committed only after this leader has the list of every reporter
 //! of its tenant. If one stays silent, the transaction is made *rollback-only*: it is undecided, but cannot commit.
 //!
-//! A reporter has a numeric id, which outlasts its streams. A `SessionId` names one such stream, while the `session` of a branch
-//! is the database's id of its connection. Each stream and each transaction belongs to one *tenant*, and a commit waits only for
-//! the proxies of its own.
+//! A *stream* is one connection of a proxy to the leader. Each stream and each transaction belongs to one *tenant*, and a commit
+//! waits only for the proxies of its own. Four ids look alike:
+//!
+//! * A reporter's id names a proxy's process, and outlasts its streams.
+//! * A `SessionId` is the leader's id of a stream, whether the variable is called `session` or `stream`.
+//! * `stream: u64` is the proxy's own count of its streams. It tells which of two is newer.
+//! * `session: u64` is the database's id of the connection that runs a branch.
 
 use crate::leader::proxies::SessionId;
 use atone_protocol::open_branches::{OpenBranch, OpenBranches, OpenKey};
@@ -24,8 +28,8 @@ use tokio::time::Instant;
 const RECONNECT: Duration = Duration::from_secs(5);
 /// A proxy stays a reporter for this long after its last open branch, so that steady traffic costs no log write.
 const LINGER: Duration = Duration::from_secs(2);
-/// A leader may accept the begin of a global transaction without logging it. For this long, a proxy may still report such a begin
-/// to the next leader.
+/// How long after its begin an unknown transaction may still turn up. A leader may confirm a begin before it is logged, and then
+/// fail. The proxy then sends that begin again to the next leader. `retire` also keeps a departed proxy for this long.
 pub(in crate::leader) const LATE_BEGIN: Duration = Duration::from_secs(35);
 
 pub(in crate::leader) struct Open {
@@ -45,8 +49,11 @@ pub(in crate::leader) struct Open {
 enum Link {
     /// The proxy was a reporter when this leader started, and has not sent its list.
     Unheard(Instant),
-    /// The proxy has a stream, and has sent its list. `logged` says that this leader has logged it as a reporter during this
-    /// stream. That write has succeeded after the list arrived, so no later leader can have had the list already.
+    /// The proxy has a stream, and has sent its list.
+    ///
+    /// `logged` says that this leader has logged it as a reporter since that list arrived, so its open branches need no further
+    /// log write. An older entry is not enough, because a later leader may have taken over and got a list already. The new write
+    /// rules that out, since it succeeds only while this node still leads.
     Connected {
         session: SessionId,
         logged: bool,
@@ -150,8 +157,8 @@ impl OpenTable {
         self.branches.remove(&key);
     }
 
-    /// The id and description of a branch's reporter, and its flag `logged` for the caller to set. `None` if the branch or the
-    /// stream has ended.
+    /// The id and description of a branch's reporter, and the `logged` flag of its `Link::Connected`. If the flag is false,
+    /// `confirm_open` logs the reporter and then sets it. `None` if the branch or the stream has ended.
     pub(crate) fn reporter_of(&mut self, key: OpenKey) -> Option<(u64, &Reporter, &mut bool)> {
         let id = self.branches.get(&key)?.reporter;
         let Proxy { reporter, link: Link::Connected { logged, .. }, .. } = self.proxies.get_mut(&id)? else {
@@ -221,7 +228,10 @@ impl OpenTable {
     }
 
     /// Returns the proxies that need not be reporters any longer, and forgets those that are gone. A reporter with an open branch
-    /// stays. Their removal must reach the log before any later proposal.
+    /// stays.
+    ///
+    /// The caller must propose their removal before any later entry. A proxy's next open branch logs it as a reporter again. A
+    /// removal behind that entry would cancel it, and the next leader would not wait for the proxy.
     pub(crate) fn retire(&mut self, state: &State) -> Vec<u64> {
         let busy: BTreeSet<u64> = self.branches.values().map(|open| open.reporter).collect();
         let accounted = self.unaccounted(state).is_empty();
@@ -244,8 +254,8 @@ impl OpenTable {
             retired.extend((idle && state.topology().reporters.contains_key(id)).then_some(*id));
         }
 
-        // A proxy that is gone is kept for a while, with the number of its latest stream, so that `replace` ignores an older
-        // list.
+        // A proxy that is gone is kept with the number of its latest stream, so that `replace` ignores an older list that arrives
+        // late. It is forgotten after `LATE_BEGIN` without a stream, unless it has an open branch or is still a reporter.
         let needed = |id: &u64| busy.contains(id) || state.topology().reporters.contains_key(id);
         self.proxies.retain(|id, proxy| needed(id) || proxy.absence() < LATE_BEGIN);
         if self.unheard().next().is_none() {
