@@ -15,7 +15,7 @@
 //!
 //! 1. `driver`, `requests`: the background tasks, and the handlers of requests that change or wait for transactions.
 //! 2. `feed_requests`, `liveness`, `operators`, `primaries`, `streams`, `upgrade`: the other handlers.
-//! 3. This file: [`Leader`], which owns the parts below.
+//! 3. `mod`: [`Leader`], which owns the parts below.
 //! 4. `memory`, `observations`: the parts behind the two large locks.
 //! 5. `locks`: the wait queues and the wait-for graph.
 //! 6. `accepted`, `failing_calls`, `leases`, `origins`, `proxies`, `seata_tables`, `seata_tasks`, `shared_event`: parts that know
