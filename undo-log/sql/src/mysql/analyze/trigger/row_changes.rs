@@ -257,9 +257,9 @@ fn terms_of(sum: Cursor<'_>) -> Vec<(i32, Cursor<'_>)> {
     while let Some((sign, sum)) = open.pop() {
         let sum = sum.unwrapped();
         // A sign after another operator belongs to its operand.
-        let follows_operand =
-            |at: usize| at > 0 && (sum.tokens()[at - 1].kind != Kind::Punct || sum.is_punct(at - 1, b')'));
-        match sum.outside_cases().filter(|at| sum.is_any_punct(*at, b"+-") && follows_operand(*at)).last() {
+        let follows_operand = |at: usize| at > 0 && !is_arithmetic_operator(sum, at - 1);
+        let signs = sum.outside_cases().filter(|at| sum.is_any_punct(*at, b"+-") && follows_operand(*at));
+        match signs.last().filter(|_| is_arithmetic(sum)) {
             Some(at) => open.extend([
                 (if sum.is_punct(at, b'-') { -sign } else { sign }, sum.skip(at + 1)),
                 (sign, sum.before(at)),
@@ -268,4 +268,53 @@ fn terms_of(sum: Cursor<'_>) -> Vec<(i32, Cursor<'_>)> {
         }
     }
     terms
+}
+
+fn is_arithmetic_operator(code: Cursor<'_>, at: usize) -> bool {
+    code.is_any_punct(at, b"+-*/%") || code.is(at, "DIV MOD")
+}
+
+/// Whether only arithmetic operators join the operands of an expression. Any other may bind more weakly than `+`, and the expression
+/// is then no sum: `n + NEW.q & 255` means `(n + NEW.q) & 255`.
+fn is_arithmetic(code: Cursor<'_>) -> bool {
+    let mut expects_operand = true;
+    code.outside_cases().all(|at| {
+        if is_arithmetic_operator(code, at) || code.is_punct(at, b'.') {
+            expects_operand = true;
+            return true;
+        }
+
+        // A parenthesis begins an operand, or has the arguments of a call. A keyword such as AND stands where no operand can.
+        let is_parenthesis = code.is_punct(at, b'(');
+        let is_operand = is_parenthesis || code.tokens()[at].kind != Kind::Punct && !code.is(at, "NOT");
+        let has_arguments = is_parenthesis && at > 0 && code.is_call(at - 1);
+        std::mem::take(&mut expects_operand) && is_operand || has_arguments
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::terms_of;
+    use crate::mysql::sql::{SqlMode, outline};
+
+    fn signs_of(sum: &str) -> Vec<i32> {
+        let outline = outline(sum.as_bytes(), SqlMode::default()).unwrap();
+        terms_of(outline.cursor()).into_iter().map(|(sign, _)| sign).collect()
+    }
+
+    #[test]
+    fn an_operator_that_binds_more_weakly_makes_no_sum() {
+        let weaker =
+            ["& 255", "| 1", "<< 2", "> 0", "= 1", "AND 1", "OR (1)", "IS NULL", "IN (1)", "BETWEEN 1 AND 2"];
+        for rest in weaker {
+            assert_eq!(signs_of(&format!("n - NEW.q {rest}")), [1], "{rest}");
+            assert_eq!(signs_of(&format!("n - (NEW.q + 1 {rest})")), [1, -1], "{rest}");
+        }
+        assert_eq!(signs_of("NOT (NEW.q) + n"), [1]);
+        for term in
+            ["NEW.q * -2", "NEW.q DIV -2", "IFNULL(NEW.q, 0) % 3", "CASE WHEN NEW.q > 1 THEN 1 END", "`q`"]
+        {
+            assert_eq!(signs_of(&format!("t.n - {term}")), [1, -1], "{term}");
+        }
+    }
 }
