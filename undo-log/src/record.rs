@@ -4,8 +4,8 @@
 //! counts have 32 bits.
 //! Decoding never panics.
 //!
-//! A record has three lists. `tables` describes the tables, `rows` has each written row with its final image, and `changes` has
-//! each change with the image before it. A row that was updated twice has one entry and two changes.
+//! A record has three main lists. `tables` describes the tables, `rows` has each written row with its final image, and `changes`
+//! has each change with the image before it. A row that was updated twice has one entry and two changes.
 
 mod adapt;
 mod codec;
@@ -39,13 +39,16 @@ pub struct UndoRecord {
     pub rows: Vec<RowEntry>,
     /// Every change in the order it was made; undone from the last to the first.
     pub changes: Vec<Change>,
-    /// Indexes into `rows`, ascending: those that already referenced a missing parent before the branch. The undo
-    /// restores them although their foreign keys do not hold. A new row in this list was such a missing parent, and
-    /// the undo deletes it without its children.
+    /// The rows whose undo the foreign key checks would refuse, as ascending indexes into `rows`. They stem from writes with
+    /// those checks off. There are two kinds.
+    ///
+    /// An existing row already referenced a missing parent before the branch. The undo restores it, although its foreign key does
+    /// not hold. A row that the branch has inserted was the missing parent of other rows. The undo deletes it without those
+    /// children.
     pub orphans: Vec<u32>,
     /// Its tables that have counters, which are declared columns that several global transactions may add to at once.
     pub counters: Vec<CounterTable>,
-    /// PostgreSQL: the OIDs of the large objects that the branch has created.
+    /// PostgreSQL: the OIDs of the large objects that the branch has created. The undo deletes them.
     pub large_objects: Vec<u32>,
     /// MySQL: the writer's time zone, if the undo fires a trigger and the zone is not the server's default.
     pub time_zone: Option<String>,
@@ -58,13 +61,14 @@ pub struct Shape {
     pub schema: String,
     /// The table.
     pub name: String,
-    /// Its stored columns.
+    /// Its stored columns, which are those that are not generated. An image has a value for each.
     pub columns: Vec<Column>,
     /// The key's columns, as indexes into `columns`. Empty if the whole row is the key.
     pub key: Vec<u32>,
 }
 
-/// A row that the branch wrote. In a table without a key, one copy that it added or removed.
+/// A row that the branch wrote. A table without a key may have several equal rows, and an entry then stands for one of them that
+/// the branch added or removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RowEntry {
     /// Index into [`UndoRecord::tables`].
@@ -125,7 +129,8 @@ impl UndoRecord {
         codec::encode(self, environment)
     }
 
-    /// The uncompressed size that the start of a stored form claims. It is not verified.
+    /// The uncompressed size that the start of a stored form claims. It is not verified. An undo uses it to budget its memory
+    /// before it decodes the record.
     pub fn claimed_size(bytes: &[u8]) -> Option<usize> {
         codec::claimed_size(bytes)
     }

@@ -22,12 +22,14 @@ const MAX_TEXT: usize = 64;
 pub struct Constant {
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     integer: Option<i64>,
-    /// Only its letters and digits, in lower case. If these differ, the texts differ under any collation.
+    /// Only its letters and digits, in lower case, since a collation may ignore case, spaces and punctuation. If these differ,
+    /// the texts differ under any collation.
     #[serde(rename = "t", default, skip_serializing_if = "Option::is_none")]
     text: Option<String>,
 }
 
 impl Constant {
+    /// The value of an integer. `None` gives an unknown value, which may equal any other.
     pub fn of_integer(integer: Option<i64>) -> Self {
         Self { integer, text: None }
     }
@@ -47,7 +49,8 @@ impl Constant {
         }
     }
 
-    /// The value for text columns only.
+    /// The same value for text columns only. In an integer column it is unknown. This is for a binary parameter of unknown type,
+    /// whose bytes may look like digits and still be another integer.
     pub fn without_integer(self) -> Self {
         Self { integer: None, ..self }
     }
@@ -69,7 +72,7 @@ impl Constant {
         if !is_integer {
             return self.text.is_some() && other.text.is_some() && self.text != other.text;
         }
-        // In MySQL a 0 asks for the next number.
+        // In a MySQL AUTO_INCREMENT column, a written 0 asks for the next number, so the stored value is unknown.
         let written = self.integer.filter(|number| *number != 0 || table.auto_increment != Some(column));
         written.is_some() && other.integer.is_some() && written != other.integer
     }
@@ -127,7 +130,8 @@ impl WrittenRows {
         self.tables.insert(short_name(table), vec![RowSet::new()]);
     }
 
-    /// Adds an INSERT, UPDATE or DELETE that changes only the rows that it names or matches. `assigned` are the columns in its SET list.
+    /// Adds an INSERT, UPDATE or DELETE that changes only the rows that it names or matches. `assigned` are the columns in its
+    /// SET list. `conditions` is `None` if the statement is not understood.
     pub fn add_write(
         &mut self,
         table: &str,
@@ -193,7 +197,7 @@ impl WrittenRows {
 
     /// The description for the coordinator. If it would be too large, it names only the tables.
     pub fn encode(mut self) -> Vec<u8> {
-        // An empty description means that nothing is known.
+        // If the encoding fails, the description is empty, which `decode` takes as a write of anything.
         let encoded = serde_json::to_vec(&self).unwrap_or_default();
         if encoded.len() <= MAX_XA_WRITES {
             return encoded;

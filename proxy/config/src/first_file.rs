@@ -51,8 +51,11 @@ pub struct FirstFile {
 }
 
 impl FirstFile {
-    /// Builds the file for the databases in `flags`. Without `schemas`, each section gets those that its URL names.
+    /// Builds the file for the databases in `flags`. Without `schemas`, each section gets those that its URL names. `tokens_file`
+    /// is the file with the hashes of the tokens for the embedded coordinator's API.
     pub fn new(flags: &Flags, schemas: &[String], tokens_file: &Path) -> Result<Self, String> {
+        // `sections` builds a `[[database]]` section for each `--database`. The user may give an application's URL, so the
+        // closure removes the parameters that only a driver understands. It keeps each split URL for `add_section`.
         let mut urls = Vec::new();
         let sections = flags.sections(|text| {
             let url = ApplicationUrl::split(text);
@@ -88,14 +91,16 @@ impl FirstFile {
             ));
         }
 
-        // Verify a remote server, unless the URL makes its own choice or is a variable.
+        // Verify a remote server's certificate, unless the URL has its own choice of TLS, such as `sslmode` or `useSSL`. A URL
+        // without `://` is a whole `${VARIABLE}`, to which nothing can be appended.
         let is_remote =
             parsed.get(Key::Socket).is_none() && parsed.get(Key::Host).is_some_and(|host| !is_local(host));
         let has_choice = [Key::SslMode, Key::Encrypt, Key::VerifyCa, Key::VerifyIdentity]
             .iter()
             .any(|key| parsed.get(*key).is_some());
         if is_remote && !has_choice && url.base.contains("://") {
-            // A service that is reached by its IP address, such as Cloud SQL, has a CA for each server, and no host in its certificate.
+            // A service that is reached by its IP address, such as Cloud SQL, has a CA for each server, and no host in its
+            // certificate. `Key::Authority` is the URL's CA file.
             let is_address = parsed.get(Key::Host).is_some_and(|host| host.parse::<IpAddr>().is_ok());
             let mode =
                 if is_address && parsed.get(Key::Authority).is_some() { "verify-ca" } else { "verify-full" };
@@ -110,7 +115,8 @@ impl FirstFile {
             section.insert("url".into(), url.text().into());
         }
 
-        // Limit the service account to the given schemas, or else to those that the URL names.
+        // Limit the service account to the given schemas, or else to those that the URL names. On PostgreSQL, those come from a
+        // driver's parameter `schema` or `currentSchema`.
         let schemas = match parsed.dialect {
             _ if !schemas.is_empty() => schemas.to_vec(),
             Dialect::MySql => Vec::from_iter(parsed.get(Key::Database).map(str::to_owned)),

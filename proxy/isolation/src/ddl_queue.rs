@@ -42,7 +42,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// After a call whose DDL has changed no table, its routine does not queue for this long.
 const ROUTINE_QUEUE_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_QUEUED_ROUTINES: usize = 1_000;
-/// No table has this name. Its closure tells the other proxies of DDL that has closed no table, such as CREATE TABLE.
+/// No table has this name. Proxies learn of DDL when a table is closed and opened again. So `announce_names` closes this name for
+/// a moment, to tell them of DDL that has closed no table, such as CREATE TABLE.
 const NAMES: &str = "atone.atone_names";
 /// A statement waits for a closed database only if it has one of these words. So a COMMIT or a control function does not.
 const USING_TABLES: [&str; 7] = ["FROM", "INTO", "INSERT", "UPDATE", "REPLACE", "CALL", "EXECUTE"];
@@ -52,6 +53,7 @@ pub struct QueuedDdl {
     site: FenceSite,
     children: BTreeSet<String>,
     fence: Option<Fence>,
+    /// It keeps the tables closed. They open again at the latest when it is dropped.
     closure: Closure,
 }
 
@@ -70,8 +72,10 @@ impl QueuedDdl {
         self.closure.drain(tables_of(&self.site.reach), Users::All, wait).await
     }
 
-    /// Waits for the local transactions that the DDL would wait for in the database. There it would also hold up the reads that
-    /// their commits need, and further branches of their global transactions.
+    /// Waits for the open or prepared local transactions that use its tables (`Users::Open`), but not for global locks. The
+    /// database would make the DDL wait for those transactions too. But DDL that waits there blocks later statements on its
+    /// tables. Among them are the reads that those transactions need for their commits, and further branches of their global
+    /// transactions.
     #[dyn_future]
     pub async fn await_open_transactions(&self, wait: Duration) {
         let tables = tables_of(&self.site.reach).chain(self.children.iter().map(String::as_str));
@@ -118,6 +122,8 @@ impl QueuedDdl {
         let left = || wait.saturating_sub(begun.elapsed());
         loop {
             self.drain(left()).await?;
+
+            // A fence is a global lock, so it needs a global transaction. `holder` is that transaction, which writes nothing.
             match self.site.try_raise(left()).await {
                 Ok(holder) => {
                     self.fence = Some(self.site.clone().keep_raised(holder, interrupt, victim));
@@ -146,8 +152,8 @@ impl QueuedDdl {
         self.reopen().await;
     }
 
-    /// Like `end`, but the value lives on until the DDL's transaction ends. Dropping it then tells the proxies to read their
-    /// catalogs again.
+    /// Like `end`, but the caller keeps this `QueuedDdl` until the DDL's transaction ends. Dropping it then tells the proxies to
+    /// read their catalogs again.
     #[dyn_future]
     pub async fn reopen(&mut self) {
         if let Some(fence) = self.fence.take() {
@@ -157,7 +163,8 @@ impl QueuedDdl {
     }
 }
 
-/// Raises the fence of a statement that commits by itself. It queues like DDL only if its tables are in use.
+/// Raises the fence of a statement that commits by itself, such as the CALL of a procedure with its own COMMIT. The proxy cannot
+/// check such a statement for global locks before that commit. The statement queues like DDL only if its tables are in use.
 #[dyn_future]
 pub async fn raise_fence(site: FenceSite, wait: Duration, interrupt: Interrupt) -> Result<Fence, CallError> {
     let begun = Instant::now();
@@ -170,6 +177,8 @@ pub async fn raise_fence(site: FenceSite, wait: Duration, interrupt: Interrupt) 
     };
     let mut queued = QueuedDdl::new(site, BTreeSet::new());
     queued.fence(wait.saturating_sub(begun.elapsed()), interrupt, Victim::Statement).await?;
+
+    // A successful `fence` has set the field. Only the fence is kept, so the tables open again as `queued` is dropped.
     queued.fence.take().ok_or(refusal)
 }
 
@@ -203,7 +212,7 @@ pub struct Mentioned {
 }
 
 impl Mentioned {
-    /// Whether the session's local transaction is older than the closure.
+    /// Whether the session's local transaction was already open when the table was closed.
     pub fn was_closed_during(&self, session: &Activity) -> bool {
         session.is_in_transaction_since(self.since)
     }
@@ -260,14 +269,18 @@ impl DdlWatch {
         self.announcements.load(Ordering::Relaxed)
     }
 
-    /// Has the leader tell all proxies that the DDL of this session may have given names another meaning.
+    /// Has the leader tell all proxies that the DDL of this session may have given names another meaning. For example, a new
+    /// table may hide one of the same name later in the search path. `session` is the database's id of the connection.
     #[dyn_future]
     pub async fn announce_names(&self, coordinator: &Client, session: u64) {
         self.announcements.fetch_add(1, Ordering::Relaxed);
+
+        // The coordinator does not know a database that is configured as read-only.
         if !coordinator.connected() || self.backend.is_read_only() {
             return;
         }
-        // The leader answers the drain after it has sent its notices.
+        // No transaction uses `NAMES`, so the drain is only a round trip. The leader answers it after it has told the proxies of
+        // the closure.
         let closure = Closure::new(coordinator, self.backend.name(), session, [NAMES]);
         let drained =
             tokio::time::timeout(OPTIONAL_WAIT, closure.drain([NAMES], Users::Open, Duration::ZERO)).await;
@@ -276,7 +289,8 @@ impl DdlWatch {
         }
     }
 
-    /// Whether a statement may use a closed table that its local transaction has not entered.
+    /// Whether a statement may use a closed table that its local transaction has not entered. The DDL on that table does not wait
+    /// for this transaction, which is *unawaited* in that sense.
     pub fn is_unawaited(&self, text: &[u8], reservations: &Reservations) -> bool {
         self.mentioned_in(text).iter().any(|one| !reservations.has_entered(&one.table))
     }

@@ -6,8 +6,11 @@
 //!
 //! `TableUses` has a statement's tables with its conditions on them. The *searched* ones are those in which it chooses rows. The
 //! methods here put a `Question` about them to `examine`, whose answer `Met` lists the changed rows that the statement may depend
-//! on. The *view* is the proxy's copy of the global locks, and a `Moment` is a time on its clock. Where a comment says *seems*,
-//! the answer comes from the view as it is, which may lag behind the coordinator.
+//! on. A question has `parts` for the searched tables, and its `changes` say which kinds of change can affect the choice of rows.
+//! `Constants` converts the statement's values to the form that images have.
+//!
+//! The *view* is the proxy's copy of the global locks, and a `Moment` is a time on its clock. Where a comment says *seems*, the
+//! answer comes from the view as it is, which may lag behind the coordinator.
 //!
 //! `planted` is true only in test builds, which plant a bug to show that the tests find it.
 
@@ -32,12 +35,14 @@ use std::collections::BTreeSet;
 /// The hidden rows that a statement must wait for.
 #[derive(Default)]
 pub(crate) struct Hidden {
+    /// Their lock keys.
     pub keys: KeySet,
     /// The transactions that hide them.
     pub holders: BTreeSet<Xid>,
-    /// The branches that have just been undone.
+    /// The branches that hid rows, but have just been undone.
     pub undone: Vec<BranchId>,
-    /// The keys are those of all hidden rows. Otherwise one key stands for all rows of its branch.
+    /// `keys` has every hidden row. It is false if the images of a branch are not known. One of that branch's keys then stands
+    /// for all its rows.
     pub has_all_keys: bool,
 }
 
@@ -66,10 +71,12 @@ impl TableUses {
         undecided: &UndecidedRows,
         constants: &dyn Constants,
     ) -> Option<bool> {
+        // `restricted` gives each use of a table in the statement, with the conditions on it.
         let tables = self.restricted().map(|table| table.entry.name.clone()).collect();
 
-        // List the undecided branches of all transactions, with one key each. An error is dropped, because the answer only
-        // decides whether a large write first closes its tables to new global transactions.
+        // List the undecided branches, excepting no transaction (`None`). Only their images are needed, so ask for just one lock
+        // key of each. An error is dropped, because the answer only decides whether a large write first closes its tables to new
+        // global transactions.
         let listed = undecided.list(None, Scope::Tables(tables), 1).await.ok()?;
         let records = undecided.images(&listed).await;
         let mut matches = Vec::new();
@@ -131,7 +138,7 @@ impl TableUses {
 
     /// Whether a change of a column of the conditions seems to have been undone after a moment. `None` if there is no view.
     pub(crate) fn was_undone(&self, undecided: &UndecidedRows, since: Moment) -> Option<bool> {
-        // Without any event since then, there is nothing to list.
+        // `mark` is the view's present moment. If the view has had no event since then, there is nothing to list.
         if self.is_empty() || undecided.mark() == since {
             return Some(false);
         }

@@ -1,12 +1,16 @@
 //! The general way to restore a branch's rows, one step after another.
 //!
-//! It locks and reads the rows, compares them with the undo record, runs the reverse statements, and reads the rows again to verify them.
-//! A *dirty write* is a change that bypassed the global locks. It blocks the undo, unless it is of other columns or an operator has
-//! chosen a remedy. The transaction around these steps belongs to `restore`.
+//! It locks and reads the rows, compares them with the undo record, runs the reverse statements, and reads the rows again to
+//! verify them. A *dirty write* is a change that bypassed the global locks. It blocks the undo, unless it is of other columns or
+//! an operator has chosen a remedy. A *remedy* may overwrite the other changes (`Restore`), subtract what the branch has added
+//! (`Difference`), or undo nothing (`KeepCurrent`). `Remedy::Undo` is the normal undo. The transaction around these steps belongs
+//! to `restore`.
 //!
-//! A *step* reverses one change of a row (`steps`).
+//! A *step* reverses one change of a row (`steps`). A row's *first image* is its state before the branch. An *entry* is the
+//! catalog's description of a table, and `at` is that table's index in the record.
 //!
-//! A row's *first image* is its state before the branch.
+//! `atone.resolutions` is a table that keeps an account of each branch whose rows others had changed. `Stop::Blocked` needs an
+//! operator, while `Stop::Failed` is a database error. In `.await?.map_err(Stop::Blocked)?`, the first `?` passes on the latter.
 
 use super::{
     copies::Copies,
@@ -38,14 +42,14 @@ const RECHECK_AFTER: Duration = Duration::from_millis(50);
 pub(crate) struct Undo<'a> {
     pub(crate) tx: &'a mut Tx,
 
-    /// Indexes of the record's tables for which the server's foreign key checks were off in some step. The undo checks those keys
-    /// itself afterwards.
+    /// Indexes of the record's tables for which the server's foreign key checks were off in some step. On PostgreSQL, such a step
+    /// fires no triggers at all. The undo checks those keys itself afterwards.
     pub(crate) unchecked: BTreeSet<usize>,
 }
 
 impl Undo<'_> {
-    /// Restores the rows. Returns the branch's entry for `atone.resolutions`, unless it is a normal undo of rows that nobody else
-    /// has changed.
+    /// Restores the rows. Returns the branch's account for `atone.resolutions`, unless it is a normal undo of rows that nobody
+    /// else has changed.
     ///
     /// `order` has the remedy, and perhaps a *digest*, which is a hash of the rows that the operator has previewed. The remedy
     /// `Restore` *forces* the undo over dirty writes. `environment` has the writer's settings on which the tables' expressions
@@ -57,11 +61,15 @@ impl Undo<'_> {
         backend: &Backend,
         order: &Order,
     ) -> Result<Option<(Summary, Inspection)>, Stop> {
-        // Lock and read the rows.
+        // Read the tables' definitions, and then lock and read the rows. `dropped` says whether a column that was dropped since
+        // the branch blocks the undo or is skipped.
         let forced = order.remedy == Remedy::Restore;
         let dropped = remedy::dropped(order.remedy);
         let entries = self.entries(&mut record, dropped).await?;
         let tables: Vec<Table> = entries.iter().filter_map(|e| e.table.as_ref().ok().cloned()).collect();
+
+        // A record may have no settings of its writer. If a table's expressions need a time zone all the same, choose one or
+        // block.
         if environment.is_empty() {
             self.assume_time_zone(&record, &entries, forced).await?;
         }
@@ -129,7 +137,8 @@ impl Undo<'_> {
         self.take(&record, &entries, &tables, &steps).await?;
         self.tx.check_constraints().await?;
 
-        // Verify their result.
+        // Verify their result: the rows with keys, the numbers of copies, the generated columns and index values, and then the
+        // constraints that the server has not checked.
         if !steps.is_empty() {
             self.check_restored(&record, &entries).await?;
             for (at, expected) in expected_copies {
@@ -180,8 +189,8 @@ impl Undo<'_> {
         Ok(current)
     }
 
-    /// PostgreSQL checks a deferrable unique constraint by a trigger, so it has not checked those of the tables whose triggers
-    /// were suppressed.
+    /// PostgreSQL checks a deferrable unique constraint by a trigger, so it has not checked those of the `unchecked` tables,
+    /// whose triggers were suppressed. This checks them for the restored rows.
     async fn check_deferrable_keys(
         &mut self,
         record: &UndoRecord,

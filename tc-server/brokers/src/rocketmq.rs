@@ -2,8 +2,9 @@
 //!
 //! The name servers give the topic's *route*: its brokers and their queues. Messages with the same key go to the same queue.
 //!
-//! A `Call` is one attempt to send a message of the outbox. Its `token` is the message's id, which stays the same in every
-//! attempt, and its `key` is the optional ordering key.
+//! Applications publish messages in their transactions, and those wait in a table, the *outbox*. A `Call` is one attempt to send
+//! such a message. Its `token` is the message's id, which stays the same in every attempt, and its `key` is the optional ordering
+//! key.
 
 mod remoting;
 mod route;
@@ -33,6 +34,7 @@ const TOPIC_NOT_EXIST: i32 = 17;
 const ROUTE_TTL: Duration = Duration::from_secs(30);
 
 pub(super) struct RocketMq {
+    /// The name servers, the login and the topic.
     destination: Destination,
     remoting: Remoting,
     route: Mutex<Route>,
@@ -94,6 +96,9 @@ impl RocketMq {
 
     async fn send(&self, call: Call) -> Result<Receipt, Failure> {
         let (broker, queue) = self.queue(&call).await?;
+
+        // `TBW102` and 4 are the Java client's defaults: the template and the number of queues for a topic that a broker creates
+        // on its first use. Neither `sysFlag` nor `flag` has an option set.
         let fields = [
             ("producerGroup", "atone"),
             ("topic", &self.destination.topic),
@@ -109,7 +114,8 @@ impl RocketMq {
         let response = self.remoting.request(&broker, SEND_MESSAGE, &fields, call.body()).await?;
         let outcome = match response.code {
             SUCCESS => Ok(Receipt::Confirmed),
-            // Consumers get the message, so another attempt would only add a copy.
+            // The broker has stored the message, but its disk or its replica has not confirmed that. Consumers get the message,
+            // so another attempt would only add a copy.
             FLUSH_DISK_TIMEOUT | SLAVE_NOT_AVAILABLE | FLUSH_SLAVE_TIMEOUT => Ok(Receipt::Unconfirmed),
             MESSAGE_ILLEGAL => Err(Failure::new(
                 FailureKind::Permanent,
@@ -126,6 +132,9 @@ impl RocketMq {
 /// last counts.
 fn properties(call: &Call) -> String {
     let key = call.key.replace(['\u{1}', '\u{2}'], "\u{fffd}");
+
+    // RocketMQ indexes a message by `KEYS`, and takes `UNIQ_KEY` as its id. `WAIT` has the broker answer only once it has stored
+    // the message. These come last, so no header can override one that has a value.
     let own = [("KEYS", key.as_str()), ("UNIQ_KEY", &call.token), ("WAIT", "true")];
     let all = call.headers.iter().chain(own).filter(|(_, value)| !value.is_empty());
     all.flat_map(|(name, value)| [name, "\u{1}", value, "\u{2}"]).collect()
@@ -144,7 +153,8 @@ impl Transport for RocketMq {
         Box::pin(async { self.send(call).await.inspect_err(|_| self.route().loaded = None) })
     }
 
-    // A broker cannot run a TCC branch or a saga step, which are addressed by paths.
+    // A call can name a path only on an HTTP service. So a broker cannot run the branches that need one (TCC branches and saga
+    // steps).
     fn has_paths(&self) -> bool {
         false
     }

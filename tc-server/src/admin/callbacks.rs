@@ -4,6 +4,9 @@
 //! decision. A *saga* is a list of steps that the coordinator calls and, on failure, compensates. A *message* waits in a
 //! database's *outbox* table until it is delivered. A *barrier token* names one call, so that a service can recognize its
 //! repetition.
+//!
+//! A *target* is a configured service or message broker that the coordinator calls. A *tenant* is a group of proxies or databases
+//! that sees only its own transactions. `audited` logs an event, runs the action, and then logs its result.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -34,7 +37,8 @@ fn payload(value: Option<Box<RawValue>>) -> String {
     })
 }
 
-/// Adds the request's `traceparent`.
+/// Adds the request's W3C header `traceparent` to the `headers` for a service's calls. That links those calls to the
+/// application's distributed trace.
 fn traced(request: &HeaderMap, mut headers: Headers) -> Headers {
     if let Some(parent) = request.get("traceparent") {
         headers.add_trace(parent.to_str().unwrap_or_default());
@@ -86,7 +90,8 @@ pub(super) async fn saga(
         )));
     }
 
-    // Only the tenant's name is validated here. An empty one means no tenant.
+    // For an `Anonymous` peer, which has no certificate that could name a tenant, this only validates the given name. An empty
+    // one means no tenant.
     let tenant = Peer::Anonymous.effective_tenant(&tenant).map_err(ApiError::bad)?;
     let steps = steps.into_iter().map(|StepBody { target, action, compensate, payload: value }| Callback {
         target,
@@ -95,7 +100,8 @@ pub(super) async fn saga(
         payload: payload(value).into(),
     });
 
-    // With `None`, the xid chooses no value for `strict`, so each proxy applies its own default.
+    // An xid carries the option `strict`, which says whether a failed write prevents the commit. With `None`, each proxy applies
+    // its own default.
     let (new, name) = (
         Xid::new(leader.now(), rand::random()).with_strict_option(None),
         name.or_else(|| id.clone()).unwrap_or_default(),
@@ -143,11 +149,13 @@ pub(super) async fn saga(
         Json(api::Outcome {
             xid: xid.to_string(),
             status: status.as_str().to_owned(),
+            // The outer `Some` makes the field appear in the JSON, and the inner one keeps it from being null.
             reason: Some(Some(reason)),
         }),
     ))
 }
 
+/// The query parameters that `messages` accepts.
 pub(super) const MESSAGES_QUERY: &[&str] = &["target", "limit"];
 
 /// Lists the undelivered messages of all databases.
@@ -161,7 +169,8 @@ pub(super) async fn messages(
     Ok(Json(outbox(&admin.leader()?, request, limit(&parameters, 100)?).await))
 }
 
-/// Sends the messages again that were given up: the one with an id, or those of a target.
+/// Resumes the delivery of messages that were *given up*, so that no further attempt would be made. It takes the one with an id,
+/// or those of a target.
 pub(super) async fn retry(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -188,7 +197,8 @@ pub(super) async fn retry(
     Ok(Json(audited(&admin.audit, event, act, count).await?))
 }
 
-/// Passes a request on to the outboxes of the databases, and lists the messages that they name.
+/// Passes a request on to the outboxes of the databases, and lists the messages that they name. `missing` has the outboxes that
+/// could not be read.
 async fn outbox(leader: &LeaderRef, request: OutboxRequest, limit: usize) -> api::Messages {
     let list = leader.outboxes(request).await;
     let line =

@@ -34,6 +34,7 @@ const MAX_RECORDS: usize = 200;
 /// The hexadecimal digits of a preview's code.
 const CODE_LENGTH: usize = 16;
 
+/// The query parameters that `list` accepts.
 pub(super) const LIST_QUERY: &[&str] = &["xid", "limit"];
 
 /// Which blocked branches a request means.
@@ -83,7 +84,8 @@ struct Planned {
     previews: Vec<Previewed>,
 }
 
-/// Returns the preview of a resolution, and applies it if the request confirms that preview's code.
+/// Returns the preview of a resolution, and applies it if the request confirms that preview's code. `principal` is the request's
+/// client, for the audit log.
 pub(super) async fn resolve(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
@@ -122,8 +124,7 @@ pub(super) async fn resolve(
         return Err(ApiError::new(StatusCode::CONFLICT, why));
     }
 
-    // Each transaction is resolved by itself, so one that fails does not keep the others blocked. `audited` writes the event to
-    // the audit log first, and afterwards its outcome, which is the obstacle if there is one.
+    // Each transaction is resolved by itself, so one that fails does not keep the others blocked.
     let operator = Operator { by: named.who, reason: named.why };
     for planned in &mut plan {
         let mut event = audit_event(planned.undo.xid.to_string())?;
@@ -131,7 +132,8 @@ pub(super) async fn resolve(
             planned.previews.first().map(|first| first.step.branch.to_string()).unwrap_or_default();
         let act = async { Ok(apply(&leader, planned, operator.clone()).await) };
 
-        // `audited` runs `act` once the event is on disk, and then logs the first obstacle, or `done`, as its result.
+        // `audited` writes the event to the audit log, runs `act` once that is on disk, and then logs the first obstacle, or
+        // `done`, as its result.
         audited(&admin.audit, event, act, |obstacle| obstacle.clone().unwrap_or_else(|| "done".to_owned()))
             .await?;
     }
@@ -141,6 +143,8 @@ pub(super) async fn resolve(
 /// Previews the remedy for each blocked branch in the scope.
 async fn preview(leader: &LeaderRef, scope: &Scope, remedy: Remedy) -> Result<Vec<Planned>, ApiError> {
     let unavailable = |why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why);
+
+    // Make sure that this node still leads, and that its state is current. The state has no rows, so a proxy makes each preview.
     leader.node().linearize().await.map_err(unavailable)?;
     let blocked = leader.node().read(|state| {
         let all = state.blocked_rollbacks().flat_map(|(xid, tx)| BlockedUndo::all_of(xid, tx));
@@ -180,7 +184,9 @@ async fn apply(leader: &LeaderRef, planned: &mut Planned, operator: Operator) ->
     let steps = Vec::from_iter(possible);
     let count = steps.len();
 
-    // `done` is the number of steps that have succeeded, and `why` says why the next one has not.
+    // `done` is the number of steps that have succeeded, and `why` says why the next one has not. A proxy changes the rows before
+    // the leader logs the resolution. So after an error the rows may be changed while the branch is still blocked, and repeating
+    // the command finishes it.
     let (done, why) = leader.apply_resolution(undo, steps, operator).await.unwrap_or_else(|why| {
         (0, format!("the outcome is not known ({why}); preview again, which also finishes what is done"))
     });
@@ -200,7 +206,8 @@ fn page(plan: Vec<Planned>, code: String, applied: bool) -> api::ResolutionPlan 
     api::ResolutionPlan { code, applied, branches }
 }
 
-/// Lists the resolutions that the databases have recorded, newest first.
+/// Lists the resolutions that the databases have recorded, newest first. `missing` names each database (`resource`) whose record
+/// cannot be read.
 pub(super) async fn list(
     Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,

@@ -1,6 +1,7 @@
 //! Checks the keys of a `[[target]]` that several kinds of target share. No error shows a secret.
 //!
-//! A *target* is an HTTP service or a message broker that the coordinator calls for TCC branches, saga steps and messages. A
+//! A *target* is an HTTP service or a message broker that the coordinator calls. It does so to deliver a message that an
+//! application has published, and for the branches that a service runs in place of a database (TCC branches and saga steps). A
 //! *pause* is the time between two attempts of a call.
 
 use crate::config::TargetConfig;
@@ -157,6 +158,8 @@ pub fn client_tls(files: &TlsFiles<'_>) -> Result<ClientConfig, String> {
     } else if files.is_used {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     }
+
+    // The Kafka client links a second crypto provider, and rustls panics unless one has been made the default.
     atone_protocol::tls::install_provider();
     let builder = ClientConfig::builder().with_root_certificates(roots);
     let Some((certificate, key)) = files.certificate_and_key else {

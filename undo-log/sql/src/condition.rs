@@ -49,7 +49,8 @@ pub use value_type::{PLAIN_COLLATIONS, ValueType};
 const RESERVED: &str = "ALL AND ANY ARRAY AS ASC ASYMMETRIC BETWEEN BINARY BOTH CASE COLLATE CURRENT_DATE CURRENT_TIMESTAMP \
     DESC DISTINCT ELSE END FALSE FROM ILIKE IN IS ISNULL LIKE LOCALTIMESTAMP NOT NOTNULL NULL OR SIMILAR SOME SYMMETRIC THEN TO \
     TRUE WHEN WITH _BINARY _LATIN1 _UTF8 _UTF8MB3 _UTF8MB4";
-/// Keywords that may also name a column of another table.
+/// Keywords that are not reserved, so that each may also name a column, even one of another table. `is_keyword` decides by the
+/// position.
 const UNRESERVED: &str = "AT DATE DAY DIV EPOCH ESCAPE FIRST HOUR INTERVAL LAST MICROSECOND MINUTE MOD MONTH NULLS PRECISION REGEXP \
     SECOND TIME TIMESTAMP TIMESTAMPTZ VARYING WEEK WITHOUT XOR YEAR ZONE";
 
@@ -152,6 +153,7 @@ impl Conditions {
         self.outline.cursor().has("LIMIT FETCH")
     }
 
+    /// The statement, without the `variables` that only a statement in stored code can see.
     fn scope(&self) -> Scope<'_> {
         Scope { outline: &self.outline, variables: None }
     }
@@ -278,6 +280,7 @@ impl<'a> TableUse<'a> {
     /// conflict with.
     pub fn predicate(&self, table: &Table) -> Predicate {
         match &self.block.insert {
+            // If the conflicting rows are not known, the default is `Predicate::Unknown`, which any row may meet.
             Some(insert) => self.conflicting_rows(insert, table).unwrap_or_default(),
             None => self.restriction().predicate,
         }
@@ -334,6 +337,8 @@ impl<'a> TableUse<'a> {
         if self.block.verb == Verb::Table || all.indexes().any(|at| is_star(at) || is_whole_row(at)) {
             return None;
         }
+
+        // The first token begins the statement, and is no column.
         conditions.columns_among((1..all.len()).filter(|at| !has_other_qualifier(*at)), table)
     }
 

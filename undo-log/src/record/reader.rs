@@ -11,10 +11,11 @@ use super::{Change, CounterTable, Environment, RowEntry, Shape, UndoRecord};
 use atone_sql::table::{Column, ColumnKind, Datum, Row};
 use std::sync::Arc;
 
-/// Room for this many items of a list is allocated before they are read. Its count alone does not justify more.
+/// Room for at most this many items of a list is allocated before they are read. The list's count is not trusted for more, since
+/// it may be corrupt.
 const USUAL_LIST: usize = 64;
 
-/// Reads the parts of a body. Each method returns `None` if the bytes are not such a part.
+/// The bytes of a body that are still unread. Each method consumes one part, and returns `None` if the bytes are not such a part.
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -26,6 +27,7 @@ impl<'a> Reader<'a> {
             orphans: self.list(Self::number)?,
             counters: self.list(Self::counters)?,
             large_objects: self.list(Self::number)?,
+            // No flag precedes the zone. An empty text stands for none.
             time_zone: Some(self.text()?).filter(|zone| !zone.is_empty()),
         };
         Some((record, self.environment()?))
@@ -60,6 +62,8 @@ impl<'a> Reader<'a> {
 
     fn environment(&mut self) -> Option<Environment> {
         let settings = self.list(|r| Some((r.text()?, r.text()?)))?.into_iter().collect();
+
+        // Each pair concerns one old row: a hash of the inputs of its table's expressions, and a hash of their results.
         let computed = self.list(|r| Some((r.digest()?, r.digest()?)))?.into_iter().collect();
         Some(Environment { settings, computed })
     }
@@ -75,6 +79,8 @@ impl<'a> Reader<'a> {
         Some(CounterTable { table, columns, ignored, rows: self.list(Self::number)?.into_iter().collect() })
     }
 
+    /// Reads a column: its name, the code of its kind, and a text. That text is the character set or the name of the type, for
+    /// the kinds that have one.
     fn column(&mut self) -> Option<Column> {
         let name = self.text()?;
         let code = self.byte()?;

@@ -2,6 +2,9 @@
 //!
 //! A table without a key may have several equal rows, which are called *copies*. `Matching` builds the query that finds them by
 //! their values.
+//!
+//! A `Row` is an image: its field `.0` has a value for each of the table's columns, with `None` for NULL. `target` gives the
+//! table's quoted name. It adds ONLY unless the table is partitioned, since other tables may inherit from it.
 
 use super::{Parameter, Statement};
 use crate::images::postgres::{Matching, array_types, equals, rows_of_arrays, target};
@@ -14,7 +17,8 @@ pub(crate) fn is_postgres(table: &Table) -> bool {
     table.columns.iter().any(|c| matches!(c.kind, ColumnKind::Postgres(_)))
 }
 
-/// The statement that takes a row from the image `from` to the image `to`. `None` means that the row does not exist.
+/// The statement that takes a row from the image `from` to the image `to`. `None` means that the row does not exist. `row_entry`
+/// supplies the row's key.
 pub(crate) fn statement<'r>(
     table: &Table,
     row_entry: &'r RowEntry,
@@ -56,7 +60,7 @@ pub(crate) fn statement<'r>(
 pub(crate) fn statement_for_many<'r>(table: &Table, many: &Many<'r>) -> Option<Statement<'r>> {
     let (mut values, target) = (Values { table, params: Vec::new() }, target(table));
     let key: Vec<usize> = table.key.parts.iter().map(|part| part.column).collect();
-    // The list of values is `v`, and its first columns are the key.
+    // The list of values is `v`, and its first columns are the key. `same` is the condition that joins it to the table `t`.
     let same = key.iter().zip(1..).map(|(column, place)| {
         let column = &table.columns[*column];
         format!("t.{} {} v.column{place}", quote(&column.name), equals_for(column))
@@ -65,6 +69,8 @@ pub(crate) fn statement_for_many<'r>(table: &Table, many: &Many<'r>) -> Option<S
     let sql = match many {
         Many::Insert(rows) => values.insert(rows).ok()?,
         Many::Delete(rows) if table.is_keyless() => {
+            // `rows` has a row once for each copy to delete, and `one_copy_each` finds that many positions. The values travel
+            // either as single parameters or as arrays.
             let copies = Matching::copies(table, rows);
             values.params.extend(copies.params.iter().map(|(_, value)| Parameter::Value(*value)));
             values.params.extend(copies.arrays.iter().map(|(_, array)| Parameter::Array(array.clone())));

@@ -3,6 +3,9 @@
 //! A *counter* is a column that several global transactions may add to at once. Its undo subtracts, and does not restore the old
 //! value. *Ignored* columns may be set by the same UPDATE, and no undo restores them. A *version column* is one that the
 //! application's optimistic locks compare, and an undo advances it. The declarations come from `proxy.toml`.
+//!
+//! An `Entry` is the catalog's description of a table. Its `table` is an error if the table's rows cannot be captured. A *stored*
+//! column is one that is not generated.
 
 use crate::Entry;
 use atone_proxy_config::{Counter, Direction, VersionColumn, WriteRules};
@@ -29,7 +32,8 @@ pub struct DeclaredCounters {
 }
 
 /// The usable declarations of one table, with the catalog's spelling of names. Each counter has the `Direction` in which its
-/// updates may share a row's lock.
+/// updates may share a row's lock, which its declaration calls `shared`. With `Decrease`, for example, `n = n - 1` shares the
+/// lock, and `n = n + 1` takes it exclusively.
 #[derive(Debug, Default)]
 pub struct CounterColumns {
     pub counters: Vec<(String, Direction)>,
@@ -92,7 +96,8 @@ impl DeclaredCounters {
     }
 
     /// Whether an UPDATE with this SET list may share its rows' global locks. Each assignment must add to a counter in its
-    /// declared direction, or set an ignored column. An UPDATE that sets only ignored columns counts too, as an ORM's touch does.
+    /// declared direction, or set an ignored column. An UPDATE that sets only ignored columns counts too, as when an ORM only
+    /// refreshes `updated_at`. `assignments` gives the SET list, and is called only for a table with counters.
     pub fn is_counter_update(
         &self,
         entry: &Entry,
@@ -195,8 +200,8 @@ pub fn automatic_columns(entry: &Entry) -> BTreeSet<usize> {
     columns.filter(|(_, column)| is_automatic(column)).map(|(at, _)| at).collect()
 }
 
-/// The indexes of the columns that hold quantities: integers and decimals that are in no key. Keys are left out because a
-/// difference of ids would mean nothing.
+/// The indexes of the columns that hold quantities: integers and decimals that are in no key. An operator's remedy `difference`
+/// subtracts from them what a branch has added. Keys are left out because a difference of ids would mean nothing.
 pub fn quantity_columns(entry: &Entry) -> BTreeSet<usize> {
     let Ok(table) = &entry.table else { return BTreeSet::new() };
     let is_quantity = |name: &str| has_type(entry, table, name, &COUNTER_TYPES) && !table.is_in_a_key(name);

@@ -6,9 +6,12 @@
 //! An undo makes the server evaluate these expressions again, in another session. So the proxy must know which of them depend on
 //! the session, above all on its time zone. Those are called *zoned*, and the others *pure*.
 //!
-//! The result is a `ZonedExpression` for each. Its `Role` says what the server does with the value: it stores, indexes or checks
-//! it. `Converts` says which times it converts with the session's zone: none, those of its TIMESTAMP columns, or any, including
-//! times that the row images do not show.
+//! The result is a `ZonedExpression` for each zoned one. Its `Role` says what the server does with the value: it stores, indexes
+//! or checks it. `Converts` says which times it converts with the session's zone: none, those of its TIMESTAMP columns, or any,
+//! including times that the row images do not show.
+//!
+//! A *stored column* is one that is not generated, so that the row images have it. `Place::StoredColumn` is something else: a
+//! generated column that is declared STORED.
 
 use crate::catalog::expressions::{Converts, Role, ZonedExpression};
 use atone_sql::{
@@ -185,6 +188,7 @@ impl<'a> Expressions<'a> {
     }
 
     /// The stored columns that a CHECK reads together with another one, directly or through generated columns.
+    /// `CHECK (sold <= total)` gives both. An undo that changes only one of them could violate that CHECK.
     pub(super) fn related_by_check(&self) -> Vec<String> {
         let checks = self.all.iter().filter(|one| matches!(one.place, Place::Check | Place::UnenforcedCheck));
         let inputs = checks.map(|check| self.inputs(&self.expanded(check)));
@@ -231,6 +235,7 @@ impl<'a> Expressions<'a> {
         let zoned = |expression: &Expression| {
             let role = match expression.place {
                 Place::StoredColumn => {
+                    // The role keeps the first word of the column's type.
                     Role::Stored(self.text(&expression.column_type).split(' ').next()?.to_owned())
                 }
                 // Without an index, the server keeps no result of a virtual column.
@@ -259,7 +264,8 @@ impl<'a> Expressions<'a> {
             } else {
                 Converts::Nothing
             };
-            // No query can evaluate the expression of a multi-valued index.
+            // `sql` lets a query evaluate the expression. No query can evaluate `CAST(… AS … ARRAY)` of a multi-valued index, and
+            // `(NULL)` marks that.
             let sql = if self.has_word(&expression.tokens, "ARRAY") {
                 "(NULL)"
             } else {

@@ -92,15 +92,17 @@ pub struct MySql {
     user: Reloadable<String>,
     connector: Reloadable<Connector>,
     limits: Reloadable<PoolLimits>,
-    /// The section has `read_only`: a replica is accepted too, and nothing is written to the server.
+    /// Its `[[database]]` section has `read_only`: a replica is accepted too, and nothing is written to the server.
     read_only: bool,
     mariadb: bool,
     pub catalog: Catalog,
     grants: grants::Grants,
     /// The cached bodies of routines and triggers.
     definitions: definitions::Definitions,
-    /// The tables that a branch has written with foreign key checks off, and their parents. See `orphans`.
+    /// The tables that a branch has written with foreign key checks off, and their parents. They may have rows whose foreign keys
+    /// do not hold, which an undo must know (`orphans`).
     unchecked_parents: dashmap::DashSet<String>,
+    /// The server that is the primary, and the connection pools to it.
     primary: Primary<Pools>,
     /// The database's random identity, which its replicas and backups inherit.
     lineage: Lineage,
@@ -166,7 +168,7 @@ impl MySql {
         server::identity_query(self.mariadb)
     }
 
-    /// A service connection to the primary, and that server's identity.
+    /// A connection to the primary from the pool for transactions, and that server's identity.
     #[dyn_future]
     pub(crate) async fn connection(&self) -> Result<(Conn, Arc<str>), BackendError> {
         self.connect(|pools| self.get(pools.transactions)).await
@@ -182,8 +184,9 @@ impl MySql {
         Ok(conn)
     }
 
-    /// Takes the named lock that only one proxy with an embedded coordinator may hold on this server. Returns the connection that
-    /// holds it until it is closed, or `None` if another proxy still has it after `wait`.
+    /// Takes the named lock that admits to this server only one proxy with an *embedded* coordinator, which is one that runs
+    /// inside that proxy. Returns the connection that holds it until it is closed, or `None` if another proxy still has it after
+    /// `wait`.
     pub(crate) async fn claim(&self, wait: Duration) -> Result<Option<Conn>, BackendError> {
         let mut conn = self.dedicated_connection().await?;
         let asked =
@@ -238,6 +241,9 @@ impl MySql {
         if let Some(known) = self.catalog.recent(schema, table) {
             return Ok(Some(known));
         }
+
+        // Only one session at a time loads a table, and those that have waited find its result in the cache. `renew` keeps an
+        // expired entry if a cheap check shows that the table is unchanged.
         let _turn = self.catalog.turns.take((schema, table)).await;
         if let Some(known) = self.catalog.recent(schema, table) {
             return Ok(Some(known));
@@ -263,7 +269,7 @@ impl MySql {
         self.catalog.load(&mut conn, schema, table).await.map_err(|e| self.wrap(e))
     }
 
-    /// The last committed versions of these rows, read without locks. Missing rows are omitted.
+    /// The last committed versions of these rows, found by their keys and read without locks. Missing rows are omitted.
     #[dyn_future]
     pub async fn committed_rows(
         &self,
@@ -313,6 +319,8 @@ impl MySql {
     pub(crate) async fn refresh_side_effects(&self) -> Result<(), BackendError> {
         if !self.catalog.had_writing_views() {
             let (asked, now) = (Instant::now(), self.read_writers(true).await?);
+
+            // If such a view has appeared, drop the cached list. Otherwise extend its life, provided that it equals the new one.
             if now.has_views() {
                 self.catalog.writers.forget()
             } else {
@@ -322,8 +330,9 @@ impl MySql {
         Ok(())
     }
 
-    /// The tables that a statement with these names may write. The cached graph is used if it knows the names. `schema` is the
-    /// session's default, in lower case. `deletes` means that the statement itself only deletes, and so adds no references.
+    /// The tables that a statement with these names may write, and the parent tables that new foreign key values may reference.
+    /// The cached graph (`footprint`) is used if it knows the names. `schema` is the session's default, in lower case. `deletes`
+    /// means that the statement itself only deletes, and so adds no such values.
     pub async fn reach(&self, names: &Names, schema: Option<&str>, deletes: bool) -> Reach {
         match self.footprint(names, schema).await {
             Ok(known) => known.reach(names, schema, deletes),
@@ -399,14 +408,17 @@ impl MySql {
             })
             .await
         };
+
+        // `false` does not demand a fresh graph.
         self.catalog.footprint.get(false, |known| known.missing(names, schema), read).await
     }
 
     /// The name of a table whose definition, triggers or foreign keys have changed since its entry was read, if any.
     ///
     /// The caller has held the tables' locks since `locked`. `opened` is the server's count of opened tables, read under those
-    /// locks. Each entry remembers in `confirmed` at which count and version it was last found unchanged. The tests go from cheap
-    /// to costly: that count, the schema version (see `version`), and then the whole definition.
+    /// locks. Each entry remembers in `confirmed` at which count and version it was last found unchanged. The server must open a
+    /// table again after DDL, so an unchanged count rules DDL out. The tests go from cheap to costly: that count, the schema
+    /// version (see `version`), and then the whole definition.
     pub async fn changed(
         &self,
         tables: &[Arc<Entry>],
@@ -429,7 +441,7 @@ impl MySql {
         Ok(None)
     }
 
-    /// Lets an application's account insert undo records.
+    /// Lets an application's account insert undo records. A branch's record is inserted on the client's own connection.
     pub async fn allow_undo(&self, account: &str) -> Result<(), BackendError> {
         self.allow_insert(account, crate::UNDO_LOG).await
     }
@@ -439,7 +451,8 @@ impl MySql {
         self.allow(account, ("INSERT", table)).await
     }
 
-    /// Lets an application's account see which branches have an undo record.
+    /// Lets an application's account see which branches have an undo record. A read finds out in that way whose changes its
+    /// snapshot has.
     pub async fn allow_branch_list(&self, account: &str) -> Result<(), BackendError> {
         self.allow(account, grants::LIST_BRANCHES).await
     }
@@ -502,5 +515,7 @@ async fn start(
     };
     let primary = server::identify(conn, settings.is_mariadb()).await;
     let primary = primary.map_err(|source| BackendError::database(name, source))?;
+
+    // Only PostgreSQL has an `alias`, a second identity of the same server. `refused` says why this server cannot be the primary.
     Ok((settings, lineage, PrimaryInfo { primary, alias: None, refused }))
 }

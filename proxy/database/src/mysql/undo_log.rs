@@ -41,10 +41,11 @@ impl MySql {
         conn.query_drop(format!("KILL {session}")).await.map_err(|e| self.wrap(e))
     }
 
-    /// Kills the sessions whose row locks the connection `waiter` waits for, and returns their ids.
+    /// Kills the sessions whose row locks the connection `waiter` waits for, and returns their ids. Phase two calls it when its
+    /// insert of a guard row has waited too long for a session that has not committed the branch's undo record.
     pub(crate) async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
-        // Spare the service account's sessions, which are about to finish this branch, unless their proxy
-        // hangs or is gone.
+        // Spare the service account's sessions, which are about to finish this branch, unless their proxy hangs or is gone. Being
+        // idle for 10 s counts as that. In the queries, `r` requests the lock and `b` blocks it.
         const MYSQL: &str = "SELECT b.trx_mysql_thread_id FROM performance_schema.data_lock_waits w \
             JOIN information_schema.innodb_trx b ON b.trx_id = w.BLOCKING_ENGINE_TRANSACTION_ID \
             JOIN information_schema.innodb_trx r ON r.trx_id = w.REQUESTING_ENGINE_TRANSACTION_ID \
@@ -125,7 +126,8 @@ impl MySql {
         Ok(waits)
     }
 
-    /// The connections that wait for a row lock of a prepared transaction, which has no connection.
+    /// The connections that wait for a row lock of a prepared XA transaction. That has no connection, so the server shows 0 as
+    /// its id.
     pub(crate) async fn waiting_for_prepared(&self) -> Result<Vec<u64>, BackendError> {
         const MYSQL: &str = "SELECT DISTINCT r.trx_mysql_thread_id FROM performance_schema.data_lock_waits w \
             JOIN information_schema.innodb_trx b ON b.trx_id = w.BLOCKING_ENGINE_TRANSACTION_ID \
@@ -152,8 +154,8 @@ impl MySql {
         })
     }
 
-    /// Reads the undo records of these branches without locking them. The parts of a record with too many of them come without
-    /// their bytes.
+    /// Reads the undo records of these branches without locking them. Each part comes as xid, branch id, status, number of parts
+    /// and bytes. The bytes are empty for a record with more than `MAX_PEEKED_PARTS` parts.
     pub async fn peek_records(&self, branches: &[(Xid, BranchId)]) -> Result<Vec<RecordPart>, BackendError> {
         let query = format!(
             "SELECT xid, branch_id, status, parts, IF(parts <= {MAX_PEEKED_PARTS}, record, '') FROM {UNDO_LOG} \
@@ -192,7 +194,7 @@ impl MySql {
         Ok(primary)
     }
 
-    /// The xids after `cursor` that have guard rows or undone records, in order.
+    /// The xids after `cursor` that have guard rows or undone records, in order. They are the candidates for `sweep`.
     pub(crate) async fn with_leftovers(
         &self,
         cursor: &str,

@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Writers {
     functions: BTreeSet<String>,
-    /// The functions with their schemas, which keep their case.
+    /// The schema and name of each function. Only here does the schema keep its case.
     qualified: BTreeSet<(String, String)>,
     /// The views that may call a stored function, with their schemas.
     views: Views,
@@ -28,7 +28,8 @@ pub struct Writers {
     locking: Views,
     /// The names of those functions and views that only compute or read.
     harmless: BTreeSet<String>,
-    /// A routine looks for others by the `path` that it was created with, as from MariaDB 12.3 on.
+    /// The server is MariaDB 12.3 or later, where a routine looks for others by the search path that it was created with. A call
+    /// without a schema may then mean a function in any schema.
     pub(super) has_paths: bool,
 }
 
@@ -38,6 +39,7 @@ type Views = BTreeSet<(String, String)>;
 /// A row of [`ROUTINES`]: the schema, the name, the time of creation, the definition, and whether it has a path.
 type RoutineRow = (String, String, Option<String>, Option<String>, bool);
 
+/// Lists the stored functions and packages. Only MariaDB 12.3.1 and later run the version comment, which makes `has_path` 1.
 const ROUTINES: &str = "SELECT ROUTINE_SCHEMA, LOWER(ROUTINE_NAME), CAST(CREATED AS CHAR), IF(ROUTINE_TYPE = 'FUNCTION', ROUTINE_DEFINITION, NULL), \
     0 /*M!120301 + 1 */ AS has_path FROM information_schema.ROUTINES \
     WHERE ROUTINE_TYPE <> 'PROCEDURE' AND ROUTINE_SCHEMA NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
@@ -59,7 +61,8 @@ impl Writers {
         self.mentioned(&rest, schema).map(str::to_owned)
     }
 
-    /// Like [`Self::writing`], for views and packages only.
+    /// Like [`Self::writing`], for views and packages only. The caller analyses the bodies of the functions that the statement
+    /// calls directly, but not of those behind a view or in a package.
     pub fn writing_indirectly(&self, names: &Names, schema: Option<&str>) -> Option<String> {
         self.writing(&Names { called: Vec::new(), ..names.clone() }, schema)
     }
@@ -91,8 +94,9 @@ impl Writers {
     }
 
     /// The names in a statement that this list does not know. The cache reloads the list when it first meets such a name. It may
-    /// be an unlisted native function, a table, a column, a keyword, or an object created since the last load. Only calls are
-    /// considered while no view calls a function or locks rows.
+    /// be an unlisted native function, a table, a column, a keyword, or an object created since the last load. While no view
+    /// calls a function or locks rows, only calls are considered. A background task then looks for the first such view
+    /// (`MySql::refresh_side_effects`).
     pub(crate) fn missing(&self, names: &Names, schema: Option<&str>) -> Vec<String> {
         let called = names.called.iter().filter(|name| !self.functions.contains(*name)).cloned();
         let read = names.all.iter().filter(|name| self.has_views() && !is_number(name));
@@ -126,6 +130,7 @@ impl Writers {
     /// name, and with the names in its definition if that can be read.
     fn add_views(&mut self, views: &[((String, String), Option<Names>)]) {
         loop {
+            // A view that is added may bring in the views that use it, so repeat until a round adds none.
             let before = self.all_views().count();
             for (view, names) in views {
                 // A hidden or unreadable definition may call anything.
@@ -182,6 +187,7 @@ pub(super) async fn read(
     };
     let mut objects = Vec::new();
     for (schema, name, created, shown, _) in functions {
+        // `shown` is the body in `information_schema`, or `None` if the service account may not see it.
         let listed = Listed { kind: "FUNCTION".to_owned(), schema, name: name.clone(), created, shown };
         objects.push((name, definitions.body(conn, listed).await?.and_then(without_effects)));
     }

@@ -28,7 +28,8 @@ use std::{
 /// How many tables one query renews.
 const IN_USE: usize = 16;
 
-/// The version of a table, and that of its *surroundings*, which are the other objects on which its entry depends.
+/// The version of a table, and that of its *surroundings*, which are the other objects on which its entry depends, such as its
+/// types.
 type Versions = [Option<Version>; 2];
 
 /// The caches of one database, shared by all sessions. `forget` clears those that expire by time. It keeps `oids`, `expressions`
@@ -42,7 +43,7 @@ pub(super) struct Catalog {
     in_use: Mutex<VecDeque<u32>>,
     /// Lets one session read an expired entry, while the others wait for its result.
     pub turns: LoadTurns,
-    /// The last known expressions of each table's unique indexes.
+    /// The last known expressions of each table's unique indexes. They stand in if the server refuses the query that reads them.
     expressions: Cache<u32, IndexValues>,
     /// Whether any trigger is deferrable, and when that was asked.
     deferrable: Mutex<Option<(Instant, bool)>>,
@@ -50,7 +51,8 @@ pub(super) struct Catalog {
     pub neighborhoods: Neighborhoods,
     /// For each table: the tables that its triggers and cascades may write.
     pub knock_on: TableCache<u32, KnockOn>,
-    /// The entries that undos have read while they held the table's lock.
+    /// The entries that undos have read while they held the table's lock, each with its version. A later undo can reuse one only
+    /// if that version is unchanged.
     pub for_undo: Arc<UndoEntries<u32>>,
     /// The procedures with the words of their bodies, which show whether a CALL may commit.
     pub procedures: TtlCache<Vec<CatalogObject>>,
@@ -95,12 +97,13 @@ impl Catalog {
         oids
     }
 
-    /// The time since the entry's last renewal, if its versions may renew it. Only the entry of a table without code or index
-    /// expressions follows from its versions. Any other entry is read again in full.
+    /// The time since the entry's last renewal, if its versions may renew it. Equal versions prove that an entry is still right
+    /// only for a table without code or index expressions. Any other entry is read again in full.
     fn renewable(&self, oid: u32) -> Option<Duration> {
-        // A `self_contained` table has no triggers, cascades or user functions. Its owner must be trusted, unless the table has
-        // no place for code (`is_simple`) or its statements run as the owner. An undo must be able to restore it, and it must
-        // have no `derived` key, which is one on an expression or a generated column.
+        // A `self_contained` table has no triggers, cascades or user functions. Its owner must be `trusted`, which means that the
+        // owner's code may run as the service account. That is not needed if the table has no place for code (`is_simple`) or if
+        // the service account's statements on it run as the owner. An undo must be able to restore the table. The table must have
+        // no `derived` key, which is one on an expression or a generated column.
         let is_plain = |entry: &Arc<Entry>| {
             entry.as_postgres().self_contained
                 && (entry.as_postgres().trusted

@@ -38,6 +38,7 @@ pub struct Rule {
     pub users: Vec<String>,
     /// An address, a host name or a keyword. Empty for `local`.
     pub address: String,
+    /// `address` with its mask, if it is an IP address.
     pub network: Option<IpNet>,
     pub method: String,
 }
@@ -78,7 +79,7 @@ impl Hba {
             return match rule.method.as_str() {
                 _ if parts.contains(&None) => HbaVerdict::Unknown,
                 "trust" => HbaVerdict::Trusted,
-                // The proxy asks clients for no certificate.
+                // The proxy asks clients for no certificate, so none can satisfy `cert`.
                 "reject" | "cert" => HbaVerdict::Refused,
                 _ => HbaVerdict::Challenged,
             };
@@ -124,7 +125,7 @@ impl Hba {
     }
 }
 
-/// Whether a name matches. None if only a regular expression might.
+/// Whether a name matches. None if only a regular expression might, which is a name that starts with `/`.
 fn any(names: &[String], matches: impl Fn(&str) -> bool) -> Option<bool> {
     let found = names.iter().any(|name| matches(name));
     (found || !names.iter().any(|name| name.starts_with('/'))).then_some(found)
@@ -136,12 +137,14 @@ impl Postgres {
     #[dyn_future]
     pub async fn hba(&self, user: &str) -> Result<Option<Hba>, BackendError> {
         if let Ok((mut session, _)) = self.query_connection().await {
+            // `ask` gives the pooled connection and marks it as busy, until `finish`.
             let found = read(&session.ask(), user).await;
             if let Ok(found) = session.finish(found) {
                 return Ok(found);
             }
         }
-        // The pools may lead to a former primary, and are closed to a standby. Clients can still log in.
+        // The pools have failed. They may lead to a former primary, and they give no connection to a standby. Clients can still
+        // log in then, so read the rules on a new connection.
         let connector = self.connector.get();
 
         // Only one login at a time may open a connection outside the pools.
@@ -151,8 +154,8 @@ impl Postgres {
             .map_err(|error| BackendError::database(&self.name, error))
     }
 
-    /// The rules, for `doctor`. The outer `None` means that the server cannot be reached, and the inner one that the service
-    /// account may not read the rules.
+    /// The rules, for the commands that check a setup, such as `atone doctor`. The outer `None` means that the server cannot be
+    /// reached, and the inner one that the service account may not read the rules.
     pub async fn all_hba(name: &str, account: &Account) -> Option<Result<Option<Hba>, BackendError>> {
         let client = Connector::new(name, account).connect().await.ok()?;
         Some(read(&client, "").await.map_err(|error| BackendError::database(name, error)))

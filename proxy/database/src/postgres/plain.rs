@@ -1,5 +1,5 @@
-//! The list of what a *plain* PostgreSQL table may have: the types and properties with which an undo is known to work. The
-//! generated test of the undo covers all of it.
+//! The list of what a *plain* PostgreSQL table may have: the types and properties with which an undo is known to work. A test of
+//! the undo on generated tables covers all of it.
 //!
 //! A table that has more is either refused, or each local commit first tries a part of its undo (`super::rehearsal`). `Unlisted`
 //! records what such a table has. The query `TYPES` finds the first case below, and judges a type by its *send function*, which
@@ -16,15 +16,16 @@
 //! A *flag* is a boolean column of a catalog row. The flags are found by their type, and not by their names. So a flag that a
 //! future release adds is noticed.
 //!
-//! A type's *send function* gives its values in binary format. In the queries, `tree` has the OIDs of the table and its
-//! partitions. The caller puts that WITH clause in front.
+//! In the queries, `$1` is the table's OID, and `tree` has the OIDs of the table and its partitions. The caller puts that WITH
+//! clause in front. The errors suggest `mode = "auto"`, with which a write that cannot be undone makes an XA branch.
 
 use crate::catalog::entry::Unlisted;
 use atone_undo_log::images::postgres::Nesting;
 use std::collections::BTreeMap;
 use tokio_postgres::{Error, Row};
 
-/// The send functions of the base types that keep every value.
+/// The send functions of the base types that keep every value: what an image has read is stored unchanged when the undo writes it
+/// back. These types contain no text.
 const EXACT_TYPES: &str = "boolsend int2send int4send int8send float4send float8send numeric_send cash_send oidsend \
     date_send time_send timetz_send timestamp_send timestamptz_send interval_send uuid_send byteasend bit_send varbit_send \
     inet_send cidr_send macaddr_send macaddr8_send point_send lseg_send box_send pg_lsn_send";
@@ -36,7 +37,8 @@ const TEXT_TYPES: &str = "textsend varcharsend bpcharsend namesend charsend enum
 /// Maximum nesting depth of types.
 const DEPTH_LIMIT: usize = 16;
 
-/// The types of the table `$1` and their parts. `kind` is that of `pg_type`, or `a` for an array.
+/// One row for each type that the table `$1` uses, directly or as a part of another. The recursive `types` collects their OIDs,
+/// and the main query gives the fields of `Type`. `kind` is `pg_type.typtype`, or `a` for an array.
 pub(super) const TYPES: &str = "WITH RECURSIVE types (oid, is_part) AS (SELECT atttypid, false FROM pg_attribute \
     WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped \
     UNION SELECT unnest(ARRAY(SELECT p.oid FROM pg_type y CROSS JOIN LATERAL (SELECT y.typbasetype WHERE y.typtype = 'd' \
@@ -130,8 +132,10 @@ struct Type {
     kind: String,
     /// The OIDs of the types that it is made of: an array's element, a domain's base, a range's subtype, or a composite's fields.
     parts: Vec<u32>,
+    /// The name of its send function.
     send: Option<String>,
-    /// It is a domain inside another type, and old values may violate its constraint.
+    /// It is a domain inside another type, and has a NOT VALID constraint. An old value may violate that, so that the server
+    /// would reject it in the undo.
     may_reject: bool,
 }
 
@@ -175,7 +179,7 @@ impl Types {
         }
     }
 
-    /// Where the values of a type have arrays.
+    /// Where the values of a type have arrays. The proxy must know that to normalize the arrays in a row image.
     pub(super) fn nesting(&self, oid: u32) -> Nesting {
         let Some(found) = self.0.get(&oid) else { return Nesting::None };
         // The recursion ends, because no type can contain itself.

@@ -66,7 +66,8 @@ impl Backend {
         }
         self.dormancy.tasks_are_paused.send_replace(true);
 
-        // No probe runs while the database is dormant, so the known primary must be probed again before it is relied on.
+        // A *probe* is a new login that finds out which server is the primary. None runs while the database is dormant, so mark
+        // the known primary as stale. It is then probed again before it is relied on.
         self.usage.set_stale(true);
         // Replacing the pools closes their connections. The new pools open connections only when they are needed.
         match &self.side {
@@ -107,14 +108,19 @@ impl Backend {
         }
         let mut claim = self.claim.lock().await;
         let Some(connection) = claim.as_mut().or(own.as_mut()) else { return Ok(false) };
+
+        // The proxy writes nothing to a database that is configured as read-only, so it only checks the connection.
         if self.read_only {
             return Ok(connection.is_alive().await);
         }
-        // Without a leader the database wakes, so that the proxy finds out whether others still have one.
+        // If this proxy reaches no leader, the database wakes. Its background tasks then find out from `atone.coordinators`
+        // whether other proxies still reach one (`super::coordinators`).
         let Some(log) = coordinator.log_position().filter(|_| coordinator.connected()) else {
             return Ok(false);
         };
         let mut conditions = self.signs_of_order(&log.cluster, coordinator.known_progress(&self.name));
+
+        // The *outbox* is a table of messages that applications have published and that wait for their delivery.
         if self.messaging.outbox {
             conditions += " AND NOT EXISTS (SELECT 1 FROM atone.outbox)";
         }
@@ -122,14 +128,14 @@ impl Backend {
         Ok(connection.change(&self.name, &statement).await? == 1)
     }
 
-    /// The heartbeat of a database that is not dormant, but that only local transactions use. It changes its row only if the
-    /// condition of `signs_of_order` holds.
+    /// The heartbeat of a database that is not dormant, but that only local transactions use (`super::upkeep`). It changes its
+    /// row only if the condition of `signs_of_order` holds.
     pub(super) fn quiet_heartbeat(&self, cluster: &str, known_progress: u64) -> String {
         format!("{RENEW} WHERE {}", self.signs_of_order(cluster, known_progress))
     }
 
-    /// A condition on `atone.coordinators`: the database belongs to this cluster, has no undo rows, has not gone back in time, and
-    /// is writable.
+    /// A condition on `atone.coordinators`: the database belongs to this cluster, has no undo rows, has not gone back in time,
+    /// and is writable. `one` is the primary key of the table's only row.
     fn signs_of_order(&self, cluster: &str, known_progress: u64) -> String {
         let mut conditions = vec![
             format!("one = 1 AND cluster = {}", self.literal(cluster)),

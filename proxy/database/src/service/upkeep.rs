@@ -72,7 +72,7 @@ impl Backend {
         self.await_wake().await;
     }
 
-    /// Makes this proxy do all work, until a check finds that it need not.
+    /// Makes this proxy do all work, until `rely_on_maintainer` or `skip_probe` finds that it need not.
     pub fn take_upkeep(&self) {
         self.upkeep.set(Work::Here);
     }
@@ -80,7 +80,8 @@ impl Backend {
     /// Leaves the work to the database's maintainer. Returns whether the next probe can be skipped.
     #[dyn_future]
     pub async fn rely_on_maintainer(&self) -> bool {
-        // Each proxy checks the coordinator's log against the database itself.
+        // The maintainer cannot compare the coordinator's log with the database for this proxy. So nothing is left to it until
+        // this proxy has done that.
         if self.unverified.load(Relaxed) {
             return false;
         }
@@ -91,9 +92,9 @@ impl Backend {
         matches!(tokio::time::timeout(CHECK_TIMEOUT, self.check_pooled()).await, Ok(Ok(())))
     }
 
-    /// Whether the next probe can be skipped: no global transaction of any proxy uses the database, and a pooled connection finds
-    /// it in order. If so, the known primary is marked as stale, and the next session that enters a global transaction probes
-    /// first.
+    /// Whether the next probe can be skipped: no global transaction of any proxy uses the database, and `is_unused` confirms that
+    /// on a pooled connection. If so, the known primary is marked as stale, and the next session that enters a global transaction
+    /// probes first.
     #[dyn_future]
     pub async fn skip_probe(&self, coordinator: &Client) -> bool {
         if self.usage.is_used() || self.unverified.load(Relaxed) {
@@ -104,6 +105,8 @@ impl Backend {
         if unused {
             self.usage.set_stale(true);
         } else {
+            // Undo records show that global transactions use the database, perhaps through another proxy. Any other failure of
+            // the check counts as a use too.
             self.usage.note_use();
         }
         unused
@@ -111,11 +114,12 @@ impl Backend {
 
     /// Whether the database answers, and has no undo records or other work for this proxy.
     async fn is_unused(&self, coordinator: &Client) -> Result<bool, BackendError> {
+        // The proxy writes nothing to a database that is configured as read-only, so an answer is enough.
         if self.read_only {
             return self.select::<1>("SELECT 1").await.map(|_| true);
         }
-        // Without a leader this proxy runs all background tasks, so that the proxies can tell each other which of them still has
-        // one.
+        // While this proxy reaches no leader, it runs all background tasks. One of them keeps writing `atone.coordinators`,
+        // through which the proxies tell each other whether they still reach a leader (`super::coordinators`).
         let Some(log) = coordinator.log_position().filter(|_| coordinator.connected()) else {
             self.take_upkeep();
             self.check_pooled().await?;
@@ -126,7 +130,8 @@ impl Backend {
         }
 
         // The heartbeat changes its row only if the row names this cluster, the undo table is empty, and the database has not
-        // gone back in time. On MySQL the server must also be writable.
+        // been restored to an earlier state. `known_progress` is the newest time seen in `atone.progress`, and an older one there
+        // shows such a restore. On MySQL the server must also be writable.
         let heartbeat = self.quiet_heartbeat(&log.cluster, coordinator.known_progress(&self.name));
         let is_quiet = self.send_heartbeat(&heartbeat).await? == 1;
         if is_quiet {
@@ -140,7 +145,8 @@ impl Backend {
     async fn check_pooled(&self) -> Result<(), BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.check_writable().await,
-            // A server cannot become a standby without a restart, which would end the connection.
+            // PostgreSQL cannot become a standby without a restart, which would end the connection. So any answer is enough.
+            // While no global transaction uses the database, even a recent answer to a catalog read is.
             Side::Postgres(_) if self.upkeep.has_recent_answer() && !self.usage.is_used() => Ok(()),
             Side::Postgres(_) => self.select::<1>("SELECT 1").await.map(drop),
         }

@@ -1,5 +1,5 @@
-//! Checks a `[[gateway.success]]` rule against the JSON body of a response. Such a rule tells the gateway, the proxy's HTTP
-//! listener, whether the request has succeeded.
+//! Checks a `[[gateway.success]]` rule against the JSON body of a response. The *gateway* is the proxy's HTTP listener, which
+//! runs each request in a global transaction. Such a rule tells it whether the request has succeeded.
 //!
 //! Only the value at the rule's pointer is built, and all others are skipped. So a long list costs no memory, and a
 //! string elsewhere need not be valid Unicode.
@@ -78,6 +78,9 @@ impl<'de> Visitor<'de> for Check<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<bool, A::Error> {
         let wanted = self.path.first();
+
+        // This is the result if the wanted member is missing. If none is wanted, this object is the value at the pointer, and so
+        // not absent.
         let mut holds = self.rule.absent && wanted.is_some();
         while let Some(is_wanted) = members.next_key_seed(KeyIs(wanted))? {
             if is_wanted {

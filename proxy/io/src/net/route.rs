@@ -1,4 +1,7 @@
 //! The network side of one database: who may connect, and how sessions reach the server.
+//!
+//! Names such as `allow_from` are keys of the database's configuration. `Packets` is one of a session's two connections, to the
+//! client or to the server.
 
 use super::{
     Packets, Stream,
@@ -27,7 +30,9 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What the handshakes of one database need, in either protocol.
 pub struct Route {
+    /// The configured rules for clients, mostly by their addresses.
     pub access: Access,
+    /// Counts the clients' connections, and enforces the limits on them.
     pub admission: Arc<Admission>,
     /// Set if the proxy offers TLS to clients.
     pub client_tls: Option<Arc<ClientTls>>,
@@ -113,8 +118,9 @@ impl Route {
         let header = tokio::time::timeout(HEADER_TIMEOUT, proxy_protocol::read(client)).await;
         match header.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(named) => {
-                // A load balancer on another machine may name its own localhost. That client must not count as local, so it gets
-                // the load balancer's address.
+                // `named` is `None` for the load balancer's own connection, such as a health check. A load balancer on another
+                // machine may name its own localhost. That client must not count as local, so it gets the load balancer's
+                // address.
                 let real = named
                     .filter(|named| !named.ip().to_canonical().is_loopback() || Origin::of(peer).same_host)
                     .unwrap_or(peer);
@@ -143,7 +149,9 @@ impl Route {
         client.is_tls() || self.access.treat_as_encrypted.contains(origin.address)
     }
 
-    /// Compares a session's two connections. It leaves out what `treat_as_local` and `treat_as_encrypted` permit for this client.
+    /// Compares a session's two connections. It leaves out what the configuration permits. A client in `treat_as_local` gets
+    /// whatever the server grants to the proxy's address, socket user and certificate. One in `treat_as_encrypted` counts as
+    /// using TLS.
     pub fn masking(&self, origin: Origin, client: &Packets, database: &Packets) -> Masking {
         let checked = !self.access.treat_as_local.contains(origin.address);
         Masking {
@@ -157,8 +165,9 @@ impl Route {
         }
     }
 
-    /// Whether a password that arrived under TLS may go to a server without TLS in clear text. With a generated
-    /// certificate nobody has asked for TLS, and the client would send it the same way directly.
+    /// Whether a password that arrived under TLS may go to a server without TLS in clear text. That is allowed unless a
+    /// certificate is configured for clients. If the proxy has generated its own, the operator has not asked for TLS, and a
+    /// direct connection would carry the password in clear text too.
     pub fn may_expose_password(&self) -> bool {
         self.client_tls.as_ref().is_none_or(|tls| tls.is_generated())
     }

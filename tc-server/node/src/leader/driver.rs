@@ -9,8 +9,13 @@
 //! database that is not its primary, such as a replica. `Leader::with` locks the replicated state and the leader's memory.
 //!
 //! The kinds of task are defined by `TaskKind`. `RollBack` undoes a branch, and `Restore` and `Keep` are an operator's ways to
-//! finish a blocked one. `Forget` deletes the undo record after a commit. `Release` and `Discard` deliver or delete a
-//! transaction's messages.
+//! finish a blocked one. `Forget` deletes the undo record after a commit. `Release` and `Discard` deliver or delete the messages
+//! that an application has published in a transaction. `Resolve` finds out whether a branch has committed locally, and otherwise
+//! inserts its guard row. The kinds that end in `Xa` are for XA branches.
+//!
+//! A `SessionId` names a proxy's stream, a `resource` is a database, and `primary` is the identity of the server on which a proxy
+//! has acted. `memory.refresh` brings a transaction's jobs in line with its state. `memory.notify` wakes the callers that wait
+//! for a change of a transaction, such as its commit request.
 
 use super::{
     Leader,
@@ -43,14 +48,16 @@ impl Leader {
     /// Handles effects and assigns tasks, forever.
     pub async fn drive(&self) {
         loop {
-            // Take in the effects, and queue the tasks again whose report is overdue.
+            // Take in the effects, and queue the tasks again whose report is overdue. Finished transactions go to the metrics,
+            // and to the exporter of distributed traces if there is one.
             let effects = self.inbox.take();
             let can_assign = self.with(|state, memory| {
                 self.node.metrics.observe_finished(state, &effects);
                 self.export_finished(state, &effects);
                 absorb(state, memory, effects);
 
-                // Some transactions have TCC calls or saga steps due, which `call_targets` makes.
+                // `calling` has the transactions in which a call to a service is due, for a TCC branch or a saga step. Wake
+                // `call_targets`, which makes those calls.
                 if !memory.calling.is_empty() {
                     self.due.notify_one();
                 }
@@ -69,6 +76,7 @@ impl Leader {
                 memory.can_assign()
             });
             if can_assign {
+                // A test can pause or crash the leader here. In a release build this does nothing.
                 failpoint::reach("tc.before_dispatch").await;
                 self.with(|state, memory| memory.assign_tasks(state, Instant::now()));
             }
@@ -129,7 +137,8 @@ impl Leader {
         }
     }
 
-    /// Adds a proxy. Fails if it serves a different database under a name that is in use.
+    /// Adds a proxy. Fails if it serves a different database under a name that is in use. `tenant` is the group whose
+    /// transactions it sees, and `outbox` is the queue of the leader's messages to it.
     pub fn connect(
         &self,
         name: String,
@@ -146,9 +155,13 @@ impl Leader {
                 state.topology(),
                 self.run,
             );
+
+            // Tell each proxy that has begun to share a database with another.
             memory.feed.update_peers(&memory.proxies);
             connected
         })?;
+
+        // The new proxy may bring news of its databases' primaries, and may be able to take queued tasks.
         self.primary_reported.notify_one();
         self.inbox.wake.notify_one();
         Ok(id)
@@ -215,6 +228,7 @@ impl Leader {
         self.with(|state, memory| {
             let Some(tx) = state.transaction(xid).filter(|tx| tx.decision.is_none()) else { return };
             if tx.registered().any(|(id, b)| id == branch && b.resource == resource) {
+                // A global commit stops waiting for this report, and knows on which server the branch has committed.
                 memory.proxies.end_phase_one((xid, branch));
                 memory.proxies.record_commit(xid, branch, resource, primary);
                 memory.notify(xid);
@@ -258,7 +272,7 @@ fn handle_outcome(
     let Some(job) = memory.jobs.table.get(&key) else { return };
     let resource = job.target.resource.clone();
 
-    // Only the current primary's result counts. A request for a retry has no result, so its server does not matter.
+    // Only the current primary's result counts. A request for a retry (`tried`) has no result, so its server does not matter.
     let tried = matches!(outcome, TaskOutcome::Retry(_));
     if !tried && !memory.proxies.is_primary(&resource, primary) {
         tracing::warn!(%xid, %branch, resource, primary, "task {:?} ran on a former primary; retrying", job.kind);
@@ -279,8 +293,8 @@ fn handle_outcome(
             | TaskKind::RollBackXa,
             TaskOutcome::Done,
         ) => Entry::Done { xid, branches: vec![branch] },
-        // The undo has kept direct writes to other columns. The branch is logged as blocked, resolved and done at once, so that
-        // its timeline shows them.
+        // The undo has kept *direct writes*, changes that bypassed the global locks, because they were of other columns than the
+        // branch's. The branch is logged as blocked, resolved and done at once, so that its timeline shows them.
         (TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep, TaskOutcome::DoneBesideWrites(rows)) => {
             tracing::warn!(%xid, %branch, resource, "a rollback has kept direct writes: {rows}");
             let reason = "only other columns were changed, and they keep their values".to_owned();
@@ -342,6 +356,8 @@ fn handle_outcome(
             return;
         }
     };
+
+    // Queue the entry for `propose_reports`. If a competing entry keeps it from having an effect, the task is assigned again.
     memory.jobs.reported(key, Instant::now());
     memory.reports.push((entry, key));
     // A commit may be waiting for this XA branch.
@@ -365,6 +381,8 @@ fn gather(entries: Vec<Entry>) -> Vec<Entry> {
 /// Brings the memory up to date with applied entries: it fails the waiters of decided transactions, updates their tasks, and
 /// wakes those that wait for freed locks.
 fn absorb(state: &State, memory: &mut Memory, effects: Effects) {
+    // `waiters` wait for global locks or for reservations. `checks` are local writes and locking reads, which only wait for locks
+    // to be free.
     let no_waiters = memory.waiters.len() + memory.checks.len() == 0;
     for xid in &effects.decided {
         // Update what the leader knows of the transaction's branches: their local commits, their changed columns, and the rows

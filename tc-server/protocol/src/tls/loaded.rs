@@ -36,13 +36,13 @@ impl Stamp {
 
 /// What one reading of the three files has given.
 pub(super) struct Loaded {
-    /// The role and expiry that the program's own certificate states.
+    /// What the program's own certificate states: its expiry, and its role, which is a coordinator node or a proxy.
     pub(super) holder: Holder,
     /// The earlier expiry of the certificate and the CA certificate, as Unix time in seconds.
     pub(super) expires: i64,
-    /// The server configuration for the gRPC port.
+    /// The server configuration for the gRPC port, to which proxies and other nodes connect with their certificates.
     pub(super) peers: Arc<ServerConfig>,
-    /// The server configuration for the HTTP port.
+    /// The server configuration for the HTTP port. It asks clients for no certificate.
     pub(super) operators: Arc<ServerConfig>,
     /// The client configuration for connecting to a node.
     pub(super) nodes: Arc<ClientConfig>,
@@ -53,6 +53,8 @@ impl Loaded {
         let chain = certificates("certificate", &files.certificate)?;
         let trusted = certificates("authority", &files.authority)?;
         let key = key(&files.key)?;
+
+        // `own` blames an error on the program's certificate, which is the first of the chain, and `theirs` on the CA's.
         let own = |why| TlsError::File { key: "certificate", path: files.certificate.clone(), why };
         let theirs = |why| TlsError::File { key: "authority", path: files.authority.clone(), why };
         let holder = Holder::of(&chain[0]).map_err(own)?;

@@ -5,6 +5,10 @@
 //!
 //! Each node takes its own snapshots, after 16 MiB of log or half of the last snapshot's size, whichever is more. That bounds the
 //! replay at startup. 64 MiB of older log are kept for lagging followers.
+//!
+//! The *state* is what the log's entries have built: the transactions and their global locks. The leader's *memory* is what it
+//! keeps beside that without logging it, such as its queues for locks and its tasks for proxies. *Effects* tell the leader what
+//! an applied entry has changed, so that it can update that memory.
 
 use super::batcher::{Batcher, Proposal, Proposer};
 use super::directory::{Directory, DirectoryError};
@@ -51,7 +55,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 
 /// The settings of a node.
 pub struct Options {
-    /// The directory's identity.
+    /// The ids of the cluster and of this node, as its data directory records them.
     pub identity: Identity,
     /// Bytes of log after which a snapshot is taken.
     pub snapshot_after: u64,
@@ -106,6 +110,7 @@ pub struct Node {
     pub(super) first_commit: OnceLock<u64>,
     /// Held while a node is added, which takes several membership changes.
     pub(super) adding: Mutex<()>,
+    /// Atone's own heartbeats. Unlike openraft's, they wait for no other work, so that a busy node is not taken for a dead one.
     pub(super) heartbeats: Heartbeats,
     /// Tells whether the running write of the log is overdue, which stops this node's heartbeats.
     pub(super) write_deadline: Arc<WriteDeadline>,
@@ -119,6 +124,7 @@ pub struct Node {
     /// Held while a snapshot is built.
     building: Arc<Mutex<()>>,
     snapshot_after: u64,
+    /// The chunks of a snapshot that this node is receiving from the leader.
     pub(super) incoming_snapshot: IncomingSnapshot,
 }
 
@@ -133,7 +139,8 @@ fn config(is_sole_voter: bool) -> openraft::Config {
     openraft::Config {
         cluster_name: "atone".to_owned(),
         heartbeat_interval: 200,
-        // A restarted leader has its log to apply, so any other voter can serve sooner.
+        // With this option, a restarted leader campaigns at once. Only a sole voter does that. The node still has its log to
+        // apply, so any other voter can serve sooner.
         enable_leader_restore: Some(is_sole_voter),
         enable_elect: false,
         // openraft uses the maximum as the *lease*: the time after a leader's message in which a follower refuses other
@@ -167,7 +174,8 @@ impl Node {
         let raft_error = |error: &dyn std::fmt::Display| NodeError::Raft(error.to_string());
         let is_sole_voter = loaded.voters().len() == 1;
 
-        // Start the log's writer, and build openraft's log store and state machine from the loaded data.
+        // Start the log's writer, and build openraft's log store and state machine from the loaded data. `segments` are the log's
+        // files, and `recovered` is their contents. `image` is the snapshot, and `covered` the index of its last entry.
         let (writer, jobs) = Writer::new(loaded.segments);
         let write_deadline = Arc::clone(&writer.deadline);
         let failed = |source| DirectoryError::Io { path: path.clone(), source };
@@ -243,12 +251,14 @@ impl Node {
     }
 
     /// The transactions that this node's proposals have decided or changed since the last call. If it is called inside
-    /// [`Self::read`], it misses no change that the state shows there.
+    /// [`Self::read`], it misses no change that the state shows there, although the effects of that change may not have arrived
+    /// yet. The leader uses it to tell the proxies of released locks before it acts on their release.
     pub fn take_changed(&self) -> Vec<Xid> {
         self.changed.take()
     }
 
-    /// A proposer for this term. Closing `leadership` cancels whatever it has queued but not yet proposed.
+    /// The handle through which the leader of this term queues entries for the log. Closing `leadership` cancels whatever it has
+    /// queued but not yet proposed.
     pub fn proposer(&self, term: u64, leadership: watch::Receiver<()>) -> Proposer {
         Proposer::new(term, leadership, self.proposals.clone(), Arc::clone(&self.metrics))
     }
@@ -367,7 +377,8 @@ impl Node {
         now.state == ServerState::Leader && now.current_term == term
     }
 
-    /// Returns once every entry acknowledged before the call is applied here (ReadIndex; no lease).
+    /// Returns once every entry acknowledged before the call is applied here. It has a majority confirm the leadership (Raft's
+    /// ReadIndex), and does not rely on a lease.
     #[dyn_future]
     pub async fn linearize(&self) -> Result<(), String> {
         self.raft

@@ -43,7 +43,7 @@ pub enum PeerError {
 /// Encoded replies. A transport error ends them.
 pub type Replies = BoxStream<'static, Result<Vec<u8>, String>>;
 
-/// Carries encoded messages to other nodes. The simulation substitutes its own.
+/// Carries encoded messages to other nodes. Tests that simulate a cluster substitute their own.
 pub trait Transport: Send + Sync {
     /// Sends one request, and returns its reply.
     fn ask<'a>(&'a self, address: &'a str, body: Vec<u8>) -> BoxFuture<'a, Result<Vec<u8>, String>>;
@@ -113,6 +113,8 @@ impl Connections {
         if let Some(client) = clients.get(address) {
             return Ok(client.clone());
         }
+
+        // The scheme is `http` even with TLS, which `tls::channel` adds. That channel connects on its first use.
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| format!("not host:port ({error})"))?
             .connect_timeout(CONNECT)

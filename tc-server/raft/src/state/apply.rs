@@ -7,6 +7,17 @@
 //! The stored form of an entry cannot change, so an entry that needs more fields gets a new variant. That is why there are
 //! several forms of Begin, Register, Commit and Rollback, which lead to the same functions. An older form passes an empty value
 //! for each field that it lacks, such as `""` for the name of who decides. `entry.rs` documents each variant.
+//!
+//! The entries use these terms:
+//!
+//! * A *resource* is a database. A *tenant* is a group of proxies or databases that sees only its own transactions.
+//! * A transaction's *creator* is the only account that may commit it, apart from operators. Its *owner* is the process that will
+//!   decide it. If the owner ends, the leader rolls the transaction back.
+//! * A *rollback-only* transaction is undecided, but can no longer commit.
+//! * A *TCC* branch (try, confirm, cancel) is finished by a call to a service. A *saga* is a transaction whose branches are
+//!   *steps*, each a call to a service that another call may compensate. Those calls can have HTTP `headers`.
+//! * *Seata* is another coordinator. Its client library can use Atone instead, and runs its branches without a proxy.
+//! * The log's *format* is a version number, which `Upgrade` raises once all nodes can read the new one.
 
 use super::{
     AHEAD_MS, Command, Effects, Entry, EventKind, HORIZON_MS, KEEP_MS, MAX_TIMEOUT_MS, Millis, Reply, State,
@@ -83,8 +94,8 @@ impl State {
                 self.nodes = self.nodes.max(above) + 1;
                 Reply::Registered(self.nodes)
             }
-            // The tuple is the database's name, its *lineage* (its identity) and the key that signs the branch's undo record.
-            // The older variants lack the last two.
+            // The tuple is the database's name, its *lineage* (its identity) and the key that signs the branch's undo record. The
+            // older variants lack the last two. `keys` are locked exclusively, and `shared` in shared mode.
             Entry::Register { xid, branch, resource, keys } => {
                 self.expire(xid, &mut effects);
                 self.register(xid, branch, (resource, None, None), keys, Vec::new())
@@ -101,6 +112,7 @@ impl State {
                 self.expire(xid, &mut effects);
                 self.register(xid, branch, (resource, lineage, Some(undo_key)), keys, shared)
             }
+            // The branch has not committed locally, and never will.
             Entry::Failed { xid, branch } => {
                 self.expire(xid, &mut effects);
 
@@ -108,6 +120,8 @@ impl State {
                 // them.
                 self.failed(xid, branch, false, &mut effects)
             }
+            // A write got an error that only Atone gives, which the application may ignore. So the transaction cannot commit
+            // until the same statement has committed after all (`WritesRepeated`).
             Entry::WritesFailed(failed) => {
                 self.expire(failed.xid, &mut effects);
                 self.writes_failed(failed, &mut effects)
@@ -129,15 +143,18 @@ impl State {
                 self.expire(xid, &mut effects);
                 self.rollback(xid, reason, &by, &mut effects)
             }
+            // Phase two of these branches is done.
             Entry::Done { xid, branches } => self.done(xid, &branches, &mut effects),
             Entry::Blocked { xid, branch, reason } => self.blocked(xid, branch, reason, &mut effects),
             Entry::Retry { xid } => self.retry(xid, &mut effects),
+            // Records for operators which session has run the branch.
             Entry::Origin { xid, branch, origin } => {
                 if let Some(branch) = self.branch_mut(xid, branch) {
                     branch.origin.get_or_insert(origin);
                 }
                 Reply::Done
             }
+            // Registers a branch that takes no global locks.
             Entry::AddBranch { xid, branch, resource, lineage, kind } => {
                 self.expire(xid, &mut effects);
                 self.add_branch((xid, branch), (resource, lineage), kind)
@@ -148,24 +165,33 @@ impl State {
                 self.expire(xid, &mut effects);
                 self.add_tcc(xid, branch, callback, headers)
             }
+            // The action of a saga step has succeeded.
             Entry::Acted { xid, branch } => {
                 self.expire(xid, &mut effects);
                 self.acted(xid, branch, &mut effects)
             }
             Entry::Enlistment { resource, change } => self.change_enlistment(resource, change),
+            // A service has refused the action of a step from which its saga can only go forward.
             Entry::Declined { xid, branch, reason } => self.declined(xid, branch, reason, &mut effects),
             // These two compare a database's contents with the decided transactions, after a failover or a restore.
             Entry::Succession(lineage, contents) => self.succeed(lineage, &contents, &mut effects),
             Entry::Restore(lineage, contents) => self.record_loss(lineage, &contents, &mut effects),
+            // A proxy has written this time into the database's `atone.progress`. An older time there later shows a restore.
             Entry::Progress { resource, lineage, time } => self.advance_progress(resource, lineage, time),
+            // Limits the memory of the archive, which retains older finished transactions.
             Entry::RetentionBudget { mib } => {
                 self.retention.budget_mib = Some(mib);
                 Reply::Done
             }
+            // A *loss* lists the commits that a database lacks after a failover or restore. `by` is the operator.
             Entry::AcknowledgeLoss(number, by) => self.acknowledge_loss(number, by),
+            // A proxy's lease on its copy of the global locks has begun or ended.
             Entry::ViewLease { holder, is_held } => self.change_view_lease(holder, is_held),
+            // A transaction has read undecided rows of others, so its writes commit only if those do. With a *firm* dependency,
+            // it cannot commit while they are undecided, and waits up to `wait_ms` for them.
             Entry::Depend(reads) => self.depend(reads),
             Entry::DependFirmly(reads, wait_ms) => self.depend_firmly(reads, wait_ms),
+            // Changes a database's primary, or the list of proxies that may have open local transactions with global writes.
             Entry::Topology(change) => self.change_topology(change),
             Entry::RollbackOnly { xid, reason } => self.set_rollback_only(xid, reason),
             Entry::SeataRegister(xid, branch, new) => {
@@ -174,6 +200,7 @@ impl State {
             }
             Entry::SeataReport(xid, branch, report) => self.report_seata(xid, branch, report),
             Entry::Tick => self.tick(&mut effects),
+            // An operator resolves a blocked branch.
             Entry::Resolve { xid, branch, how, by, reason } => {
                 self.resolve(xid, branch, how, &by, &reason, &mut effects)
             }
@@ -290,8 +317,8 @@ impl State {
         tx.undo_order = Default::default();
         tx.record_event(self.clock, EventKind::Finished, None, "");
 
-        // Retain it for `KEEP_MS`, and until it is too old for a late Register to revive it. `early_expiry` shortens that for
-        // commits of only Seata's branches, if very many transactions are retained.
+        // Retain it for `KEEP_MS`, and until its xid is `HORIZON_MS` old, which is too old for a late Register to revive it.
+        // `early_expiry` shortens that for commits of only Seata's branches, if very many transactions are retained.
         let forget_at =
             (self.clock.saturating_add(KEEP_MS)).max(xid.begun_ms().saturating_add(HORIZON_MS + 1));
         self.expiries.insert((tx.early_expiry(self.expiries.len(), self.clock).unwrap_or(forget_at), xid));

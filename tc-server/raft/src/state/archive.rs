@@ -13,7 +13,8 @@ use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 /// What a record costs beyond its own bytes: its place in a half-full tree node, and the allocator's rounding.
 const RECORD_OVERHEAD: u64 = 88;
 
-/// The first lock keys of each branch of a committed transaction. They tell an operator which rows a lost commit had written.
+/// The first lock keys of each branch of a committed transaction. If a database loses that commit in a failover or restore, they
+/// tell an operator which rows it had written.
 pub(crate) type CommittedRows = Vec<(BranchId, Keys)>;
 
 /// The start of a record, which can be read without the rest.
@@ -32,18 +33,20 @@ pub(super) struct Archived {
     pub rows: CommittedRows,
 }
 
-/// The stored form of a record.
+/// The stored form of a record. `Transaction` and its branches have fields with `#[serde(skip)]`, which snapshots store
+/// separately. A record must be complete by itself, so it has those fields beside the transaction.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     header: Header,
     transaction: Transaction,
-    /// The serialized form of a transaction leaves out this field and the next.
+    /// The transaction's skipped id as a *saga*, if it is such a list of calls to services.
     saga: Option<Arc<SagaId>>,
     branches: Vec<StoredBranch>,
     rows: CommittedRows,
 }
 
-/// The fields that the serialized form of a branch leaves out. They are stored in the order of the transaction's branches.
+/// The skipped fields of a branch: the key that signs its undo record, the session that ran it, and how it is finished. They are
+/// stored in the order of the transaction's branches.
 #[derive(Serialize, Deserialize)]
 struct StoredBranch {
     undo_key: Option<UndoKey>,

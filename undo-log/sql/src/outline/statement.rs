@@ -1,7 +1,10 @@
 //! Splits a text into statements, and removes what is wrapped around a query or write.
 //!
-//! Such wrappers are opening parentheses, a WITH clause, and MariaDB's `SET STATEMENT … FOR`. A list of words, as in
-//! `is(at, "A B")`, means any one of them.
+//! Such wrappers are opening parentheses, a WITH clause, and MariaDB's `SET STATEMENT … FOR`.
+//!
+//! A `Cursor` is a run of tokens, which its methods index from 0. `span` gives its place among the tokens of the whole text.
+//! `inside(at)` is what the parenthesis at `at` encloses, and `next(at)` is the index after that whole group. A list of words, as
+//! in `is(at, "A B")`, means any one of them.
 
 use crate::token::{Cursor, Dialect, Kind, Span, Token};
 
@@ -94,8 +97,8 @@ pub fn statement_options(sql: &[u8], tokens: impl Iterator<Item = Token>) -> Opt
     (first.is_punct(sql, b'(') || verbs.any(|verb| first.is_word(sql, verb))).then_some(count)
 }
 
-/// Reads `WITH [RECURSIVE] name [(columns)] AS [[NOT] MATERIALIZED] (statement) [SEARCH …] [CYCLE …], …`. Returns the token of
-/// each name with its statement, and what follows the clause.
+/// Reads `WITH [RECURSIVE] name [(columns)] AS [[NOT] MATERIALIZED] (statement) [SEARCH …] [CYCLE …], …`. Returns two things:
+/// each common table expression, as the index of its name in the whole text with its statement, and the tokens after the clause.
 pub(super) fn with_clause(tokens: Cursor<'_>) -> Option<(Vec<(usize, Cursor<'_>)>, Cursor<'_>)> {
     // If `name [(columns)] AS` begins at this index, this returns the index after the AS.
     let after_head = |name: usize| {

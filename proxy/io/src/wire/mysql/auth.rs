@@ -154,7 +154,8 @@ impl Method {
 
 /// An OK packet with another info text. `status_at` is the offset of its status flags.
 pub fn with_info(ok: &[u8], status_at: usize, info: &[u8]) -> Vec<u8> {
-    // The status flags and the warning count take two bytes each, and the info follows them.
+    // The status flags and the warning count take two bytes each. The info follows them, and then any changes of the session's
+    // state, which are kept.
     let (fixed, rest) = ok.split_at(status_at + 4);
     let mut rest = PayloadReader(rest);
     let state_changes = if rest.lenenc_bytes().is_some() { rest.0 } else { &[] };

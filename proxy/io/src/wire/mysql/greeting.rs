@@ -35,13 +35,16 @@ impl Greeting {
         if reader.byte()? != 10 {
             return None;
         }
+
+        // Skip the server's version. The connection id, the first 8 bytes of the nonce and a filler byte follow it.
         reader.until_zero()?;
         let connection = u32::from_le_bytes(reader.take(4)?.try_into().ok()?);
         let mut nonce = reader.take(8)?.to_vec();
         reader.byte()?;
         let low_at = payload.len() - reader.0.len();
 
-        // Skip the low flags, the character set, the status, the high flags, the nonce's length and the reserved bytes.
+        // Skip the low flags, the character set, the status, the high flags, the nonce's length and the reserved bytes. The rest
+        // of the nonce, a zero byte and the plugin's name follow, but each may be missing.
         reader.take(2 + 1 + 2 + 2 + 1 + 10)?;
         nonce.extend(reader.take(12.min(reader.0.len()))?);
         reader.byte();
@@ -65,8 +68,9 @@ impl Greeting {
         half(at) | half(at + 5) << 16
     }
 
-    /// The greeting for the client. It omits capabilities that are not relayed, and offers TLS if the proxy
-    /// has a certificate. Query attributes are always offered, because they can carry an xid.
+    /// The greeting for the client. It omits the capabilities that would keep the proxy from reading replies: those in
+    /// `NOT_OFFERED`, and MariaDB's own outside `MARIADB_RELAYED`. It offers TLS if the proxy has a certificate. Query
+    /// attributes, the named values that a client sends beside a statement, are always offered, because they can carry an xid.
     pub fn for_client(&self, tls: bool) -> Vec<u8> {
         let mut flags = self.capabilities() & !NOT_OFFERED & !SSL | QUERY_ATTRIBUTES;
         if tls {
@@ -100,7 +104,8 @@ pub struct Answer {
     pub mariadb_capabilities: u32,
     /// The requested default schema.
     pub schema: Option<Vec<u8>>,
-    /// The raw character set, user and schema, which determine a new session's settings.
+    /// What determines a new session's settings, as one string: the byte of the character set, the user, a zero byte and the
+    /// schema.
     pub account: Vec<u8>,
     /// The authentication plugin. None means the server's default.
     pub plugin: Option<Vec<u8>>,
@@ -161,8 +166,8 @@ pub fn plugin_of_change_user(payload: &[u8]) -> Option<&[u8]> {
     reader.until_zero()
 }
 
-/// Removes from a handshake response the capabilities that the proxy does not pass on to the server, and returns the compression
-/// that the client has asked for. `offered` holds the server's flags.
+/// Removes from a handshake response the capabilities that the proxy does not pass on to the server. Compression is among them,
+/// because it ends at the proxy. Returns the compression that the client has asked for. `offered` holds the server's flags.
 pub fn strip_unrelayed(answer: &mut Vec<u8>, offered: u32) -> Option<Algorithm> {
     let flags = answer.first_chunk_mut::<4>()?;
     let asked = u32::from_le_bytes(*flags);

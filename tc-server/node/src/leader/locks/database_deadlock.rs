@@ -6,7 +6,8 @@
 //!
 //! `Graph` is the wait-for graph of `deadlock.rs`. Its nodes are *parties*: a global transaction with all its connections, or a
 //! connection outside any. A cycle is a list of parties in which each waits for the next, and the last for the first. To wait *at
-//! the leader* is to wait for a global lock. A `SessionId` names a proxy's stream to the leader.
+//! the leader* is to wait for a global lock. A `SessionId` names a proxy's stream to the leader. Any other `session` is a
+//! database's id of a connection, and a `resource` is a database. A connection is *awaited* if it blocks another.
 
 use super::{
     deadlock::Graph,
@@ -30,7 +31,7 @@ pub(in crate::leader) enum Recipient {
 pub(in crate::leader) struct ProxyQueries {
     /// Each blocking connection's transaction, and the proxy that has reported it.
     bound: BTreeMap<Connection, (Xid, SessionId)>,
-    /// Sent after each search for cycles, before the memory's lock is released.
+    /// The leader sends these after each search for cycles, while it still holds the mutex around this graph.
     pub to_send: Vec<(Recipient, DeadlockRequest)>,
 }
 
@@ -45,7 +46,8 @@ impl ProxyQueries {
         self.bound.retain(|connection, _| is_awaited(connection));
     }
 
-    /// Asks a proxy for all row-lock waits in a database.
+    /// Asks a proxy for all row-lock waits in a database. By itself a proxy reports only those of global transactions, and not
+    /// those of a local transaction, an undo or DDL.
     pub(crate) fn watch_row_waits(&mut self, proxy: SessionId, resource: &str) {
         let request = DeadlockRequest::WatchRowWaits { resource: resource.to_owned() };
         self.to_send.push((Recipient::Proxy(proxy), request));
@@ -75,7 +77,8 @@ impl Graph {
         self.queries.to_send.extend(unknown.into_iter().map(query));
     }
 
-    /// Records a connection's binding. Returns the node from which to search for a cycle.
+    /// Records the binding of a connection, as the proxy `reporter` has reported it. Returns the node from which to search for a
+    /// cycle.
     pub(crate) fn bound(&mut self, reporter: SessionId, bound: Bound) -> Option<Party> {
         let connection = Connection::new(&*bound.resource, bound.session)?;
         match bound.xid {
@@ -97,7 +100,7 @@ impl Graph {
     }
 
     /// Interrupts the statement with which `xid`, the first member of the cycle, waits for the next. Returns false if there is
-    /// none.
+    /// none. The request goes to the proxy that has reported that wait.
     pub(in crate::leader) fn interrupt(&mut self, xid: Xid, cycle: &[Party]) -> bool {
         let found =
             self.row_waits_of(xid).find_map(|(first, reporter)| Some((self.chain(first, cycle)?, reporter)));
@@ -138,7 +141,7 @@ impl Graph {
             }
 
             // The chain goes on only if the next wait is known to be in the same database: the single blocker waits there itself,
-            // or it is a local session, which has no other connection.
+            // or it is outside any global transaction (`Party::Local`), and so has no other connection.
             let waits_itself =
                 reached.len() == 1 && reached.iter().all(|one| self.database_blockers(one).is_some());
             same_database &= waits_itself || matches!(who, Party::Local(_));

@@ -37,8 +37,9 @@ pub(in crate::leader) struct Awaited {
     subscription: Subscription,
     /// The stream and the event to acknowledge. `None` if the holder cannot be told.
     acknowledgement: Option<(SessionId, u64)>,
-    /// The end of the lease when the Register began to wait. A later renewal counts only once the view has the newest event,
-    /// which includes this branch, so it need not be waited for.
+    /// The end of the lease when the Register began to wait. The Register need not wait for a later renewal. The answer to a
+    /// renewal names the newest event, and the proxy relies on that renewal only once its view has that event. The view then has
+    /// this branch too.
     pub until: Instant,
 }
 
@@ -92,7 +93,8 @@ impl ViewLeases {
         self.supersede(Subscription { stream: subscription.stream.saturating_add(1), ..subscription }, now);
     }
 
-    /// A stream has ended. Its lease lasts, because its proxy may not know that yet.
+    /// A stream has ended. Its lease lasts until it runs out, because its proxy may not have noticed the end, and may still trust
+    /// its view.
     pub(crate) fn disconnect(&mut self, stream: SessionId) {
         self.returned.remove(&stream);
     }

@@ -7,8 +7,11 @@
 //! The *guard insert* finds out in the database whether a registered branch has committed, and otherwise keeps it from ever doing
 //! so. A transaction is *rollback-only* if it is undecided, but can no longer commit.
 //!
-//! An `OpenKey` is a branch's xid and a random id. A *stream* is one proxy's connection to the leader. `accepted` has the begins
-//! that the leader has answered, but that are not in the replicated state yet.
+//! An `OpenKey` is a branch's xid and a random id. A *stream* is one proxy's connection to the leader, and a `SessionId` names
+//! it. `accepted` has the begins that the leader has answered, but that are not in the replicated state yet.
+//!
+//! Each proxy and each transaction belongs to one *tenant*, a group that sees only its own transactions. `memory.notify` wakes
+//! the callers that wait for a change of a transaction, such as its commit request.
 
 use crate::leader::{Leader, memory::open_branches::LATE_BEGIN, proxies::SessionId};
 use atone_protocol::dyn_future;
@@ -52,14 +55,16 @@ impl Leader {
         memory.notify(key.0);
     }
 
-    /// No session will report this branch as committed, so a commit resolves it by the guard insert.
+    /// Notes that phase one of this branch has ended without a report of its local commit. A global commit then stops waiting for
+    /// that report, and finds out by the guard insert.
     pub fn report_unconfirmed(&self, xid: Xid, branch: BranchId) {
         let mut memory = self.memory();
         memory.proxies.end_phase_one((xid, branch));
         memory.notify(xid);
     }
 
-    /// Adds an open branch. Returns whether [`Self::confirm_open`] would answer at once, as it does under steady traffic.
+    /// Adds an open branch. Returns whether [`Self::confirm_open`] would answer at once, as it does under steady traffic. That is
+    /// so if this leader has logged the branch's proxy as a reporter, and knows its transaction.
     pub(in crate::leader) fn open_branch(&self, stream: SessionId, branch: &OpenBranch) -> bool {
         let xid = branch.key.0;
         let is_reporter_logged = {
@@ -76,7 +81,8 @@ impl Leader {
         self.node.read(|state| state.transaction(xid).is_some() || self.accepted.tenant_of(xid).is_some())
     }
 
-    /// Answers once every later leader would wait for this branch, which is in the table already.
+    /// Answers once every later leader would wait for this branch, which `open_branch` has added. For that, the log must have the
+    /// branch's proxy as a reporter. If the flag `logged` of its stream is not set, this logs the reporter and sets it.
     pub(in crate::leader) async fn confirm_open(&self, key: OpenKey) -> Answer {
         let unlogged = match self.memory().open.reporter_of(key) {
             None => return Answer::Unavailable("the stream has been replaced".into()),
@@ -94,7 +100,9 @@ impl Leader {
         if self.has_begun_here(key.0) {
             return Answer::Done;
         }
-        // A later leader may have begun it, and would not wait for this proxy's list.
+        // The transaction is unknown here. This node may have been deposed without knowing it, and its successor may have begun
+        // the transaction. A leader waits for the reporters' lists only for the transactions of earlier leaders, so that one
+        // could commit without this branch. Rule that out.
         self.confirm_leadership().await
     }
 
@@ -128,12 +136,14 @@ impl Leader {
         });
         let Some((reason, since)) = failure else {
             self.report_completed(key);
-            // A commit may be waiting at a later leader, which must then learn of this end.
+            // If this node has been deposed, a commit may be waiting for the branch at its successor, which must learn of this
+            // end. So answer `Done` only if this node still leads.
             return self.confirm_leadership().await;
         };
 
-        // For `LATE_BEGIN`, a proxy may still bring a begin that an earlier leader has accepted. The transaction would then
-        // commit without these writes. So the caller must try again.
+        // An unknown transaction cannot be made rollback-only, but it may still turn up. An earlier leader may have answered its
+        // begin without logging it, and a proxy may send that begin again for up to `LATE_BEGIN`. The transaction would then
+        // commit without these writes. So the caller must try again, until this leader has known the branch for that long.
         let is_known =
             self.node.read(|state| state.status(xid).is_some() || self.accepted.tenant_of(xid).is_some());
         if !is_known && since.elapsed() < LATE_BEGIN {
@@ -148,7 +158,8 @@ impl Leader {
         }
     }
 
-    /// Fails the transactions of lost proxies and retires reporters, forever. What cannot be logged is found again.
+    /// Makes the transactions of lost proxies rollback-only, and retires reporters, forever. If an entry cannot be logged, the
+    /// next round finds the same case again.
     pub async fn sweep_open_branches(&self) {
         loop {
             tokio::time::sleep(SWEEP_INTERVAL).await;
@@ -173,6 +184,8 @@ impl Leader {
     /// Logs which proxies the next leader need not wait for.
     #[dyn_future]
     pub async fn retire_reporters(&self) {
+        // Queue the removals while the memory is locked. A proxy's next open branch logs it as a reporter again, and a removal
+        // behind that entry would cancel it. `propose_later` gives `None` if the queue is full.
         let removals: Vec<_> = self.with(|state, memory| {
             let remove =
                 |id| self.proposer.propose_later(Entry::Topology(TopologyChange::RemoveReporter(id)));

@@ -1,11 +1,14 @@
 //! Classifies a statement by its verb.
 //!
-//! A read passes whatever it contains, even if its outline has an unknown part. Anything that is not certainly a read or a known
-//! write is `Unsupported`.
+//! A query counts as a read even if its outline has an unknown part. Anything that is not certainly a read or a known write is
+//! `Unsupported`.
 //!
 //! The *outline* is the statement's parsed structure (`crate::outline`). `Unsupported` holds the noun phrase for the error "… is
 //! not supported in a global transaction". A list of words, as in `is(at, "A B")`, `has("A B")` or `after("A B")`, means any one
-//! of them.
+//! of them. `after` skips all leading tokens that are among its words. `spelling` gives a token's bytes, and `items` splits at
+//! commas.
+//!
+//! Some errors suggest `mode = "auto"`, with which a statement that cannot be captured makes an XA branch.
 
 use super::{control, functions::names_in};
 use crate::{
@@ -47,7 +50,7 @@ pub enum Class {
     Autocommit(bool),
     /// USE.
     Use,
-    /// A control statement, which the proxy executes.
+    /// A control statement, such as `SELECT atone_commit(…)` or `SET @atone_xid = …`, which the proxy executes itself.
     Control(Control),
     /// May write in a way that cannot be captured.
     Unsupported(Unsupported),
@@ -105,6 +108,8 @@ impl Class {
         if unwrapped.kind(0) != Some(Kind::Word) {
             return unsupported("a statement that does not begin with a keyword");
         }
+
+        // `Some(Err(…))` is a control statement in a form that is refused.
         if let Some(control) = control::control(unwrapped, mode) {
             return control.map_or_else(Self::Unsupported, Self::Control);
         }
@@ -127,6 +132,7 @@ impl Class {
 fn command(tokens: Cursor<'_>, mode: SqlMode) -> Class {
     let verb = String::from_utf8_lossy(tokens.spelling(0)).to_ascii_uppercase();
     match verb.as_str() {
+        // These change no table, except through a stored function. A prepared write runs only with EXECUTE.
         "SHOW" | "HELP" | "PREPARE" | "DEALLOCATE" | "DO" | "KILL" => Class::Read,
         "DESCRIBE" | "DESC" | "EXPLAIN" if tokens.has("ANALYZE") && tokens.has(WRITES) => {
             unsupported("EXPLAIN ANALYZE of a write")
@@ -188,14 +194,15 @@ fn completion(tokens: Cursor<'_>) -> Result<Completion, Unsupported> {
 fn rollback(tokens: Cursor<'_>) -> Class {
     let rest = tokens.skip(1 + usize::from(tokens.is(1, "WORK")));
     if rest.is(0, "TO") {
+        // The keyword SAVEPOINT is optional. If nothing follows it, it is the savepoint's name.
         let name = rest.skip(1 + usize::from(rest.is(1, "SAVEPOINT") && rest.len() > 2));
         return savepoint("ROLLBACK TO", name, Class::RollbackTo);
     }
     completion(tokens).map_or_else(Class::Unsupported, Class::Rollback)
 }
 
-/// The class of a statement that ends with a savepoint's name, which it gets in lower case. Only ASCII is accepted, because the
-/// server's collation treats `e` and `é` as equal.
+/// The class of a statement that ends with a savepoint's name. `class` builds it from that name in lower case, and `statement` is
+/// for the error. Only ASCII is accepted, because the server's collation treats `e` and `é` as equal.
 fn savepoint(statement: &str, name: Cursor<'_>, class: fn(String) -> Class) -> Class {
     let is_plain =
         |name: &String| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_$ -.".contains(&byte));
