@@ -2,8 +2,9 @@
 //!
 //! A *dirty write* is a change that someone else has made to a branch's row before its undo. The caller locks and reads the
 //! record's rows, and passes them as `current`, in the order of the record, with `None` for a row that does not exist. A row that
-//! equals its after image is undone. One that equals its first before image is *restored* already, and needs no step. Any other
-//! is dirty. An operator can *force* the undo over dirty writes, with `as_found` and `force`.
+//! equals its after image is as the branch has left it, and gets reverse steps. One that equals its first before image is
+//! *restored* already, and needs no step. Any other is dirty. An operator can *force* the undo over dirty writes, with `as_found`
+//! and `force`.
 //!
 //! A row is *moved* if the branch has changed its key. The record then has two entries, one for the old key and one for the new
 //! key. A moved row is moved back by `UPDATE`, so that references by another key survive.
@@ -123,9 +124,9 @@ pub fn reverse<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<R
 pub fn as_found(record: &UndoRecord, current: &[Option<Row>]) -> UndoRecord {
     let mut found = record.clone();
 
-    // Where someone has changed a column that the branch has left alone, the before images take the current value, so that the
-    // undo keeps it. `left` is the value that the branch has left in the column. For example, the branch has changed only `n`,
-    // and a dirty write has set `note`. The before images get that `note`, so only `n` is undone.
+    // Where a dirty write has changed a column that the branch has left alone, the before images take the current value, so that
+    // the undo keeps it. `left` is the value that the branch has left in the column. For example, the branch has changed only
+    // `n`, and a dirty write has set `note`. The before images get that `note`, so only `n` is undone.
     for (at, changes) in updates_by_row(record) {
         let (Some(after), Some(Some(row))) = (&record.rows[at].after, current.get(at)) else { continue };
         // If the old key of a moved row is in use again, the two are restored separately.
@@ -165,7 +166,8 @@ pub fn as_found(record: &UndoRecord, current: &[Option<Row>]) -> UndoRecord {
     found
 }
 
-/// The indexes of each row's changes, under the key that the row has last had.
+/// The indexes of each row's changes, in order. They are listed under the row's last entry in `rows`, so a moved row has one list
+/// for all its keys.
 fn updates_by_row(record: &UndoRecord) -> BTreeMap<usize, Vec<usize>> {
     let mut by_row = BTreeMap::<usize, Vec<usize>>::new();
     for (at, change) in record.changes.iter().enumerate() {
@@ -342,14 +344,16 @@ pub fn recreated<'r>(record: &UndoRecord, tables: &[Table], whole: &Step<'r>) ->
     let (&[at], Some(from), Some(to)) = (whole.rows.as_slice(), &whole.from, &whole.to) else { return None };
     let table = &tables[record.rows[at].table as usize];
 
-    // A unique index on an expression may use any column. An index that `links` belongs to a foreign key, and does not count.
+    // `derived` has the keys on expressions and generated columns. Such a unique index may use any column. A key that `links`
+    // belongs to a foreign key, and does not count.
     let has_expression = table.derived.iter().any(|index| !index.links());
     (has_expression || unique_columns(table).any(|column| from.0[column] != to.0[column])).then_some(())?;
     let part = |from, to| Step::new(vec![at], from, to);
     Some([part(Some(from.clone()), None)?, part(None, Some(to.clone()))?])
 }
 
-/// The columns of the unique keys, apart from the row key.
+/// The columns of the unique keys, apart from the row key. Of an index on expressions (`derived`), only the parts that are plain
+/// columns count.
 fn unique_columns(table: &Table) -> impl Iterator<Item = usize> {
     let derived = table.derived.iter().filter(|index| !index.links()).flat_map(|index| &index.parts);
     let unique = table.uniques.iter().flat_map(|key| &key.parts).map(|part| part.column);

@@ -64,7 +64,7 @@ pub trait DialectBranch: Default + Send + Sync {
         std::iter::empty()
     }
 
-    /// The shared global locks that belong to no row.
+    /// The shared global locks that belong to no row. On PostgreSQL they stand for advisory locks.
     fn shared_locks(&self) -> impl Iterator<Item = &LockKey> {
         std::iter::empty()
     }
@@ -83,8 +83,8 @@ pub struct Branch<D> {
     pub bytes: usize,
     /// Foreign-key or referenced columns may have been updated. Only the images show whether they changed.
     pub may_change_references: bool,
-    /// The rows of foreign keys that were broken before the branch: those that referenced a missing parent, or were that parent.
-    /// They are listed by table index and canonical key.
+    /// The rows whose foreign keys were broken before the branch, so that the undo must not insist on them. Such a row referenced
+    /// a missing parent, or is that parent, which the branch has added. They are listed by table index and canonical key.
     pub orphans: BTreeSet<(usize, Datum)>,
     /// Set once the branch has writes that are not captured. It cannot be undone then, and must be prepared as an XA branch. The
     /// value has the tables that those writes may have changed.
@@ -99,7 +99,8 @@ pub struct Branch<D> {
     pub(crate) counter_changes: BTreeSet<usize>,
     /// The rows that got only counter updates, by table index and canonical key.
     pub(crate) counter_rows: BTreeSet<(usize, Datum)>,
-    /// The statements whose rows were captured in advance, and which the commit confirms.
+    /// MySQL: the UPDATEs and DELETEs whose rows were captured before they ran. The commit compares each with the server's count
+    /// of changed rows, to prove that it has changed no others (`crate::changed_rows`).
     pub(crate) counted: Vec<CountedWrite>,
     /// The savepoints, oldest first: the name, the number of changes before it, and the `bytes` of those changes.
     savepoints: Vec<(String, usize, usize)>,
@@ -269,7 +270,7 @@ impl<D: DialectBranch> Branch<D> {
             || self.xa.is_some()
     }
 
-    /// The index of a table, which is added if it is new.
+    /// The index of a table, which is added if it is new. A table whose definition has changed meanwhile gets a second index.
     pub fn table(&mut self, entry: &Arc<Entry>) -> usize {
         self.specific.table_used();
         let is_same = |other: &Arc<Entry>| {
@@ -306,13 +307,13 @@ impl<D: DialectBranch> Branch<D> {
         }
     }
 
-    /// The definition of the table at this index.
+    /// The columns and keys of the table at this index. `None` if its rows cannot be captured.
     pub fn description(&self, table: usize) -> Option<&Table> {
         self.tables.get(table)?.table.as_ref().ok()
     }
 
     /// Drops the changes to some tables, so that they are neither locked nor undone. The indexes of the other changes shift, so
-    /// savepoints become invalid, and `find_counter_rows` must have run already.
+    /// savepoints become invalid, and so does `counter_changes`. `find_counter_rows`, which reads that, must have run already.
     pub fn exclude(&mut self, excluded: impl Fn(&str) -> bool) {
         let stays = |change: &Change| !excluded(&self.tables[change.table()].name);
         let dropped = Vec::from_iter((0..self.changes.len()).filter(|at| !stays(&self.changes[*at])));
@@ -330,7 +331,7 @@ impl<D: DialectBranch> Branch<D> {
         self.changes.retain(stays);
     }
 
-    /// The number of row changes. A row counts each time it is changed.
+    /// The number of row changes. A row counts each time it is changed or locked, and a moved row counts twice.
     pub fn rows(&self) -> usize {
         let count = |c: &Change| match c {
             Change::Updated(..) | Change::Deleted(..) | Change::Returned { .. } | Change::Locked { .. } => 1,
@@ -523,7 +524,7 @@ impl<D: DialectBranch> Branch<D> {
         self.savepoints.push((name, self.changes.len(), self.bytes));
     }
 
-    /// RELEASE SAVEPOINT.
+    /// MySQL's RELEASE SAVEPOINT, which also releases all later savepoints.
     pub fn release(&mut self, name: &str) {
         if let Some(at) = self.savepoints.iter().position(|s| s.0 == name) {
             self.savepoints.truncate(at);

@@ -1,6 +1,10 @@
 //! Errors that the proxy itself returns to clients, independent of the protocol.
 //!
 //! `mysql/error.rs` and `postgres/error.rs` map each [`ErrorKind`] to that protocol's codes.
+//!
+//! Most functions here build one error, and its message says when it arises. A `CallError` is a failed request to the
+//! coordinator: either no leader has answered, or the leader has sent a `Refusal`. Another transaction's xid is shown only as its
+//! `prefix`, the part that other sessions may see.
 
 use crate::CommitError;
 use atone_protocol::{LockKey, Refusal, TxStatus, Xid};
@@ -15,7 +19,7 @@ use atone_sql::Unsupported;
 /// What went wrong. The kind decides the error code, and so whether a driver retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// The statement or table cannot be protected.
+    /// The proxy cannot capture, check or undo this statement, or writes to this table.
     Unsupported,
     /// The local transaction changes too many rows or bytes.
     TransactionTooLarge,
@@ -187,6 +191,8 @@ impl ClientError {
     /// The service account could not query the database.
     pub fn backend(error: &BackendError) -> Self {
         match error {
+            // The first two lie in the table, so a retry would not help. The service account cannot compute its unique indexes,
+            // or cannot run its owner's code safely.
             BackendError::Uncomputed(..) => Self::unsupported(&Unsupported::new(error.to_string())),
             BackendError::OwnerCode(..) => Self::new(ErrorKind::Unsupported, error.to_string()),
             BackendError::Database { .. }
@@ -368,14 +374,16 @@ impl ClientError {
         )
     }
 
-    /// A statement without reservations may have missed a row that an undo has brought back.
+    /// A statement may have missed a row that an undo has brought back while it ran. It had no reservations, so it had not waited
+    /// for that undo.
     pub fn missed_row() -> Self {
         let message = "a global transaction that may have changed matching rows was rolled back while the statement ran; \
             retry the local transaction";
         Self::new(ErrorKind::Retry, message)
     }
 
-    /// A result is too large to buffer. `setting` is given if turning `read_committed` off would help.
+    /// A result is too large to buffer. `overflow` says whether the buffer's own limit or the proxy's memory budget was reached.
+    /// `setting` is given if turning `read_committed` off would help.
     pub fn result_too_large(overflow: Overflow, setting: Option<&str>) -> Self {
         if overflow == Overflow::Budget {
             return Self::out_of_memory();
@@ -427,7 +435,8 @@ impl ClientError {
         Self::new(ErrorKind::Unsupported, message)
     }
 
-    /// The commit of a branch of `xid` failed, or that of a checked local transaction.
+    /// The commit of a branch of `xid` failed. Without `xid`, it was an ordinary local transaction, whose rows the proxy checks
+    /// for global locks at its commit.
     pub fn commit_failed(xid: Option<Xid>, error: &CommitError) -> Self {
         let of = xid.map(|xid| format!(" of global transaction {xid}")).unwrap_or_default();
         match error {
@@ -504,6 +513,7 @@ impl ClientError {
 
     /// The error for a request that the coordinator has refused. `xid` is `None` for a lock check outside a global transaction.
     fn refused(xid: Option<Xid>, refusal: &Refusal) -> Self {
+        // The transaction has read a change that was rolled back or stays undecided.
         if let Refusal::ReadUndone { reason } = refusal {
             let advice = "this global transaction can commit no write; retry its work in a new one";
             return Self::new(ErrorKind::Retry, format!("{reason}; {advice}"));

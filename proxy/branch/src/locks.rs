@@ -13,6 +13,9 @@
 //! A *counter* is a declared column to which several global transactions may add at once. A row in which only counters were
 //! updated takes counter locks instead, which conflict only with locks of other kinds. See `crate::counter_updates`.
 //!
+//! A `Captured` is a row as it was read, with its key, its unique values and its `references`. Those are the values of its
+//! `parents`, and its own values that other rows may reference.
+//!
 //! In a `Change`, `Updated` and `Deleted` have a before image, and `Moved` has a row under its old and its new key. `Inserted`
 //! has new rows that are not read yet, and `Resolved` has new rows with their images. `Returned` is a row from PostgreSQL's
 //! RETURNING, and `Locked` is the row of a locking read.
@@ -77,6 +80,7 @@ pub fn locks_of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>
     if let Some(after) = after {
         let written = || after.iter().filter(|(id, _)| !branch.counter_rows.contains(id));
         for ((table, key), row) in written() {
+            // A row in `before` has had its key locked above.
             if !before.contains_key(&(*table, key.as_slice())) {
                 locks.exclusive.insert(lock_key(name(*table), &row.key));
             }
@@ -96,13 +100,15 @@ pub fn locks_of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>
         }
     }
 
-    // Add the shared locks that belong to no row. An exclusive lock covers a shared one on the same key.
+    // Add the shared locks that belong to no row, which stand for PostgreSQL's advisory locks. An exclusive lock covers a shared
+    // one on the same key.
     locks.shared.extend(branch.specific.shared_locks().cloned());
     locks.shared.retain(|key| !locks.exclusive.contains(key));
     locks
 }
 
-/// The locks of the changes from this index on, as far as they are known without after images.
+/// The locks of the changes from this index on, as far as they are known without after images. It serves the checks and
+/// reservations between statements, and looks at no more than `MAX_KEYS` changes. The commit uses `locks_of`.
 pub fn locks_since(branch: &Branch<impl DialectBranch>, first: usize) -> Locks {
     let mut locks = Locks::default();
     let name = |table: usize| branch.tables[table].name.as_str();

@@ -1,10 +1,10 @@
 //! Reports a session's failed and committed writes to the coordinator, so that an application cannot swallow one of Atone's errors
 //! and commit without that write.
 //!
-//! A strict transaction cannot commit after Atone has failed one of its writes, until the application has *repeated* that write
-//! and committed it. That *withdraws* the failure. A repetition is recognized by its *shape*, which is the statement without its
-//! values. A *refusal* is an error that the same statement would get again, such as unsupported SQL. After one, the repetition
-//! must have the same *exact id*, a hash of the shape and the values.
+//! Global transactions are *strict* by default. A strict transaction cannot commit after Atone has failed one of its writes,
+//! until the application has *repeated* that write and committed it. That *withdraws* the failure. A repetition is recognized by
+//! its *shape*, which is the statement without its values. A *refusal* is an error that the same statement would get again, such
+//! as unsupported SQL. After one, the repetition must have the same *exact id*, a hash of the shape and the values.
 //!
 //! For example, `UPDATE stock SET n = 4 WHERE id = 7` times out on a global lock. A committed `UPDATE stock SET n = 3 WHERE id =
 //! 7` withdraws that failure. It would not withdraw a refusal, because its values differ.
@@ -62,7 +62,8 @@ pub struct WriteLog {
 #[derive(Default)]
 struct State {
     xid: Option<Xid>,
-    /// The next error is for a write of this transaction that has come without its xid.
+    /// Set when the proxy is about to refuse a write that has no tag, but evidently belongs to this transaction
+    /// (`crate::lost_tags`). The next error counts as a failed write of it.
     lost_tag: Option<Xid>,
     /// The client's current statement.
     running: Option<Arc<dyn HasShape>>,
@@ -127,7 +128,8 @@ fn cause_of(kind: ErrorKind) -> Option<Cause> {
 }
 
 /// Whether a repetition of the write will lock this key, unless it writes other rows. That holds for a row of the write's own
-/// table. It does not for a fence, or for the key by which another branch marks its counter updates.
+/// table. It does not for a fence, which stands for a whole table, or for the key by which another branch marks its counter
+/// updates. `enlisted_name` spells the key's table as a shape does: in lower case, and without its schema.
 fn is_own_row(key: &LockKey, shape: &Shape) -> bool {
     !key.is_fence() && key.index() != COUNTER_MARK && enlisted_name(key.table()) == shape.table
 }
@@ -180,6 +182,9 @@ impl WriteLog {
         }
         let id = shape.id;
         state.read = Read::Running(xid, id);
+
+        // `repeat` is true once every failed read of this shape has been sent again. The coordinator knows them only by their
+        // shape, and withdraws the failure when that shape is reported as committed.
         if self.resource.failed_reads.repeat(xid, id, values) {
             let resource = self.resource.backend.name().to_owned();
             self.resource.coordinator.report_writes(WritesCommitted {
@@ -199,7 +204,7 @@ impl WriteLog {
         }
     }
 
-    /// The current statement has been read again, now that the session's settings are known.
+    /// The proxy has analysed the current statement again, because it has learnt the session's settings.
     pub fn statement_read_again(&self, statement: Arc<dyn HasShape>) {
         self.state().running = Some(statement);
     }
@@ -210,8 +215,9 @@ impl WriteLog {
         (state.running, state.writing) = (None, None);
     }
 
-    /// The statement is about to write or lock rows, in a global transaction or not. This counts it for `atone coverage`, and
-    /// logs it if it is global. Returns false if the branch has had a statement of the same shape.
+    /// The statement is about to write or lock rows, in a global transaction or not. This logs it if it is global. It also counts
+    /// it for `atone coverage`, the report on writes with and without an xid. Returns false if the branch has had a statement of
+    /// the same shape, so that the caller need not record its text again.
     pub fn note_write(&self, is_global: bool) -> bool {
         let mut state = self.state();
         let Some(running) = state.running.as_ref().filter(|_| state.writing.is_none()) else { return true };
@@ -251,7 +257,8 @@ impl WriteLog {
         self.state().writes.add_effective(statement.shape());
     }
 
-    /// The current statement has published a message in the local transaction.
+    /// The current statement has published a message, which is stored with the local transaction and delivered after the commit.
+    /// It counts as effective, like a change of a row.
     pub(crate) fn published(&self) {
         let State { running, writes, .. } = &mut *self.state();
         if let Some(running) = running {
@@ -275,8 +282,9 @@ impl WriteLog {
         self.state().is_rolled_back = true;
     }
 
-    /// The commit has failed, but the client is told that it succeeded. A later write of the same shape is then no repetition.
-    /// A branch that fails without writes makes its transaction rollback-only.
+    /// The commit has failed, but the client is told that it succeeded. The application will not repeat the writes, so a later
+    /// write of the same shape must not withdraw their failure. They are therefore forgotten. A branch that is reported as failed
+    /// without any writes keeps its global transaction from ever committing.
     pub fn note_unnoticed_commit_failure(&self) {
         self.state().writes.clear();
     }
@@ -312,6 +320,7 @@ impl WriteLog {
             |shape: &Arc<Shape>| shape.writes || is_failed_read || error.kind() == ErrorKind::Unsupported;
         let shape = state.running.as_ref().map(|running| running.shape().clone()).filter(counts);
         if let Some(shape) = &shape {
+            // Remove it from the writes. Otherwise the commit of this local transaction would count as its repetition.
             let exact_id = state.exact_id;
             state.writes.remove(shape, exact_id);
             if cause == Cause::Refused {

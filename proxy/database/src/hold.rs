@@ -6,6 +6,9 @@
 //!
 //! Holds are only an optimization: the rows that the read returns still go through the global lock check. So a hold may end at
 //! any time. It always ends after a time limit, because an undo of these rows waits for it.
+//!
+//! An `Entry` is the catalog's description of a table, and a `Table` has its columns and keys. `take` adds rows for a SKIP LOCKED
+//! read. `share` serves as a test instead: if it gets all rows, no other session has an exclusive lock on any of them.
 
 use crate::{BackendError, Entry, MySql, Tx, Visibility, service::Backend};
 use atone_protocol::dyn_future;
@@ -85,8 +88,8 @@ impl Hold {
     }
 
     /// Runs a statement that may itself wait for the held rows. That happens if it joins a table to its SKIP LOCKED subquery, and
-    /// scans that table. The rows are released when the statement ends, as soon as any session waits for them, or at the time
-    /// limit.
+    /// scans that table. The rows are released when the statement ends, or at the time limit. On MySQL they are also released as
+    /// soon as any session waits for them.
     ///
     /// Returns the statement's result, and whether the rows were held until its end.
     pub async fn run_while_held<T>(hold: Option<Self>, run: impl Future<Output = T>) -> (T, bool) {

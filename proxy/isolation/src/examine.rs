@@ -18,12 +18,12 @@
 //! taken. A *part* is one use of a table in the statement. A *suspect* is a listed branch with its undo record. A *split commit*
 //! is a committed transaction with several branches, of which a snapshot may include only some.
 //!
-//! A `Restricted` is a table with the statement's condition on it, and `Constants` gives the values of one run. `Changes` says
-//! which changes matter:
+//! A `Restricted` is a table's definition (`entry`) with the statement's condition on it, and `Constants` gives the values of one
+//! run. `Changes` says which changes matter:
 //!
 //! * `Hiding`: those that have deleted or overwritten a row, and so may hide it from a write or locking read.
-//! * `Storable`: all changes except updates of declared counters. A reader may store the values that it has read, but expects a
-//!   counter to move.
+//! * `Storable`: all changes except updates of declared counters. A reader may store the values that it has read, so it matters
+//!   whether they are undone later. But it expects a counter's value to move.
 //! * `Visible`: the storable ones, and split commits.
 
 #[cfg(test)]
@@ -92,7 +92,7 @@ impl PartKeys<'_> {
 
 /// One use of a table in a statement.
 pub struct Part<'a> {
-    /// The table, as lock keys name it.
+    /// The table as lock keys name it, `schema.table`, or `ANY_TABLE` for any table.
     pub table: &'a str,
     /// `None` if the table's definition is not known. Any of its rows then counts.
     pub conditions: Option<&'a Restricted>,
@@ -109,6 +109,7 @@ pub struct Part<'a> {
 #[must_use]
 #[derive(Debug)]
 pub enum Met {
+    /// No undecided row.
     Nobody,
     /// These rows, all of which are still undecided.
     Writers(Vec<MetRow>),
@@ -284,8 +285,8 @@ pub(crate) async fn examine_read(
 }
 
 /// The error to assume without asking, if the question needs a leader and no coordinator has answered for a while. `None` if it
-/// is worth asking. A replica needs no leader, and neither does a question without tables, or about tables that have never had a
-/// global lock.
+/// is worth asking. A replica (`is_read_only`) needs no leader, because the coordinator does not know it. Neither does a question
+/// without tables, or about tables that have never had a global lock.
 async fn outage(undecided: &UndecidedRows, question: &Question<'_>) -> Option<CallError> {
     let needs_leader = undecided.coordinator().is_in_outage()
         && !undecided.backend.is_read_only()
@@ -365,7 +366,7 @@ impl Suspect {
 /// such a branch:
 ///
 /// * If it is still active, it has not committed locally, and is dropped.
-/// * If it has committed, the view no longer lists it. Its rows stay, so it is dropped too.
+/// * If it has committed, the view no longer lists it. Its changes are final, so it is dropped too.
 /// * Otherwise it becomes a suspect without a record, and any of its rows counts.
 async fn with_records(
     source: &impl Branches,
@@ -436,7 +437,8 @@ impl<'a> Part<'a> {
             return true;
         }
 
-        // With the definition, a partition or parent must have only columns that this table has.
+        // With the definition, a partition or parent must have only columns that this table has. `may_share_rows` says that this
+        // table may have such relatives, and `place_of` finds one of its columns in the record's table.
         if let Some(Restricted { entry, .. }) = self.conditions
             && let Ok(table) = &entry.table
             && entry.may_share_rows()

@@ -5,9 +5,11 @@
 //! proxy's view of the global locks lists the branches, and their undo records have the images.
 //!
 //! The *view* is a copy of the leader's locks, which a stream of events keeps up to date. A *mark* is a time on its clock. The
-//! view is certainly current while it has a *lease*, or after a question to the leader has *confirmed* it. Methods that say
-//! "seems" use it without either, so their answer is only advice. A table is *enlisted* if global transactions have used it
-//! lately. No other table has global locks.
+//! view is certainly current while it has a *lease*, or after a question to the leader has *confirmed* it. `read_leased` and
+//! `read_confirmed` look at it in those two ways. `peek` needs neither, so the methods that say "seems" give only advice.
+//!
+//! A table is *enlisted* if global transactions have used it lately. No other table has global locks. A database that
+//! `is_read_only` is a replica. The coordinator does not know it, so it counts as having no undecided rows.
 
 use super::record_cache::{InView, RecordCache};
 use crate::outage::Outage;
@@ -52,7 +54,8 @@ pub enum Images {
     NeverCommitted,
     /// The branch has just been undone. A small record outlasts that for a moment.
     Undone(Option<Arc<UndoRecord>>),
-    /// The record is too large, damaged or another tenant's, or the query has failed. Only its keys are known.
+    /// The record is too large or damaged, or the query has failed. Or it belongs to another *tenant*, a group of proxies whose
+    /// transactions this proxy may not see. Only its keys are known.
     Unreadable,
 }
 
@@ -127,12 +130,12 @@ impl UndecidedRows {
         &self.coordinator
     }
 
-    /// The name of the database's resource.
+    /// The configured name of the database, under which the coordinator knows it.
     pub fn resource(&self) -> &str {
         self.backend.name()
     }
 
-    /// Whether a coordinator is connected that knows this database. None knows a replica.
+    /// Whether a coordinator is connected that knows this database. No coordinator knows a replica.
     fn can_list(&self) -> bool {
         self.coordinator.connected() && !self.backend.is_read_only()
     }
@@ -197,7 +200,7 @@ impl UndecidedRows {
         })
     }
 
-    /// Like [`Self::mark`], but a proxy that has just started waits for its first leader.
+    /// Like [`Self::mark`], but a proxy that has just started first waits until a leader has sent it a view.
     pub async fn await_mark(&self) -> Moment {
         if self.has_view.load(Ordering::Acquire) {
             return self.mark();
@@ -210,7 +213,8 @@ impl UndecidedRows {
         self.mark()
     }
 
-    /// Waits until the view has every undo that is complete now. The leader's grant of a key can overtake the event of its release.
+    /// Waits until the view has every undo that is complete now. A session needs that after a wait for a key, because the
+    /// leader's grant can arrive before the event of the previous holder's release.
     pub async fn catch_up(&self) {
         // Without a leader the view stays behind, and the check after the statement fails.
         let _ = Box::pin(self.view.read_confirmed(|_| ())).await;
@@ -368,7 +372,8 @@ impl UndecidedRows {
     pub async fn images(&self, branches: &[UndecidedBranch]) -> Vec<Images> {
         let id = |branch: &UndecidedBranch| (branch.xid, branch.id);
 
-        // Look in the cache. If another session is reading a missing record, wait for it, and look again.
+        // Look in the cache. If another session is reading a missing record, wait for it, and look again. `_loading` makes other
+        // sessions wait in the same way until this call returns.
         let from_cache = || Vec::from_iter(branches.iter().map(|branch| self.records.get(branch.id)));
         let mut cached = from_cache();
         let mut _loading = Vec::new();
@@ -409,7 +414,7 @@ impl UndecidedRows {
         loop {
             let mut begun = match rollbacks.recv().await {
                 Ok(first) => vec![first],
-                // Without its record, any row of a branch counts as read.
+                // Some rollbacks were missed. That is safe, because without its record any row of a branch counts as read.
                 Err(RecvError::Lagged(_)) => continue,
                 Err(RecvError::Closed) => return,
             };
@@ -428,6 +433,7 @@ impl UndecidedRows {
 
     /// Verifies the signature of a stored record, decodes it and caches it. `status` is that of its row in the undo table.
     fn decode(&self, branch: &UndecidedBranch, (status, parts): Stored) -> Images {
+        // The undo key is the secret with which the branch's record was signed.
         let key = branch.undo_key.map_or(SigningKey::Unsigned, SigningKey::Known);
         let signer = Signer { xid: branch.xid, branch: branch.id, resource: self.backend.name(), key };
         if status == "GUARD" {

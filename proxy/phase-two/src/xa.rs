@@ -1,15 +1,13 @@
-//! Phase two of XA branches.
+//! Phase two of XA branches: it commits or rolls back the local transactions that the database keeps prepared.
 //!
-//! An XA branch inserts an empty undo record before it is prepared. That row competes with the guard like any undo
-//! record, so a prepare that comes after the rollback fails. But a guard insert waits for as long as the branch stays
-//! prepared, so the list of prepared transactions is watched meanwhile.
+//! A rollback may arrive before its branch is prepared, and must then keep it from ever being prepared. For that it inserts a
+//! *guard*, a row in the undo table with the branch's key (`guard`). An XA branch inserts an empty undo record with the same key
+//! before it is prepared, so whichever row comes first excludes the other. But a guard insert waits for as long as the branch
+//! stays prepared, so the list of prepared transactions is watched meanwhile. `Probe` says which row the insert has found.
 //!
-//! The *guard* is a row in the undo table with the same key as the branch's record (`guard`). Whichever is committed first
-//! excludes the other.
-//!
-//! The `Arc<str>` in the results is the identity of the server that has answered: a text that changes with each restart or
-//! failover. The *sweep* is a background task that finishes the branches which are left prepared, and deletes the rows which
-//! committed branches have left in the undo table.
+//! The `Arc<str>` in the results, called `primary`, is the identity of the server that has answered: a text that changes with
+//! each restart or failover. The *sweep* is a background task that finishes the branches which are left prepared, and deletes the
+//! rows which committed branches have left in the undo table. A *failpoint* lets a test crash or pause the proxy at that line.
 
 use super::{
     LIMIT,
@@ -86,7 +84,8 @@ pub(crate) async fn roll_back(
 
     // Only test builds plant this bug, to show that the tests find it.
     if planted(Bug::XaRollbackCommits) {
-        // No batch or sweep deletes the row of a transaction that has rolled back.
+        // The commit leaves the branch's row in the undo table. Delete it here, because no batch or sweep would do that for a
+        // transaction that has rolled back.
         let done = commit(backend, xid, branch).await?;
         super::forget::forget(backend, &[(xid, branch)]).await?;
         return Ok(done);
@@ -127,7 +126,7 @@ pub(crate) async fn roll_back(
 /// a branch that was finished.
 ///
 /// Every proxy that can prepare branches does this. It is not left to the *maintainer*, the proxy that does the database's other
-/// background work, because that one may have `mode = "at"`, and then lacks the privileges.
+/// background work, because that one may use only undo records (`mode = "at"`), and then lacks the privileges for XA.
 pub(crate) async fn sweep_loop(backend: &Backend, coordinator: &Client) {
     // These sets last from round to round. `seen` has the prepared branches of the last round, and `recorded` the branches that
     // had a row in the undo table.
@@ -142,6 +141,8 @@ pub(crate) async fn sweep_loop(backend: &Backend, coordinator: &Client) {
             sweep(backend, coordinator, &mut seen, &mut reported).await?;
             delete_leftover_rows(backend, coordinator, &mut recorded).await
         };
+
+        // A round that exceeds `LIMIT`, the time limit for any database operation of phase two, is abandoned.
         if let Ok(Err(error)) = tokio::time::timeout(LIMIT, round).await {
             tracing::debug!(resource = backend.name(), %error, "XA sweep failed; will retry");
         }

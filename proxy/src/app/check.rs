@@ -3,6 +3,10 @@
 //! A `Coverage` is the report on one database. Its *gaps* are the writes that would be refused. A table is *plain* if its undo is
 //! always exact, and *proven* if the proxy must check for each write that its undo will be exact. An *excluded* table is never
 //! locked or undone.
+//!
+//! The report also checks the settings for tables. A *counter* is a declared column to which several global transactions may add
+//! at once. A *version column* is one that an ORM's optimistic lock compares. A *sequence table* hands out ids. `require_xid`
+//! lists the tables and accounts whose writes fail without an xid.
 
 use crate::checks::coverage::{
     self, AccountCoverage, ConditionalTable, ConditionalTrigger, Coverage, InvalidCounter, Scan,
@@ -22,6 +26,8 @@ pub async fn run(config: Result<Config, String>, as_json: bool, account: Option<
             return false;
         }
     };
+
+    // These are the configured databases, and those that their `also_serve` patterns match on the same servers.
     let databases = match super::discovery::all_sections(&config).await {
         Ok(databases) => databases,
         Err(error) => {
@@ -33,6 +39,8 @@ pub async fn run(config: Result<Config, String>, as_json: bool, account: Option<
     for database in &databases {
         results.push((database.name.as_str(), coverage_of(database, account).await));
     }
+
+    // The account may be missing in some databases, but not in all.
     let lacks_account =
         |coverage: &Coverage| coverage.account.as_ref().is_some_and(|account| !account.exists);
     if let Some(account) = account
@@ -68,8 +76,9 @@ pub async fn run(config: Result<Config, String>, as_json: bool, account: Option<
     passed
 }
 
-/// `--check-tables --sql`: prints the statements that change refused MySQL triggers so that they skip the undo. For a trigger
-/// that cannot be converted, it prints advice as a comment. It prints nothing unless it can read every database.
+/// `--check-tables --sql`: prints the statements that convert the MySQL triggers for which writes are refused, mostly so that
+/// they do nothing during an undo. For a trigger that cannot be converted, it prints advice as a comment. It prints nothing
+/// unless it can read every database.
 pub(crate) async fn print_sql(config: Result<Config, String>) -> Result<(), String> {
     let mut output = Vec::new();
     for database in super::discovery::all_sections(&config?).await? {

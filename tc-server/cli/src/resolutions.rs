@@ -1,7 +1,14 @@
 //! `atone tx resolve` and `atone resolutions`.
 //!
 //! A rollback is *blocked* if its rows were changed without the proxy. An operator *resolves* it: the first call previews a
-//! remedy and prints a code, and a second call with that code applies it.
+//! remedy and prints a code, and a second call with that code applies it. One branch that is named with `--branch` can also be
+//! resolved at once, without a preview.
+//!
+//! A *direct write* is such a change without the proxy. A *TCC* branch (try, confirm, cancel) or a *saga* step has no rows: the
+//! coordinator calls a service for it, its *target*.
+//!
+//! A `Shown` is a response both as JSON and as text, and `show` builds it with a function that writes the text. `cell` formats
+//! one field.
 
 use super::http::{CallError, Server, segment};
 use super::table::{self, cell, table};
@@ -99,6 +106,8 @@ impl Resolve {
     /// has stayed blocked after a confirmed plan.
     pub(super) fn run(&self, server: &Server) -> Result<(Shown, bool), CallError> {
         let by = self.who.name();
+
+        // One named branch is resolved at once, if there is a reason and the choice needs no preview.
         let how = self.how.resolution().filter(|_| !self.preview && self.confirm.is_none());
         if let (Some(xid), Some(branch), Some(reason), Some(_)) = (&self.xid, &self.branch, &self.reason, how)
         {
@@ -107,6 +116,7 @@ impl Resolve {
             return Ok((server.post(&page, &body)?.show(table::resolved), false));
         }
 
+        // Otherwise ask for a plan. Without `confirm` the coordinator only previews it.
         let body = api::ResolutionBody {
             how: self.how.remedy(),
             xid: self.xid.clone(),

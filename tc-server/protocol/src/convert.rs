@@ -6,6 +6,8 @@
 //! database shares with its replicas and backups. An *undo key* is the secret with which a branch's undo record is signed.
 //!
 //! Each message has an `id`. A request has one above 0, and its answer repeats it. A message that has no answer has the id 0.
+//!
+//! In all messages, `resource` is the configured name of a database, and `session` is that database's id of a connection.
 
 use crate::feed::{Event, Subscription};
 use crate::messages::{
@@ -99,6 +101,8 @@ fn status(number: i32) -> Result<TxStatus, WireError> {
 pub fn request_to_wire(request: Request) -> proxy_message::Body {
     use proxy_message::Body;
     match request {
+        // Both kinds of begin share one protobuf message. Only the pipelined kind, which the leader may accept before it is
+        // logged, uses `creator` and `owner`.
         Request::Begin { xid, name, timeout } => Body::Begin(wire::Begin {
             xid: xid.to_string(),
             name,
@@ -433,9 +437,11 @@ pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
         Answer::Accepted => answer::Body::Accepted(wire::Done {}),
         Answer::Lease(lease) => answer::Body::Lease(lease.into()),
         Answer::Newest(position) => answer::Body::Newest(position.into()),
+        // `mark` has no meaning. Proxies of protocol version 15 require the field.
         Answer::ReadChecked => answer::Body::ReadChecked(wire::ReadChecked { mark: Some(wire::Done {}) }),
         Answer::Policy(policy) => answer::Body::Policy(policy.into()),
         Answer::Undelivered(failure) => answer::Body::Undelivered(failure.into()),
+        // These two are refusals only on the wire. `refusal_from_wire` turns them back into answers of their own.
         Answer::Unavailable(why) => refused(refusal::Body::Unavailable(why)),
         Answer::NotLeader(leader) => refused(refusal::Body::NotLeader(wire::NotLeader { leader })),
     };
@@ -556,7 +562,7 @@ pub enum FromCoordinator {
     Answer(u64, Answer),
     /// A message that the coordinator has initiated.
     Pushed(ToProxy),
-    /// Consecutive events of the feed.
+    /// Consecutive events of the *feed*, by which the leader tells a proxy of each change to the global locks.
     Events(Vec<Event>),
     /// A message of a later protocol version, which is ignored.
     Unknown,
@@ -588,7 +594,7 @@ pub fn coordinator_from_wire(message: wire::CoordinatorMessage) -> Result<FromCo
     }))
 }
 
-/// Decodes a query for the bindings of connections.
+/// Decodes the leader's query for the *bindings* of database connections, which are the global transactions in which they work.
 pub fn query_from_wire(query: wire::QueryBindings) -> DeadlockRequest {
     DeadlockRequest::QueryBindings { resource: query.resource, sessions: query.sessions }
 }
@@ -656,6 +662,7 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
         wire::TaskKind::Operate => TaskKind::Operate,
     };
     Ok(Task {
+        // Only an `Operate` task has a request. It previews, applies or lists an operator's resolutions of blocked rollbacks.
         request: (kind == TaskKind::Operate).then(|| from_json(&task.request)).transpose()?,
         undo_key: undo_key(&task.undo_key)?,
         id: TaskId(task.task),

@@ -13,13 +13,14 @@ use std::sync::Arc;
 /// column names follow.
 pub const EXISTENCE: &str = "exists (";
 
-/// The index name of a fence: a shared key whose holder stops other transactions from locking keys of its table.
+/// The index name of a fence: a key whose holder stops other transactions from locking keys of its table. A procedure or DDL
+/// holds it, in shared mode, while it runs.
 ///
 /// If the table's name is also `*`, the fence covers the whole database. If the key's value is [`EXISTENCE`], the fence stops
 /// only exclusive existence locks.
 pub const FENCE: &str = "*";
 
-/// A lockable key within one resource. Equality ignores [`Self::shown`].
+/// A lockable key within one *resource*, which is one MySQL server or one PostgreSQL database. Equality ignores [`Self::shown`].
 ///
 /// A key passes through many sets and queues, from its statement to the lock table. So it is one shared allocation,
 /// which is cloned without a copy and compared with one `memcmp`.
@@ -56,7 +57,7 @@ impl LockKey {
     }
 
     /// The [`FENCE`] for a table that is written. With `referred`, it is the weaker fence for a table that foreign keys only
-    /// reference.
+    /// reference. That one stops only exclusive existence locks.
     pub fn fence(table: &str, referred: bool) -> Self {
         let (value, rows) = if referred { (EXISTENCE, "which rows there are") } else { ("", "all rows") };
         Self::new(table, FENCE, value.as_bytes(), &format!("{rows}, while a procedure or DDL runs"))
@@ -175,7 +176,7 @@ impl<'a> Stored<'a> {
     }
 }
 
-/// postcard writes the same for bytes as for a sequence of them, but in one step.
+/// Serializes the value in one step. In postcard, the log's format, the result is the same as for a sequence of single bytes.
 fn as_bytes<S: Serializer>(value: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_bytes(value)
 }

@@ -2,6 +2,9 @@
 //!
 //! A branch is *blocked* if its undo has found rows that were changed outside the proxy. An operator inspects those rows, and
 //! then *resolves* the branch: retries the undo, restores the before images, keeps the current rows, or gives the branch up.
+//!
+//! A request reaches these handlers only on the leader, because other nodes redirect it. A `Principal` is the client that has
+//! sent it.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -26,7 +29,7 @@ fn branch_id(text: &str) -> Result<BranchId, ApiError> {
     text.parse().map_err(ApiError::bad)
 }
 
-/// Reads a branch and its transaction linearizably.
+/// Reads a branch and its transaction. It first waits until this node has applied all that the cluster has committed.
 async fn branch(leader: &LeaderRef, (xid, id): (Xid, BranchId)) -> Result<(Transaction, Branch), ApiError> {
     let node = leader.node();
     node.linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
@@ -57,6 +60,8 @@ pub(super) async fn rows(
         Some(other) => return Err(ApiError::bad(format!("all '{other}' is neither true nor false"))),
     };
     let (tx, branch) = branch(&leader, (xid, id)).await?;
+
+    // `resource` is the name of the branch's database, which the coordinator learns at the registration.
     if branch.resource.is_empty() {
         let why = format!(
             "branch {id} of global transaction {xid} failed before it was registered: it has no rows"
@@ -69,12 +74,15 @@ pub(super) async fn rows(
         let why = format!("branch {id} is of the kind {}: it has no rows", branch.kind.as_str());
         return Err(ApiError::new(StatusCode::CONFLICT, why));
     }
+
+    // `TaskTarget` selects the proxies that may read the rows: those of the branch's database and of the transaction's tenant.
     let max_rows = u32::try_from(limit).unwrap_or(u32::MAX);
     let inspection = leader.inspect_rows(xid, id, TaskTarget::of(&tx, &branch), max_rows, all).await;
     let inspection = inspection.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     Ok(Json(page(xid, id, branch, inspection)))
 }
 
+/// The response of `rows`: the proxy's findings, with the branch's status from the coordinator.
 fn page(xid: Xid, id: BranchId, branch: Branch, inspection: Inspection) -> api::BranchRows {
     api::BranchRows {
         status: branch.status.as_str().to_owned(),
@@ -96,6 +104,9 @@ pub(super) async fn resolve(
     let how = how.ok_or_else(|| {
         ApiError::bad("\"how\" is required: one of \"retry\", \"restore\", \"keep-current\" or \"gone\"")
     })?;
+
+    // Build the entry for the audit log. Its `who` comes from the request's `by` and the client's token, and its `why` from
+    // `reason`.
     let mut event = event(&format!("resolve {}", how.as_str()), xid.to_string(), (&by, &reason), &principal)?;
     event.branch = id.to_string();
     if event.who.is_empty() {
@@ -109,6 +120,7 @@ pub(super) async fn resolve(
     let operator = event.who.clone();
     let reason = event.why.clone();
     let act = async {
+        // The first call only checks that the branch exists. `resolve` then waits up to `ROLLBACK_WAIT` for the outcome.
         branch(&leader, (xid, id)).await?;
         match leader.resolve(xid, id, how, operator, reason, ROLLBACK_WAIT).await {
             Ok(resolved) => ended(xid, id, how, &resolved),
@@ -119,6 +131,8 @@ pub(super) async fn resolve(
             Err(answer) => Err(api_error(xid, answer, None)),
         }
     };
+
+    // `audited` runs `act` only once the event is on disk, and then records the branch's new status as its outcome.
     let done = audited(&admin.audit, event, act, |page| page.branch_status.clone());
     Ok(Json(done.await?))
 }

@@ -1,4 +1,8 @@
 //! `GET /metrics`: the coordinator's metrics in the Prometheus text format.
+//!
+//! A `Scrape` collects the series of one response. Each metric's help text says what it counts. Some texts name the coordinator's
+//! other kinds of work. It serves clients of Apache *Seata*, which find it in the registry *Nacos*. It also calls services, the
+//! *targets*, for the steps of a *saga* and for *TCC* (try, confirm, cancel) branches.
 
 use super::{SharedAdmin, verdict};
 use atone_protocol::metrics::{self, Scrape, labels};
@@ -37,6 +41,8 @@ pub(super) async fn render(
     }
     if let Some(leader) = admin.cluster.leader() {
         transactions(&mut scrape, &leader);
+
+        // The verdict is `healthy`, `degraded` or `down`. Each has a series, and only the current one is 1.
         let current = verdict::of_leader(&admin, &leader).await.verdict;
         scrape.gauges(
             "atone_health_verdict",
@@ -55,6 +61,7 @@ pub(super) async fn render(
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], scrape.encode()).into_response()
 }
 
+/// Adds this node's Raft metrics. `leads` says that it is the leader.
 fn raft(scrape: &mut Scrape, node: &Node, leads: bool) {
     node.metrics.collect(scrape);
     scrape.gauge("atone_raft_leader", "1 if this node is the leader", u64::from(leads));
@@ -68,6 +75,7 @@ fn raft(scrape: &mut Scrape, node: &Node, leads: bool) {
     );
 }
 
+/// Adds the cluster-wide counters, from this node's copy of the replicated state.
 fn totals(scrape: &mut Scrape, node: &Node) {
     let totals = node.read(|state| state.totals());
     scrape.counter("atone_transactions_begun_total", "Global transactions begun", totals.begun);
@@ -94,6 +102,8 @@ fn transactions(scrape: &mut Scrape, leader: &LeaderRef) {
     let archived = leader.node().read(|state| state.archived_bytes()) as usize;
     let counts = leader.counts();
     let failing = leader.failing_targets().iter().map(|problem| problem.count as usize).sum();
+
+    // A *problem* is something that needs an operator's attention. Which of its fields are set depends on its `kind`.
     let problems = leader.problems();
     let count = |kind| problems.iter().filter(|problem| problem.kind == kind).count();
     let skew = (leader.clock_skew().unsigned_abs() / 1000) as usize;

@@ -1,4 +1,8 @@
-//! Keeps this node registered while it can serve, and while Nacos lists no other coordinator.
+//! Keeps this node registered in Nacos while it can serve, and while Nacos lists no other coordinator.
+//!
+//! Apache Seata is another system for global transactions, and Atone's coordinator can serve its clients. Nacos is the registry
+//! in which those clients find their coordinator. An *instance* is one node's entry there, and its metadata has the id of the
+//! Atone cluster.
 //!
 //! Each round checks the leader and lists the instances, and then does one of these:
 //!
@@ -9,9 +13,6 @@
 //! | The list cannot be read. | It renews the instance if that exists, and never registers one. |
 //! | The list lacks this node. | It registers. |
 //! | The list has this node. | It renews the instance. |
-//!
-//! Nacos is the registry in which Seata's clients find their coordinator. An *instance* is this node's entry there, and its
-//! metadata has the id of the Atone cluster.
 
 use super::api::{Instance, Operation, Reply, describe_foreign};
 use super::client::Client;
@@ -135,7 +136,7 @@ impl Registrar {
             return Err(self.withdraw(&why).await);
         }
 
-        // Renew the instance. If Nacos has dropped it meanwhile, register it again.
+        // Renew the instance. Any reply but `Done` means that Nacos has dropped it meanwhile, so it is registered again.
         if is_listed {
             let reply = self.client.run(Operation::Heartbeat).await;
             if reply.map_err(|why| format!("cannot renew its registration in Nacos: {why}"))? == Reply::Done {

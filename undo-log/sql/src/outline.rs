@@ -20,7 +20,8 @@
 //!
 //! A *block* is one SELECT, TABLE, VALUES or write. A *source* is one of its tables, derived tables or table functions. A
 //! *conjunct* is one of the parts of a condition that AND joins. A `Span` or a `usize` counts tokens, unless it is said to be in
-//! bytes.
+//! bytes. A `Cursor` is a view of consecutive tokens. Its `top_level` skips what is inside parentheses, and its `tuple` gives the
+//! items of one list in parentheses.
 
 mod block;
 mod clauses;
@@ -116,7 +117,8 @@ impl<'a> Outline<'a> {
         Self { tokens, statements: Vec::new(), blocks, common_tables }
     }
 
-    /// The same outline for a text in which some tokens are spelled in another way.
+    /// The same outline for a text in which some tokens are spelled in another way. The number of tokens must be the same,
+    /// because the outline refers to them by index.
     pub fn respelled<'b>(&self, tokens: TokenList<'b>) -> Outline<'b> {
         debug_assert_eq!(tokens.cursor().len(), self.cursor().len());
         let statements = self.statements.clone();
@@ -184,12 +186,13 @@ impl<'a> Outline<'a> {
         self.block_of(&self.statement()?.span).ok()?
     }
 
-    /// The sources that a block's first locking clause locks. `None` if it names something else.
+    /// The sources that a block's first locking clause locks. `None` if its `OF` list names anything but sources of the block.
     pub fn locked_sources<'b>(&self, block: &'b Block) -> Option<Vec<&'b Source>> {
         let all = self.cursor();
         let Some(clause) = block.locking.first() else { return Some(Vec::new()) };
 
-        // `clause.tables` is the list after `OF`. Without one, the clause locks all sources.
+        // `clause.tables` is the list after `OF`. Without one, the clause locks all sources. A source's `reference` is its alias,
+        // or else the last part of its table's name.
         let named = clause.tables.iter().map(|name| {
             let name = all.name(name.start).filter(|_| name.len() == 1)?;
             let is_same = |reference: String| all.dialect().is_same_name(&reference, &name);
@@ -208,7 +211,8 @@ impl<'a> Outline<'a> {
         }
     }
 
-    /// The columns that an INSERT names, which may be none. `None` if it names anything else, such as a field of PostgreSQL.
+    /// The columns that an INSERT names, which may be none. `None` if it names anything else, such as a field of a composite
+    /// column on PostgreSQL.
     pub fn inserted_columns(&self, insert: &Insert) -> Option<Vec<String>> {
         let names = match (&insert.rows, &insert.columns) {
             (InsertedRows::Assigned(list), _) => list.iter().map(|one| self.part(&one.target)).collect(),
@@ -255,6 +259,8 @@ impl<'a> Outline<'a> {
         let all = self.cursor();
         self.common_tables.iter().filter_map(move |name| {
             let rest = all.skip(*name);
+
+            // The body is the first parenthesis after either `AS` or `MATERIALIZED`. An earlier one is a list of columns.
             let open = rest
                 .top_level()
                 .find(|at| rest.follows(*at, "AS MATERIALIZED") && rest.is_punct(*at, b'('))?;

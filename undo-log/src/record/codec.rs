@@ -2,7 +2,11 @@
 //!
 //! A record has three main lists, which refer to each other by index. `tables` has each table's columns and key, its `Shape`.
 //! `rows` has each written row once, with its table and its after image. `changes` has each write of a row, with its before
-//! image. `UndoRecord` describes these and the other parts.
+//! image.
+//!
+//! The other parts are usually empty. `orphans` are the rows whose foreign keys were broken before the branch. `counters`
+//! describes the columns to which several global transactions may add at once. `large_objects` are those that the branch has
+//! created on PostgreSQL. `UndoRecord` has the details.
 
 use super::reader::Reader;
 use super::{Change, CounterTable, DecodeError, Environment, Shape, UndoRecord, migrate};
@@ -25,7 +29,7 @@ const USUAL_BODY: usize = 32 << 10;
 const BODY_LIMIT: usize = 1 << 30;
 
 /// The stored form: the header, and then the body, which may be compressed. `environment` is what the undo needs of the writer's
-/// session.
+/// session: its `settings`, and digests of what the tables' own expressions have `computed` for the old rows.
 pub(super) fn encode(record: &UndoRecord, environment: &Environment) -> Vec<u8> {
     // Write the parts in the order in which `Reader::record` reads them.
     let mut body = Writer(Vec::with_capacity(USUAL_BODY));
@@ -33,6 +37,7 @@ pub(super) fn encode(record: &UndoRecord, environment: &Environment) -> Vec<u8> 
         w.text(&shape.schema);
         w.text(&shape.name);
         w.list(&shape.columns, |w, column| {
+            // A column's type is stored as a number and a text, such as the name of a character set. The text may be empty.
             let (code, charset) = column.kind.code();
             w.text(&column.name);
             w.0.push(code);

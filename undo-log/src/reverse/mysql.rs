@@ -1,6 +1,9 @@
 //! Reverse statements for MySQL and MariaDB. Values are literals that every `sql_mode` reads exactly.
 //!
-//! `is_row` gives the condition that a row has exactly one image. Its second argument qualifies the columns, and is empty here.
+//! A `RowEntry` is the undo record's entry for one row. It has the row's `key`, and that key as `shown` to people.
+//!
+//! `is_row` gives the SQL condition that a row equals an image, and `rows_condition` the condition that it is one of several
+//! rows. Their second argument qualifies the columns, and is empty here.
 
 use crate::images::mysql::MySqlColumn;
 use crate::images::mysql::{Scope, is_row, rows_condition, where_key};
@@ -41,8 +44,8 @@ pub(crate) fn statement(
             let names: Vec<String> = names().collect();
             format!("INSERT INTO {target} ({}) VALUES ({})", names.join(", "), values(to)?.join(", "))
         }
-        // Unchanged columns are omitted, except temporal ones: ON UPDATE CURRENT_TIMESTAMP must not overwrite
-        // the old value.
+        // Unchanged columns are omitted, except temporal ones: if the UPDATE did not assign them, ON UPDATE CURRENT_TIMESTAMP
+        // would overwrite the old value.
         (Some(from), Some(to)) => {
             let mut pairs = Vec::new();
             for (at, column) in table.columns.iter().enumerate() {
@@ -114,8 +117,8 @@ pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<Strin
             identifier(&table.key.name),
             rows_condition(table, "", rows.iter().copied())?
         )),
-        // The rows exist and are locked. An upsert gives each literal its column's type, which CASE or a join
-        // would not.
+        // The rows exist and are locked, so the upsert only updates. It gives each literal its column's type, which CASE or a
+        // join would not.
         Many::Update(rows, changed) => {
             let assigned =
                 (0..names.len()).filter(|at| changed.contains(at) || is_timed(&table.columns[*at]));

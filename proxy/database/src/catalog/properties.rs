@@ -1,11 +1,14 @@
 //! The properties of an [`Entry`] that each dialect answers in its own way. Shared code uses these, and never tests the dialect.
 //!
-//! An `Entry` is the catalog's description of a table. The dialects differ most in triggers. On PostgreSQL an undo *suppresses*
-//! them, and one that it cannot suppress *blocks* it. On MySQL the undo fires them, so they are *analyzed*.
+//! An `Entry` is the catalog's description of a table. Its `table` has the columns and keys, or the reason why its rows cannot be
+//! captured. On PostgreSQL, `layout` is the binary row format, which only a table that can be captured has.
 //!
-//! A table is *plain* if all its types, indexes and properties are *listed* as safe for an undo. Depending on what another table
-//! has, a write to it is either refused (`unlisted_property`), or must *prove* at its commit that the server would accept the
-//! undo (`reasons_for_proof`).
+//! The dialects differ most in triggers. On PostgreSQL an undo *suppresses* them, and one that it cannot suppress *blocks* it. On
+//! MySQL the undo fires them, so they are *analyzed*.
+//!
+//! A table is *plain* if all its types, indexes and properties are *listed* as safe for an undo. A write to any other table is
+//! either refused (`unlisted_property`), or must *prove* at its commit that the server would accept the undo
+//! (`reasons_for_proof`).
 
 use super::{
     column_limits::ColumnLimits,
@@ -85,7 +88,7 @@ impl Entry {
         }
     }
 
-    /// The limits of the column with this name in lower case, if they are known.
+    /// Which values the column with this name in lower case can hold, if that is known.
     pub(crate) fn column_limits(&self, column: &str) -> Option<&ColumnLimits> {
         match &self.specific {
             DialectEntry::MySql(mysql) => mysql.limits.get(column),
@@ -107,6 +110,8 @@ impl Entry {
         match &self.specific {
             DialectEntry::MySql(mysql) => {
                 reasons.extend(mysql.zoned.iter().map(|one| format!("the expression of {}", one.name)));
+
+                // The text of MySQL's JSON does not tell a decimal from a double, so an image may not give the value back.
                 let json = mysql.limits.iter().filter(|(_, limits)| limits.is_json());
                 reasons.extend(json.map(|(name, _)| format!("the JSON column {name}")));
 
@@ -131,6 +136,9 @@ impl Entry {
                         .iter()
                         .map(|name| format!("the column {name}, of a type that is not listed")),
                 );
+
+                // `statements` says why the server may reject a kind of statement, and `storage` names an unlisted index or
+                // property.
                 reasons.extend(unlisted.statements.iter().chain(&unlisted.storage).cloned());
 
                 // An UPDATE cannot assign an identity column, so the undo could not take back a trigger's change of it.

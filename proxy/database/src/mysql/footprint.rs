@@ -37,7 +37,7 @@ pub(crate) struct Footprint {
     tables: BTreeMap<Named, BTreeSet<String>>,
     /// Views and routines by name, triggers by table.
     bodies: BTreeMap<Named, Vec<Body>>,
-    /// The same bodies, with the rows that they choose.
+    /// The same bodies in analysed form, which gives their searches.
     stored_code: StoredCode,
     /// The children of each table with cascading foreign keys.
     children: BTreeMap<Named, Vec<Named>>,
@@ -53,8 +53,9 @@ pub(crate) struct Footprint {
 const DYNAMIC: [&str; 2] = ["execute", "prepare"];
 
 impl Footprint {
-    /// The tables that a statement with these names may write. `schema` is the session's default, in lower
-    /// case. If it only `deletes`, new references can come only from triggers and routines.
+    /// The tables that a statement with these names may write. `schema` is the session's default, in lower case. The result also
+    /// has the parents to which written rows may gain foreign-key references. If the statement only `deletes`, such references
+    /// can come only from triggers and routines.
     pub(crate) fn reach(&self, names: &Names, schema: Option<&str>, deletes: bool) -> Reach {
         // Walk the graph. `open` has the objects still to visit. The flag of each says whether its rows may gain foreign-key
         // references. If so, its parents go into `found.referred`. A body may insert or update, so its objects always have the
@@ -237,15 +238,17 @@ pub(super) async fn read(
     // Analyse each body. `declared` has what a body does not show: a routine's parameters, and the columns of a trigger's table.
     let declared = Declarations::read(conn).await?;
 
-    // `procedures` are those that do not commit by themselves. `readers` are all views and routines, which may have locking
-    // reads.
+    // Two lists are settled after this loop. `procedures` have no commit of their own, but may call a procedure that has.
+    // `readers` are the views and routines, which may have or reach a locking read.
     let (mut procedures, mut readers) = (Vec::new(), Vec::new());
     for (kind, schema, owner, name, created, shown, fired) in bodies {
         let named = lower(&schema, &owner);
         let (text, mode) = if kind == "VIEW" {
-            // The server prints a view itself, with escapes.
+            // The server prints a view's text itself, with backslash escapes, so the default `sql_mode` reads it.
             (shown.unwrap_or_default(), SqlMode::default())
         } else {
+            // `definitions` gives the body as it was written, with its `sql_mode`. The text is empty if the server does not show
+            // it.
             let listed = Listed { kind: kind.clone(), schema: schema.clone(), name, created, shown };
             definitions.body(conn, listed).await?.map(|body| (body.text, body.mode)).unwrap_or_default()
         };
@@ -264,7 +267,8 @@ pub(super) async fn read(
             _ => declared.routine(&schema, &owner, &kind, &text, mode),
         };
         all.stored_code.add(&schema, &owner, definition);
-        // An object that is newer than the list may use tables that are not on it. It stays unknown, so its name causes another read.
+        // An object that is newer than the list may use tables that are not on it. It is left out, so `missing` reports its name,
+        // and the graph is read again.
         if listed.contains(&named) {
             all.bodies.entry(named).or_default().push(body);
         }
@@ -282,7 +286,7 @@ pub(super) async fn read(
         all.locking.extend(found.into_iter().map(|(name, _)| name));
     }
 
-    // Add the foreign keys.
+    // Add the foreign keys. `writes` says that a change of the parent writes the child, as by CASCADE or SET NULL.
     for Link { child, parent, writes } in foreign_keys::links(conn, mariadb).await? {
         let (child, parent) = (lower(&child.0, &child.1), lower(&parent.0, &parent.1));
         all.parents.entry(child.clone()).or_default().push(parent.clone());

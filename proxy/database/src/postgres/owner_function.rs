@@ -31,7 +31,7 @@ const MAX_SPECIFIC: usize = 64;
 const MAX_REPEATED: usize = 8;
 /// The SQLSTATE with which a function refuses to run after it has been altered.
 const ALTERED: &str = "39A01";
-/// Drops all functions, whoever owns them by now.
+/// Drops all temporary objects of the session, and so all these functions, whoever owns them by now.
 pub(super) const DROP_ALL: &str = "DISCARD TEMP";
 /// Deals with the two effects of an owner's code that no rollback takes back: advisory locks and prepared statements. It releases
 /// the locks. And it fails, by a division by zero, if the session has a statement from SQL's `PREPARE`, which may have replaced
@@ -84,7 +84,7 @@ pub(super) struct FunctionStatement {
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Function {
     pub owner: String,
-    /// A SET clause. It applies only inside the function, where the service account's rights do not.
+    /// The function's `SET search_path` clause. It applies only inside the function, where the service account's rights do not.
     pub search_path: String,
     pub statements: Vec<FunctionStatement>,
     /// The types of the result's columns.
@@ -124,7 +124,8 @@ impl Function {
     /// Its body in PL/pgSQL.
     fn source(&self) -> String {
         // Only SECURITY DEFINER gives a current user that is neither the session's user nor its role. The owner can choose the
-        // function's settings, so the check must mean the same under any of them. A column must never be taken for a variable.
+        // function's settings, so the check must mean the same under any of them. `#variable_conflict error` ensures that a
+        // column is never taken for a variable.
         let is_owner = format!("OPERATOR(pg_catalog.=) {}", literal(&self.owner));
         let mut source = format!(
             "#variable_conflict error\nBEGIN \
@@ -166,6 +167,8 @@ fn values(types: &[ParameterType], fields: &mut impl Iterator<Item = String>) ->
 fn with_values(sql: &str, values: &[String]) -> String {
     let mut text = String::with_capacity(sql.len());
     let mut copied = 0;
+
+    // `true` lexes with `standard_conforming_strings` on.
     let tokens = stream(sql.as_bytes(), true).map_while(Result::ok);
     for parameter in tokens.filter(|token| token.kind == Kind::Param) {
         let number = sql[parameter.start + 1..parameter.end].parse::<usize>().ok();

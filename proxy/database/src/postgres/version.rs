@@ -1,7 +1,8 @@
 //! The schema version of a PostgreSQL table: the row versions of its catalog rows.
 //!
-//! DDL rewrites those rows, which changes their `xmin`. So an equal version shows cheaply that a cached table entry is still
-//! right.
+//! DDL rewrites those rows, which changes their `xmin`. So an equal version shows cheaply that a table's *entry*, the proxy's
+//! cached description of it, is still right. An entry's `confirmed` has the version at which it was last found right. Its
+//! `layout` has the table's OID and binary row format, and is `None` if the rows cannot be captured.
 //!
 //! A table's *surroundings* are the other objects on which its entry depends, such as its types. A *simple* table can run no
 //! user-defined code, except in its defaults and triggers. `t_is_simple!` is the SQL condition for that, on `pg_class t`.
@@ -74,8 +75,9 @@ pub(super) const QUERY: &str = concat!("SELECT $1, ", version_of!("$1"));
 /// The OID and version of each of the tables named in `$1`, for an undo that sends its statements together and cannot wait for a
 /// check. It aborts the transaction unless all are simple.
 ///
-/// It also aborts unless each belongs to the role `$2`. If that is NULL, each owner must be one of the roles `$3`, or have the service
-/// account's privileges anyway.
+/// The undo may run code that a table's owner has chosen, so the query also checks the owners. `$2` is the role as which the undo
+/// runs, and each table must belong to it. It is NULL if the undo runs as the service account. Each owner must then be one of the
+/// trusted roles `$3`, or have the service account's privileges anyway.
 ///
 /// The abort is a division by zero.
 pub(super) const OF_SIMPLE: &str = concat!(
@@ -97,6 +99,8 @@ pub(super) const OF_SIMPLE: &str = concat!(
 ///    expressions across its foreign keys, privileges and publications.
 /// 4. Whether any trigger in the database is deferrable.
 /// 5. Whether the table is simple.
+///
+/// 16384 is the first OID of user-defined objects, so built-in types are left out.
 pub(super) const WITH_SURROUNDINGS: &str = concat!(
     "SELECT t.oid, ",
     version_of!("t.oid"),
@@ -121,6 +125,8 @@ pub(super) fn read(row: &Row, column: usize) -> Result<Option<Version>, Error> {
 impl Session {
     pub(super) async fn schema_version(&mut self, oid: u32) -> Result<Option<Version>, BackendError> {
         let rows = self.batch(&[Request::query(QUERY, vec![(&oid, Type::OID)])]).await?.concat();
+
+        // `finish` marks the connection idle, and converts the driver's error.
         self.finish(rows.first().map_or(Ok(None), |row| read(row, 1)))
     }
 }
@@ -179,6 +185,7 @@ impl Postgres {
 
             // The cached entry does not settle it, so read the whole definition and compare that.
             if !Box::pin(self.query_connection().await?.0.describe(oid)).await?.as_ref().is_some_and(same) {
+                // The catalog has changed, so other cached entries may be outdated too.
                 self.catalog.forget();
                 return Ok(Some(entry.name.clone()));
             }

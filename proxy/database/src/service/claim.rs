@@ -1,8 +1,8 @@
 //! The lock that allows only one embedded coordinator per database.
 //!
-//! An embedded coordinator is known only to its own proxy. A second proxy with its own coordinator would not
-//! see the first one's global locks, and nothing would report that. So each such proxy holds a named lock in
-//! the database server for as long as it runs.
+//! An *embedded* coordinator runs inside a proxy's process, and is known only to that proxy. A second proxy with its own
+//! coordinator would not see the first one's global locks, and nothing would report that. So each such proxy holds a named lock
+//! in the database server for as long as it runs.
 //!
 //! That lock is the *claim*. The server releases it when its connection ends. A *heartbeat* is the periodic statement for a
 //! database that is *quiet* (only local transactions use it) or *dormant* (nobody uses it). It may run on the same connection,
@@ -28,14 +28,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const SILENT_RETRIES: u32 = 60;
 
 /// A connection outside the pools. A database has up to two. The first holds the claim, or sends the heartbeats of a dormant
-/// database, or both. The second holds the wait locks (`super::wait_locks`).
+/// database, or both. The second holds the *wait locks*, on which sessions block in the server while they wait for a global lock
+/// (`super::wait_locks`).
 pub enum Dedicated {
     MySql(Box<Conn>),
     Postgres(Client),
 }
 
 impl Dedicated {
-    /// Runs a statement, and returns the number of changed rows.
+    /// Runs a statement, and returns the number of changed rows. `name` is the database's name, for an error.
     pub(super) async fn change(&mut self, name: &str, sql: &str) -> Result<u64, BackendError> {
         match self {
             Self::MySql(conn) => {
@@ -121,6 +122,8 @@ pub async fn keep(backend: Arc<Backend>) {
     loop {
         let is_held = backend.claim.lock().await.is_some();
         let pause = if is_held { CHECK_INTERVAL + HEARTBEAT_LATENESS } else { RETRY_INTERVAL };
+
+        // The pause ends early if `send_heartbeat` gets an answer on the claim's connection.
         let has_answered = tokio::time::timeout(pause, backend.claim_answered.notified()).await.is_ok();
         // While the database is dormant, its heartbeats check the connection.
         backend.await_wake().await;

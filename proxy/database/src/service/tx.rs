@@ -6,8 +6,10 @@
 //!
 //! An `Entry` is the description of a table, and a `Reference` is another table's foreign key to it. A *batched* undo sends all
 //! its steps together, with `lock_rows` and `take_all`. A *stepwise* one sends them one by one, with `entry`, `rows` and `take`.
-//! A step is *quiet* if it runs without foreign key checks, and on PostgreSQL without triggers. The methods of `Backend` at the
-//! end begin such a transaction, and maintain the undo table.
+//! A step is *quiet* if it runs without foreign key checks, and on PostgreSQL without triggers.
+//!
+//! A `Backend` is the service account's access to one database. Its methods at the end of this file begin such a transaction, and
+//! maintain the undo table. In both types, `side` is the dialect's implementation.
 
 use super::{Backend, Side};
 use crate::{
@@ -64,9 +66,9 @@ impl Tx {
         on!(&mut self.side, tx => tx.place_guard(xid, branch).await)
     }
 
-    /// Locks the tables and confirms their entries. It also locks and reads the rows, if `needed` says that the steps depend on
-    /// their values, or if that costs no further round trip. The result says which it has done, or that a table does not match
-    /// its entry.
+    /// Locks the tables, and checks that their cached entries are still right. It also locks and reads the rows, if `needed` says
+    /// that the steps depend on their values, or if that costs no further round trip. The result says which it has done, or that
+    /// a table does not match its entry.
     pub async fn lock_rows(
         &mut self,
         wanted: &[KeyedRows<'_>],
@@ -103,7 +105,7 @@ impl Tx {
         on!(&mut self.side, tx => tx.parts(xid, branch).await)
     }
 
-    /// Reads the undo record and its status without locking.
+    /// Reads the undo record's status and its parts, without locking.
     #[dyn_future]
     pub async fn read_record(&mut self, xid: Xid, branch: BranchId) -> Result<Option<Stored>, BackendError> {
         on!(&mut self.side, tx => tx.read_record(xid, branch).await)
@@ -202,7 +204,8 @@ impl Tx {
         }
     }
 
-    /// Whether these restored rows have the computed values that the environment has recorded.
+    /// Whether the table's own expressions, such as its generated columns, give the same values for these restored rows as they
+    /// did for the writer. `environment` has digests of those values.
     pub async fn has_computed_values(
         &mut self,
         entry: &Entry,
@@ -211,7 +214,7 @@ impl Tx {
     ) -> Result<bool, BackendError> {
         match &mut self.side {
             Open::MySql(tx) => tx.has_computed_values(entry, rows, &environment.computed).await,
-            // It has recorded none.
+            // A PostgreSQL branch records no such values.
             Open::Postgres(_) => Ok(true),
         }
     }
@@ -329,7 +332,8 @@ impl Tx {
         }
     }
 
-    /// The rows of `child` that reference this row. None if they cannot be determined.
+    /// The rows of `child` that reference this row, which are then locked. None if they cannot be determined, which is always so
+    /// on MySQL.
     pub async fn children(
         &mut self,
         entry: &Entry,
@@ -366,6 +370,8 @@ impl Backend {
             Side::Postgres(postgres) => postgres.peek_records(branches).await?,
         };
         let mut records: HashMap<_, Stored> = HashMap::new();
+
+        // Each row is one part of a record. `count` is the number of parts that the whole record should have.
         for (xid, branch, status, count, bytes) in parts {
             // The query returns only the xids that it was given.
             let Ok(xid) = xid.parse() else { continue };
@@ -392,7 +398,8 @@ impl Backend {
         Ok(heads.into_iter().filter_map(branch).collect())
     }
 
-    /// A table's entry from the cache that phase one uses. `None` also if nobody may run its undo.
+    /// A table's entry from the cache that phase one uses. On PostgreSQL it is also `None` if the table's owner is not trusted,
+    /// and the statements cannot run as that owner either.
     pub async fn entry_for_batched_undo(
         &self,
         schema: &str,
@@ -490,8 +497,8 @@ impl Backend {
         }
     }
 
-    /// Deletes the undone records of these finished transactions. Deletes a guard once every database
-    /// transaction older than it has ended.
+    /// Deletes the undone records of these finished transactions. Deletes a guard only once every older database transaction has
+    /// ended, because one of those may be the branch that it must stop.
     pub async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.sweep(finished).await,

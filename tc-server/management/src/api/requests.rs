@@ -1,6 +1,15 @@
 //! Request bodies. A coordinator refuses unknown fields, so the CLI must omit a new field unless the user sets it.
 //!
 //! The handlers check for required fields, so that an error can say what to send.
+//!
+//! Besides database branches, the coordinator drives calls to a *target*, which is a configured HTTP service or broker:
+//!
+//! * For a *TCC* branch (try, confirm, cancel), it calls the path `confirm` after a commit, and `cancel` after a rollback.
+//! * For a *saga*, it calls each step's `action` in order. After a failure, it reverses the steps with `compensate`.
+//! * A *message* is stored in a database, and is delivered to its target after the commit.
+//!
+//! A *tenant* is a group of proxies or databases that sees only its own transactions. The `///` comments here become the
+//! descriptions in the API's schema. The `//` comments do not.
 
 use atone_protocol::targets::Headers;
 use atone_tc_server_raft::state::Resolution;
@@ -40,6 +49,7 @@ pub enum OperatorDecision {
     Rollback,
 }
 
+// A transaction is in doubt if the coordinators may have lost its decision, because most of them have lost their data.
 /// Decides a transaction that is in doubt. `outcome` and `reason` are required.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -50,6 +60,8 @@ pub struct InDoubtBody {
     pub by: String,
 }
 
+// An operator's choice for a branch that cannot finish by itself, such as one whose undo has met a dirty write. A token is the
+// client's API credential, whose name can stand in for `by`.
 /// Resolves a branch. All fields are required, but a token makes `by` optional.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -116,6 +128,8 @@ pub struct RetryBody {
     pub by: String,
 }
 
+// `refused_servers` is a list in the health report. It has the servers that a proxy reaches, but that the coordinator does not
+// accept as the primary.
 /// Names a database's primary.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]

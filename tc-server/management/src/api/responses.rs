@@ -6,7 +6,11 @@
 //!
 //! A *resolution* is an operator's choice of how to finish a branch that cannot finish by itself, such as one whose undo has met
 //! a dirty write. A *TCC* branch (try, confirm, cancel) and a *saga* step have no undo record. The coordinator calls a service
-//! for them, which is their *target*.
+//! for them, which is their *target*. A *message* is stored with a local transaction in a table of its database, the *outbox*,
+//! and is delivered to a target after the commit.
+//!
+//! A *resource* is a database, under its configured name. A *tenant* is a group of proxies or databases that sees only its own
+//! transactions. Apache *Seata* is another system for global transactions, whose clients the coordinator can serve.
 //!
 //! The `///` comments here become the descriptions in the API's schema. The `//` comments do not.
 
@@ -74,6 +78,7 @@ pub struct Transaction {
     pub reason: String,
     pub age_ms: u64,
     pub duration_ms: u64,
+    // The database accounts of its sessions, as far as they are known.
     pub accounts: Vec<String>,
     pub begun_at: String,
     pub deadline_at: String,
@@ -143,6 +148,8 @@ pub struct Dependency {
 #[serde(default)]
 pub struct Branch {
     pub branch: String,
+    // `at` is an ordinary branch with an undo record. `messages` stands for the transaction's rows in an outbox. A client of
+    // Seata finishes the `seata_` kinds.
     /// `at`, `xa`, `tcc`, `saga`, `messages`, `seata_at`, `seata_tcc` or `seata_xa`.
     pub kind: String,
     pub resource: String,
@@ -156,6 +163,7 @@ pub struct Branch {
     // The number of lock keys that it has registered.
     pub keys: u64,
     pub registered_at: String,
+    // The time of the branch's first write.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started_at: Option<String>,
     // The random id of the branch's database, which only its replicas and restored backups share.
@@ -208,6 +216,7 @@ pub struct Origin {
     pub connection: Option<u64>,
     pub statements: Vec<String>,
     pub statement_count: u64,
+    // The W3C trace context of the application's request.
     pub traceparent: Option<String>,
 }
 
@@ -242,6 +251,7 @@ pub struct BranchRows {
     pub resource: String,
     pub status: String,
     pub reason: String,
+    // `guard` is a row in place of the record, which has kept the branch from committing.
     /// The state of the undo record: `normal`, `guard`, `undone` or `none`.
     pub record: String,
     /// The number of dirty rows.
@@ -265,6 +275,7 @@ pub struct BranchRows {
 pub struct Row {
     pub table: String,
     pub key: String,
+    // The first three are dirty writes. `as_left` matches the after image, and `as_before` the before image.
     /// `changed`, `deleted`, `inserted`, `as_left`, `as_before` or `unknown`.
     pub state: String,
     /// In the preview and the record of a resolution: whether the row exists after it.
@@ -332,9 +343,12 @@ pub struct Messages {
 pub struct Message {
     pub id: String,
     pub resource: String,
+    // `None` if it was published outside a global transaction.
     pub xid: Option<String>,
     pub target: String,
+    // Messages with the same target and key are delivered in order. An empty key asks for no order.
     pub key: String,
+    // `waiting`, `delayed`, `ready` or `gave_up`.
     pub state: String,
     pub attempts: u64,
     pub age_ms: u64,
@@ -388,6 +402,9 @@ pub struct Waiter {
     #[serde(flatten)]
     pub actor: Actor,
     pub waited_ms: u64,
+    // `lock`: a branch needs a global lock. `check`: a local write or a locking read needs the key to be free. `read`: a read
+    // needs the holder's decision. `commit`: a commit needs the decision of a transaction whose row it has read. `row_lock`: a
+    // statement waits inside its database.
     /// `lock`, `check`, `read`, `commit` or `row_lock`.
     pub kind: String,
 }
@@ -568,6 +585,7 @@ pub struct AuditEntry {
     pub branch: String,
     pub who: String,
     pub why: String,
+    // The network address of the client that has requested the action.
     pub peer: String,
     /// Null if the action has not ended, or the coordinator stopped during it.
     pub outcome: Option<String>,
@@ -609,6 +627,7 @@ pub struct Node {
     pub applied: Option<u64>,
     // By how many log entries it trails the node that has applied the most.
     pub behind: Option<u64>,
+    // Its software version.
     pub release: Option<String>,
 }
 
@@ -723,7 +742,9 @@ pub struct Proxy {
     pub name: String,
     pub resources: Vec<String>,
     pub tenant: String,
+    // The version of the protocol between it and the coordinator.
     pub protocol: u32,
+    // The number of its outstanding phase-two tasks.
     pub tasks: usize,
 }
 
@@ -747,6 +768,7 @@ pub struct SeataClient {
     /// `tm` (transaction manager) or `rm` (resource manager).
     pub role: String,
     pub version: String,
+    // The transaction service group, which the client has named when it connected.
     pub group: String,
     pub resources: Vec<String>,
 }

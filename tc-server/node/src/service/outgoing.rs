@@ -2,8 +2,8 @@
 //!
 //! An *event* is one change of the global locks, with which a proxy updates its *view*, its copy of those locks. A *pushed*
 //! message is one that the leader initiates, such as a task. A *frame* is one message on the proxy's stream, with events, pushed
-//! messages and answers. A proxy with a *lease* may rely on its view without asking the leader. In return it must acknowledge
-//! each new branch before that is registered.
+//! messages and answers. A proxy with a *lease* may rely on its view without asking the leader. In return, the leader confirms
+//! another proxy's new branch only after this proxy has acknowledged its event.
 //!
 //! There are three speeds, and all keep the order:
 //!
@@ -59,7 +59,8 @@ pub(super) struct Outgoing {
     earned_until: Option<Instant>,
     /// When the proxy last asked for a lease. It is cleared after `LEASE_BOUND`. Registrations wait for a proxy with a lease.
     lease_asked_at: Option<Instant>,
-    /// The last verdict for each resource, with `progress` set to 0. A verdict says whether the proxy's server is the primary.
+    /// The last verdict for each resource, with `progress` set to 0. A *resource* is a database, and a *verdict* says whether the
+    /// server that the proxy reaches for it is the primary.
     verdicts: BTreeMap<String, Verdict>,
 }
 
@@ -69,7 +70,7 @@ impl Outgoing {
         self.events.push(event);
     }
 
-    /// Adds events to a frame that is sent now.
+    /// Adds events without setting a time for their frame. The caller sends that frame at once, with `take`.
     pub(crate) fn add_to_next_frame(&mut self, events: impl Iterator<Item = SharedEvent>) {
         self.events.extend(events);
     }
@@ -103,9 +104,9 @@ impl Outgoing {
             // `Reported` names the columns that a branch has changed, and `Unreserved` ends a reservation. Without these, the
             // view assumes that all columns have changed, or that a key is still reserved. Both are safe.
             Change::Reported(..) | Change::Unreserved(_) => false,
-            // The release of a committed branch can wait, unless another branch of its transaction in this database is queued
-            // already. A read must be repeated if the view learns of such a commit of several branches while the read runs. If
-            // the news came late, reads that began after the commit would be repeated too.
+            // The release of a committed branch can wait, unless the release of another branch of its transaction in this
+            // database is queued already. A read may see only some branches of such a transaction, so it is repeated if the view
+            // learns of the commit while it runs. If the news came late, reads that began after the commit would be repeated too.
             Change::Released((xid, _), Outcome::Committed) => self.events.iter().any(|earlier| {
                 matches!(earlier.kind(), EventKind::Changed(at, Change::Released((of, _), _)) if of == xid && at == resource)
             }),

@@ -1,13 +1,13 @@
-//! The log's segment files, `log/<first frame>.log`. The newest is appended to, and is zero-filled ahead of
-//! its frames.
+//! The Raft log's segment files, `log/<first frame>.log`. The newest is appended to, and is zero-filled ahead of its frames.
 //!
 //! A segment starts with `version 1 | "ATONELG" 7 | first frame 8 | crc32 4` (sizes in bytes). Its first
 //! frame repeats the vote and the purge point, so that older segments can be deleted whole. At startup a torn
 //! tail of the newest segment is cut off. Any other damage stops the node, because acknowledged entries may
 //! be missing.
 //!
-//! A *frame* is one checksummed write (see `frame`). It is *torn* if a crash has left it incomplete. The *purge point* is the
-//! last entry that may be dropped because a snapshot covers it.
+//! A *frame* is one checksummed write with a sequence number (see `frame`). It holds *records*, such as log entries or the node's
+//! vote. It is *torn* if a crash has left it incomplete. The *purge point* is the last entry that may be dropped because a
+//! snapshot covers it.
 
 use super::recover::{LogError, Old, Recovered, head, io_at, recover};
 use super::{LogId, Record, Vote, frame};
@@ -55,6 +55,9 @@ impl Segments {
     /// Reads all segments of `directory`, cuts a torn tail, and is ready to append.
     pub fn open(directory: &Path) -> Result<(Self, Recovered), LogError> {
         fs::create_dir_all(directory).map_err(io_at(directory))?;
+
+        // `recovered` is the log's content. `old` has every segment, each with the byte range of its last intact frame. The last
+        // of them is reopened for appending.
         let (recovered, mut old, next) = recover(directory)?;
         let (vote, purged) = (recovered.vote, recovered.purged);
         let mut outdated = false;
@@ -65,7 +68,7 @@ impl Segments {
                 let file =
                     OpenOptions::new().read(true).write(true).open(&last.path).map_err(io_at(&last.path))?;
 
-                // Cut off the tail, so that only zeros can follow new frames. `frame` is the byte range of the last intact frame.
+                // Cut off the tail, so that only zeros can follow new frames.
                 let tidy = file.set_len(end).and_then(|()| write_again(&file, frame));
                 tidy.and_then(|()| file.sync_all()).map_err(io_at(&last.path))?;
                 let (directory, path) = (directory.to_owned(), last.path);
@@ -148,8 +151,12 @@ impl Segments {
             self.allocated = end + AHEAD;
         }
         self.file.write_all_at(&self.buffer, self.end)?;
+
+        // A test can make the sync fail here.
         failpoint::fail("tc.log_sync")?;
         self.file.sync_data()?;
+
+        // One huge frame must not keep its memory.
         self.buffer.shrink_to(AHEAD as usize);
         (self.end, self.next) = (end, self.next + 1);
         self.max_index = self.max_index.max(max_index);

@@ -6,7 +6,8 @@
 //! A *block* is one SELECT, TABLE, VALUES or write.
 //!
 //! `Unknown` is the error for syntax that is not understood. A list of words, as in `is(at, "A B")`, means any one of them.
-//! `is_phrase` wants them in sequence.
+//! `is_phrase` wants them in sequence. For a parenthesis that opens at `at`, `inside(at)` is its content, and `next(at)` is the
+//! token after its end.
 
 use super::{
     Block, ClauseKind, LockClause, Statement, StatementKind, Unknown, Verb,
@@ -88,7 +89,8 @@ impl<'a> BlockReader<'a> {
                 at = tokens.next(at);
                 continue;
             }
-            // Outside a subquery's parentheses, these words mean that the structure was misread.
+            // Outside a subquery's parentheses, these words mean that the structure was misread. After `AS` they are only an
+            // alias.
             let is_stray = tokens.is(at, "SELECT TABLE UNION JOIN") || is_locking_clause(tokens, at);
             if is_stray && !tokens.follows(at, "AS") {
                 return Err(Unknown::at(tokens.skip(at), "a query in an unexpected place"));
@@ -104,6 +106,8 @@ impl<'a> BlockReader<'a> {
             // The keywords of SHOW begin no query, as TABLE in SHOW CREATE TABLE. Only its WHERE clause may have a subquery.
             self.expression(tokens.skip(tokens.find("WHERE").unwrap_or(tokens.len())))
         } else if tokens.is_phrase(0, "SET STATEMENT") && !tokens.is_punct(2, b'=') {
+            // The accepted forms of MariaDB's `SET STATEMENT … FOR` were removed when the text was split into statements. With
+            // `=`, this would only assign a variable named `statement`.
             Err(Unknown::at(tokens.skip(2), "SET STATEMENT with anything but a timeout or a row limit"))
         } else if tokens.is_empty() || tokens.is(0, WITHOUT_TABLES) && !tokens.is_phrase(0, "BEGIN NOT") {
             // MariaDB's `BEGIN NOT ATOMIC` opens a block of statements, so it is not among these.
@@ -213,7 +217,8 @@ impl<'a> BlockReader<'a> {
 fn check_tokens(list: &TokenList<'_>) -> Result<(), Unknown> {
     let all = list.cursor();
     for (at, token) in all.tokens().iter().enumerate().filter(|(_, token)| token.conditional) {
-        // The token stands in one of MySQL's version comments (`/*! … */`).
+        // The token stands in one of MySQL's version comments (`/*! … */`). The comment's version is in the gap after the
+        // previous token, so `runs_everywhere` gets the offset of that gap.
         if !runs_everywhere(all.sql(), all.before(at).bytes().end, token) {
             return Err(Unknown::at(all.skip(at), "a version comment that only some servers run"));
         }

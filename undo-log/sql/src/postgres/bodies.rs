@@ -8,7 +8,9 @@ use super::lexer::{token_list, tokens};
 use crate::{outline::Outline, token::Kind};
 use std::{collections::BTreeSet, ops::Range};
 
-/// How a body uses FOR UPDATE or FOR SHARE.
+/// How a body uses FOR UPDATE or FOR SHARE, from harmless to worst. The proxy cannot see which rows such a read locks, so
+/// `side_effects` counts it as a hidden effect. Inside a global transaction only `ToRead` counts, and outside one `ToWrite` does
+/// too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Locks {
     /// Not at all, or only inside a write of the same table, as job queues do.
@@ -95,7 +97,8 @@ pub fn locks_beside_write(sql: &str) -> bool {
 }
 
 /// A statement's text for these scans, without its strings and comments, and with `_` in place of the tokens in the byte range
-/// `target`. The body of a DO is a string, but stays.
+/// `target`. The body of a DO is a string, but stays. `target` is the name of the table that the statement writes, so that a scan
+/// finds only the other tables that it uses.
 pub fn code_without(sql: &str, standard: bool, target: Range<usize>) -> String {
     let Ok(all) = tokens(sql.as_bytes(), standard) else { return sql.to_owned() };
     let is_block = all.first().is_some_and(|first| sql[first.span()].eq_ignore_ascii_case("do"));
@@ -118,7 +121,9 @@ pub fn may_search(sql: &str, table: &str) -> bool {
 
 /// How some code uses locking reads. `strings` says whether the contents of strings count.
 fn locks_by(body: &str, strings: bool) -> Locks {
-    // Rebuild the text without comments, quotes and case. A text that is too large to lex counts as `ToRead`, the worst case.
+    // Rebuild the text without comments, quotes and case. A text that is too large to lex counts as `ToRead`, the worst case. A
+    // body that does not lex for another reason may be in another language, and is scanned as it is. `true` assumes
+    // `standard_conforming_strings`.
     let mut text = String::new();
     match tokens(body.as_bytes(), true) {
         Ok(all) => all

@@ -5,8 +5,8 @@
 //! 0) and a piece of the stream of frames.
 //!
 //! Compression ends at the proxy, so the database numbers its frames as on a plain connection. That is a frame's *plain* number.
-//! A compressing peer numbers them differently: whenever the direction changes, it continues with the number of the compressed
-//! packet. The codec translates between the two:
+//! Said of bytes or a length, `plain` means uncompressed. A compressing peer numbers them differently: whenever the direction
+//! changes, it continues with the number of the compressed packet. The codec translates between the two:
 //!
 //! * A query is frame 0 in packet 0. The database's reply starts with frame 1, and the client expects frame 1 in packet 1.
 //! * A large query is frame 0 in the packets 0 to 2. The reply still starts with the plain number 1, but the client
@@ -94,6 +94,7 @@ struct Outgoing {
 impl Codec {
     pub fn new(algorithm: Algorithm) -> std::io::Result<Self> {
         let engine = match algorithm {
+            // `true` selects the zlib format, with its header, and not raw deflate.
             Algorithm::Zlib => Engine::Zlib(Compress::new(Compression::default(), true)),
             Algorithm::Zstd { level } => {
                 Engine::Zstd(zstd::bulk::Compressor::new(level.min(MAX_ZSTD_LEVEL).into())?)
@@ -154,6 +155,7 @@ impl Codec {
 impl Engine {
     /// The compressed bytes, or `None` if they would be no shorter.
     fn compress(&mut self, plain: &[u8]) -> Option<Vec<u8>> {
+        // Neither compressor grows the buffer, so output that is no shorter does not fit.
         let mut out = Vec::with_capacity(plain.len() - 1);
         let fits = match self {
             Self::Zlib(zlib) => {
@@ -199,7 +201,8 @@ impl Incoming {
             let length = std::mem::take(&mut self.length);
             if let Some(number) = self.file {
                 *byte = number;
-                // An empty frame ends the file.
+
+                // An empty frame ends the file, unless it only ends a payload whose last frame was full.
                 self.file = (length > 0 || self.continued).then_some(number.wrapping_add(1));
             }
             self.reply_frame = Some(byte.wrapping_add(1));

@@ -5,22 +5,23 @@
 //! proxy releases it. It only avoids errors: safety comes from the global locks. A *ticket* is the proxy's id of a reservation.
 //!
 //! A reservation waits for conflicting reservations, and for other transactions' global locks. A transaction that rolls back
-//! keeps those until its undo has finished. A *local* transaction here is one outside any global transaction. Two of those never
-//! conflict here: their database orders them. Only a global lock makes a reservation fail. If it has waited too long for other
-//! reservations, or waits for them in a cycle, it *overtakes* them. Its statement then runs, and meets their row locks in the
-//! database.
+//! keeps its global locks until its undo has finished. A *local* transaction here is one outside any global transaction. Two of
+//! those never conflict here: their database orders them. Only a global lock makes a reservation fail. If it has waited too long
+//! for other reservations, or waits for them in a cycle, it *overtakes* them. Its statement then runs, and meets their row locks
+//! in the database.
 //!
-//! A *fence key* stands for a whole table, or for the whole resource if its table is `FENCE`. DDL reserves the fence keys of its
-//! tables, or that of the whole resource, which *closes* them. It waits for all that hold or have reserved keys there, and other
-//! transactions that request those fence keys wait for it. DDL is *additive* if older undo records still apply after it, as with
-//! a new column. Such DDL requests its keys as shared, and does not wait for global locks.
+//! A *resource* is one database. A *fence key* stands for a whole table, or for the whole resource if its table is `FENCE`. DDL
+//! reserves the fence keys of its tables, or that of the whole resource, which *closes* them. It waits for all that hold or have
+//! reserved keys there, and other transactions that request those fence keys wait for it. DDL is *additive* if older undo records
+//! still apply after it, as with a new column. Such DDL requests its keys as shared, and does not wait for global locks.
 //!
 //! A closed table is not locked yet. To *raise a fence* is to take a shared global lock on the fence key, which keeps other
 //! transactions from locking rows there. A *migration* is a PostgreSQL transaction with several DDL statements, which keeps the
 //! fences of the earlier ones. A *parent* is a row that a foreign key of the statement's rows refers to.
 //!
-//! `Held` gives read access to the global locks. A `Party` is a node of the wait-for graph: a global transaction, or a session
-//! outside any. In a `cycle`, each party waits for the next, and the last for the first.
+//! `Held` gives read access to the global locks: `held.others(want, xid)` lists the holders that conflict with a request by
+//! `xid`. A `Party` is a node of the wait-for graph: a global transaction, or a session outside any. In a `cycle`, each party
+//! waits for the next, and the last for the first.
 
 use super::wait::{Connection, Held, LockRequest, Party, Wakeup, conflict, with_cycle};
 use crate::leader::proxies::SessionId;
@@ -51,7 +52,7 @@ enum Stage {
 
 #[derive(Debug)]
 pub(in crate::leader) struct Reservation {
-    /// The stream of the session's proxy.
+    /// The leader's id of its connection to the session's proxy. Despite the type's name, it identifies no client session.
     pub stream: SessionId,
     /// Its global transaction. `None` for a local transaction and for DDL.
     pub xid: Option<Xid>,
@@ -104,7 +105,7 @@ pub(in crate::leader) struct Reservations {
     ddl: BTreeSet<Position>,
     /// The resources in which `ddl` has changed since the proxies were last told.
     ddl_changes: BTreeSet<String>,
-    /// The reservations that have begun or ended since the feed, which tells the other proxies, last looked.
+    /// The reservations that have begun or ended since the last `take_changes`. The leader tells the other proxies of them.
     changes: Vec<Changed>,
 }
 
@@ -144,7 +145,8 @@ impl Reservation {
         self.wants.push(want);
     }
 
-    /// Lets this reservation pass the others that wait, unless they have that right too.
+    /// Lets this reservation pass the others that wait, unless they have that right too. It is for a statement that has already
+    /// waited for rows which another then took. That statement could otherwise be last in the queue of each next row.
     pub(crate) fn go_first(&mut self) {
         self.stage = Stage::First;
     }
@@ -192,6 +194,7 @@ impl Reservations {
         self.waiting.len()
     }
 
+    /// The number of reservations that wait for this key.
     pub(crate) fn waiting_for(&self, lock: &Lock) -> usize {
         self.by_lock.get(lock).map_or(0, |queue| queue.waiting.len())
     }
@@ -392,8 +395,8 @@ impl Reservations {
         for (other, shared) in queue.waiting.range(..position).rev().filter_map(conflicting) {
             found.push(Blocker::Waiting(other));
 
-            // An exclusive reservation of a global transaction waits for all earlier ones itself. A local one does not wait for
-            // other local ones.
+            // Stop at an exclusive reservation of a global transaction, because it waits for all earlier ones itself. That does
+            // not hold for a local one, which does not wait for other local ones.
             if !shared && other.xid.is_some() {
                 break;
             }

@@ -3,12 +3,15 @@
 //! A commit waits for its transaction's open branches, because their changes would otherwise be missing from it.
 //!
 //! The branches are not logged, only the proxies that may have some, which are the *reporters*. So a new leader knows the
-//! reporters, but not their branches. Each stream starts with its proxy's list of them, and until then a reporter is *unheard*. A
-//! transaction that an earlier leader knew is *inherited*, and is committed only after this leader has the list of every reporter
-//! of its tenant. If one stays silent, the transaction is made *rollback-only*: it is undecided, but cannot commit.
+//! reporters, but not their branches. A *stream* is one connection of a proxy to the leader, and starts with that proxy's list of
+//! open branches. Until the list arrives, a reporter is *unheard*. A transaction that an earlier leader knew is *inherited*, and
+//! is committed only after this leader has the list of every reporter that may have written under it. If one stays silent, the
+//! transaction is made *rollback-only*: it is undecided, but cannot commit.
 //!
-//! A *stream* is one connection of a proxy to the leader. Each stream and each transaction belongs to one *tenant*, and a commit
-//! waits only for the proxies of its own. Four ids look alike:
+//! A *tenant* is a group of proxies or databases that sees only its own transactions. Each stream and each transaction belongs to
+//! one, and a commit waits only for the proxies of its own tenant. A *resource* is a database, under its configured name.
+//!
+//! Four ids look alike:
 //!
 //! * A reporter's id names a proxy's process, and outlasts its streams.
 //! * A `SessionId` is the leader's id of a stream, whether the variable is called `session` or `stream`.
@@ -24,7 +27,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A proxy that has no stream for this long has lost its sessions.
+/// If a proxy has no stream for this long, the leader takes its open branches for lost.
 const RECONNECT: Duration = Duration::from_secs(5);
 /// A proxy stays a reporter for this long after its last open branch, so that steady traffic costs no log write.
 const LINGER: Duration = Duration::from_secs(2);
@@ -37,7 +40,8 @@ pub(in crate::leader) struct Open {
     /// The id of its proxy.
     reporter: u64,
     /// A commit has been requested since it opened, or may have been at an earlier leader. If the branch then rolls back, so must
-    /// its transaction.
+    /// its transaction, because the application may count on those writes. A rollback before any commit request is the
+    /// application's own choice.
     pub awaited: bool,
     /// The branch is registered, so the database can tell its outcome.
     pub registered: bool,
@@ -79,6 +83,7 @@ pub(in crate::leader) struct OpenTable {
     inherited: BTreeSet<Xid>,
 }
 
+/// The range of keys that has all branches of one transaction.
 fn all_of(xid: Xid) -> RangeInclusive<OpenKey> {
     (xid, BranchId::new(0))..=(xid, BranchId::new(u64::MAX))
 }
@@ -266,7 +271,7 @@ impl OpenTable {
 }
 
 impl Open {
-    /// A reason for a rollback that names the session.
+    /// The reason for a rollback, as a sentence about this branch's local transaction. `what` says what has happened to it.
     pub(crate) fn describe(&self, proxy: &Reporter, what: &str) -> String {
         let OpenBranch { resource, session, .. } = &self.branch;
         format!("the local transaction of session {session} on {resource} (proxy {}) {what}", proxy.name)

@@ -24,8 +24,8 @@ use crate::{
     unsupported::Unsupported,
 };
 
-/// Deterministic functions that are native on at least one server. The proxy checks separately for a stored
-/// function of the same name.
+/// Deterministic functions that are native on at least one server. The proxy checks separately for a stored function of the same
+/// name. `unknown_calls` finds the calls of all functions that are neither these nor common native ones.
 const PURE: &str =
     "MD5 SHA SHA1 UUID_TO_BIN BIN_TO_UUID IS_UUID NVL NVL2 LENGTHB CHR TO_CHAR NATURAL_SORT_KEY CRC32C";
 
@@ -89,10 +89,12 @@ pub enum Evaluation {
     Impossible,
 }
 
-/// Classifies an expression, or a query.
+/// Classifies `text`, which is an expression or a query within the statement `write`.
 pub fn evaluation(text: &str, mode: SqlMode, write: &Write) -> Evaluation {
     let Ok(list) = token_list(text, mode) else { return Evaluation::Impossible };
     let all = list.cursor();
+
+    // Classify one token. `calls` says whether it calls any of the listed functions.
     let of = |at: usize| {
         let has_effect = calls(all, at, "SLEEP GET_LOCK RELEASE_LOCK BENCHMARK SETVAL LASTVAL")
             || calls(all, at, "LAST_INSERT_ID") && !reads_last_id(all, at);
@@ -122,7 +124,7 @@ fn is_changing_variable(tokens: Cursor<'_>, at: usize, write: &Write) -> bool {
         && (tokens.spelling(at).starts_with(b"@@") || write.assigns_variable)
 }
 
-/// Without an argument, LAST_INSERT_ID only reads.
+/// Whether this token calls LAST_INSERT_ID without an argument. It then only reads the session's value, and does not set it.
 fn reads_last_id(tokens: Cursor<'_>, at: usize) -> bool {
     tokens.is(at, "LAST_INSERT_ID") && tokens.inside(at + 1).is_some_and(Cursor::is_empty)
 }

@@ -4,7 +4,8 @@
 //! wait for their undecided branches. *Additive* DDL, such as a new nullable column, is the exception (`crate::alter`).
 //!
 //! An `Extension` describes DDL that looks additive. Whether it really is depends on the table's current definition. A list of
-//! words, as in `is(at, "A B")` or `after("A B")`, means any one of them.
+//! words, as in `is(at, "A B")`, means any one of them, and `after("A B")` skips all such words at the start. `is_phrase` wants
+//! its words in sequence, with `|` between alternatives.
 
 use super::TableName;
 use crate::{
@@ -92,7 +93,7 @@ fn listed_tables(list: Cursor<'_>) -> Option<Taken> {
     list.items().into_iter().map(|item| TableName::at(item, 0)).collect::<Option<_>>().map(Taken::Tables)
 }
 
-/// The table of an index or trigger.
+/// The table after `ON`, in a statement about an index or trigger.
 fn on_table(tokens: Cursor<'_>) -> Option<Taken> {
     Some(Taken::Tables(vec![TableName::at(tokens, tokens.find("ON")? + 1)?]))
 }
@@ -122,7 +123,8 @@ fn dropped(tokens: Cursor<'_>) -> Option<Taken> {
 fn altered(tokens: Cursor<'_>) -> Option<Taken> {
     let table = TableName::at(tokens, 0)?;
     let clauses = tokens.skip(tokens.end_of_name(0) + 1);
-    // Dumps switch the keys off and on. ANALYZE, CHECK, OPTIMIZE and REPAIR PARTITION return a result set, and change no rows.
+    // Two forms take no table. `DISABLE KEYS` and `ENABLE KEYS`, which dumps send, change no definition. ANALYZE, CHECK, OPTIMIZE
+    // and REPAIR PARTITION return a result set, and change no rows.
     let only_switches_keys = clauses.is_phrase(0, "DISABLE|ENABLE KEYS") && clauses.items().len() == 1;
     if only_switches_keys || clauses.is_phrase(0, "ANALYZE|CHECK|OPTIMIZE|REPAIR PARTITION") {
         return None;
@@ -132,7 +134,8 @@ fn altered(tokens: Cursor<'_>) -> Option<Taken> {
     if let Some(extension) = additive(clauses.sql(), clauses.tokens()) {
         return Some(Taken::Extended(table, extension));
     }
-    // The other table of EXCHANGE PARTITION … WITH TABLE, and of MariaDB's CONVERT TABLE … TO PARTITION.
+    // Two clauses take a second table: `EXCHANGE PARTITION … WITH TABLE`, and MariaDB's `CONVERT TABLE … TO PARTITION`.
+    // `before_other` is the token before that `TABLE`.
     let before_other =
         if clauses.is(0, "EXCHANGE") { clauses.find("WITH") } else { clauses.is(0, "CONVERT").then_some(0) };
     let other =

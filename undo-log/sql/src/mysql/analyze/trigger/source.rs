@@ -3,6 +3,9 @@
 //! An undo fires triggers like any other write. A trigger can be *converted* so that it does nothing then: its body is put inside
 //! an IF that is false if the service account has set `@atone_undo`. This module recognizes that IF, and writes the statements of
 //! the conversion. A `TriggerForm` describes what a body assigns and writes.
+//!
+//! A list of words, as in `is(at, "A B")`, means any one of them. `is_phrase` wants them in sequence, with `|` between
+//! alternatives.
 
 use super::{RowChange, TriggerForm, expression::find, statements::form_of};
 use crate::mysql::sql::{SqlMode, hex, identifier, quoted, token_list, tokens};
@@ -50,10 +53,12 @@ impl TriggerSource {
         let has_position = code.is(event_end, "FOLLOWS PRECEDES") && !code.is_punct(event_end + 1, b':');
         let body = code.skip(event_end + if has_position { 2 } else { 0 }).without_semicolons();
 
-        // Any account can set the variable, so the condition also tests the user.
+        // Any account can set the variable, so the condition also tests the user. A name whose quoting would depend on `sql_mode`
+        // is written in hex.
         let user = quoted(service_user).unwrap_or_else(|| hex(service_user.as_bytes()));
         let outside_undo = format!("{UNDO_VARIABLE} IS NULL OR {USER_NAME} <> {user}");
-        // MariaDB's `UPDATE OF column` fires only for some statements.
+        // MariaDB's `UPDATE OF column` fires only for some statements. `form_of` must be told, because the body does not show
+        // that.
         let is_conditional = event.has("OF");
         // A trigger that is already converted is described by what is inside its IF.
         let skipping = inside_if(body, &outside_undo).and_then(|inner| form_of(inner, is_conditional));
@@ -78,7 +83,8 @@ impl TriggerSource {
         self.event.starts_with(['B', 'b'])
     }
 
-    /// The statements that turn a BEFORE trigger into an AFTER trigger. They need a write lock on its table.
+    /// The statements that turn a BEFORE trigger into an AFTER trigger, which sees only the rows that are really stored. They
+    /// need a write lock on its table.
     pub fn conversion_to_after(&self, name: &str) -> [String; 4] {
         let Self { create, body, .. } = self;
         let name = identifier(name);
