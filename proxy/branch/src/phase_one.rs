@@ -13,8 +13,9 @@
 //! from ever committing. A rollback uses it, and so does a session that has lost the reply to its `COMMIT`.
 //!
 //! There are two other ways to end. A branch whose writes cannot be captured may become an *XA branch*, which the database keeps
-//! prepared until the decision: see `crate::xa`. A *late write* has its xid only from a trace, and that transaction has committed
-//! already. It commits as a local write, without an undo record.
+//! prepared until the decision: see `crate::xa`. A *late write* belongs to a global transaction that has committed already, and
+//! has that xid only from a *trace*: the tracing headers that a request passes on, also to its background jobs. It commits as a
+//! *local write*, one outside any global transaction, and so without an undo record.
 
 use crate::branch::DialectBranch;
 use crate::changed_rows;
@@ -76,7 +77,7 @@ pub trait Local {
     ) -> impl Future<Output = Result<AfterImages, CommitError>> + Send;
 
     /// The name of a table whose columns, triggers or foreign keys have changed since it was first written, if any. The
-    /// transaction has held the locks of its tables since `locked`, if not longer.
+    /// transaction has held the locks of its tables since `locked`, if not longer, so no DDL can have changed them after that.
     fn changed_table(
         &mut self,
         branch: &Branch<Self::Specific>,
@@ -110,7 +111,7 @@ pub trait Local {
     /// lost.
     fn commit(&mut self, undo: &UndoRows<'_>) -> impl Future<Output = io::Result<CommitAttempt>> + Send;
 
-    /// The session's connections, for a wait at the coordinator.
+    /// The session's connections. Through them, a wait at the coordinator notices a cancel request, a timeout or a disconnect.
     fn waiter(&mut self) -> Waiter<'_>;
 
     /// Rolls back, if the connection is still open.
@@ -186,17 +187,21 @@ pub struct PhaseOne<'a, L> {
     pub local: &'a mut L,
     pub backend: &'a Backend,
     pub coordinator: &'a Client,
+    /// What this proxy's reads know of undecided rows. It gets the new undo record.
     pub undecided: &'a UndecidedRows,
     pub rules: &'a WriteRules,
     /// The identity of the server that the session is connected to.
     pub primary: &'a str,
     pub xid: Xid,
-    /// The xid came only with a trace.
+    /// The xid came only with a trace, so this may be a late write.
     pub inherited: bool,
     pub lock_wait: Duration,
     /// The database's id of the session's connection.
     pub session: u64,
+    /// What operators are shown of the session, such as its statements.
     pub activity: &'a Activity,
+    /// Tells the coordinator which of the session's writes have failed or committed, because a failed write may forbid the global
+    /// commit.
     pub write_log: &'a WriteLog,
 }
 
@@ -224,7 +229,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             return Err(CommitError::Backend(error));
         }
 
-        // Note the rows that have had only counter updates, and drop the changes of the tables in `exclude_tables`.
+        // Note the rows in which only a declared counter was updated, because several transactions may share their locks. Then
+        // drop the changes of the tables in `exclude_tables`.
         branch.find_counter_rows();
         branch.exclude(|table| self.rules.excludes(table));
 
@@ -234,9 +240,9 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             return Box::pin(self.prepare_xa(branch, true)).await;
         }
 
-        // Find the lock keys. If only the after images give them, those are read first. They also come first if a table's
-        // expressions depend on the session. Reading them may then fail, and only a branch that is not registered yet can fall
-        // back to XA.
+        // Find the lock keys. If only the after images give them, those are read first. They also come first if a table's own
+        // expressions may give other results in another session, such as the undo's. Reading them may then fail, and only a
+        // branch that is not registered yet can fall back to XA.
         let keys_are_known = self.local.keys_are_known(&branch) && branch.session_dependent_table().is_none();
         let mut after = None;
         if !keys_are_known {
@@ -295,8 +301,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         failure.error
     }
 
-    /// Whether a branch whose xid came only with a trace is an ordinary write, because that transaction has committed already.
-    /// A trace also reaches work that a request leaves behind, such as a background job.
+    /// Whether a branch whose xid came only with a trace may commit as a late write. `error` must be the coordinator's answer
+    /// that the global transaction has committed already.
     ///
     /// That is not allowed if the setting `require_xid` names one of the written tables.
     fn may_commit_late(&self, error: &CommitError, locks: &Locks) -> bool {
@@ -305,7 +311,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             && !locks.tables().into_iter().any(|table| self.rules.may_require_xid_in(table))
     }
 
-    /// Commits as a local write, without an undo record. The transaction has committed since the session entered it.
+    /// Commits a late write, without an undo record. The global transaction has committed since the session was bound to it.
     async fn commit_late(&mut self, branch: BranchId, locks: Locks) -> Result<CommitOutcome, CommitError> {
         // Like any local write, it must wait until its rows have no global lock. It has no xid.
         let check = LockRequest { locks, ..LockRequest::default() }.into_request(
@@ -423,13 +429,15 @@ impl<'a, L: Local> PhaseOne<'a, L> {
 
     /// Builds the Register request for these locks.
     fn request(&self, branch: BranchId, key: UndoKey, mut locks: Locks) -> Register {
-        // Counter locks are shared, but a table's writers are found by their exclusive keys. So each such table gets one.
+        // A counter update takes only a shared lock, but a read finds a table's writers by their exclusive keys. So each table
+        // with such locks also gets an invented exclusive key, which conflicts with no other branch.
         mark_counter_tables(&mut locks, branch);
         let [keys, shared] = locks.into_keys(self.backend.counters());
         Register {
             xid: self.xid,
             branch,
             resource: self.backend.name().to_owned(),
+            // The *lineage* is a random id that tells this database from others of the same name.
             lineage: Some(self.backend.lineage()),
             undo_key: Some(key),
             keys,
@@ -446,6 +454,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         key: UndoKey,
         record: &UndoRecord,
     ) -> Result<CommitOutcome, CommitError> {
+        // `environment` has what the undo needs to know of the writer's session.
         let Branch { id, environment, .. } = branch;
         let id = *id;
         let largest =
@@ -458,7 +467,9 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             return Err(self.roll_back(id, Failure::registered(CommitError::TooLarge)).await);
         }
         let outcome = self.end(UndoRows { xid: self.xid, branch: id, parts, prepare: None }).await?;
-        // This travels in the frame of the branch report.
+
+        // Report the changed columns, so that statements on other columns can ignore this branch. This travels in the same frame
+        // as the report of the commit, which `end` has queued.
         let tables = overwritten_tables(record, &branch.tables);
         self.coordinator.report_changes(BranchChanges { xid: self.xid, branch: id, tables });
         Ok(outcome)
@@ -472,7 +483,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         let committing = self.local.commit(&undo).await;
         self.backend.metrics().commit.observe(begun.elapsed());
         failpoint::reach("proxy.after_local_commit").await;
-        // This travels in the frame of the branch report, and nothing waits for it.
+
+        // Describe the branch for operators. This travels in one frame with the report of its outcome, and is not awaited.
         self.coordinator.report_details(self.activity.describe_branch(self.xid, id));
         match committing {
             Ok(CommitAttempt::Done(answer)) => {
@@ -481,6 +493,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             }
             Ok(CommitAttempt::Unconfirmed(answer)) => {
                 self.write_log.note_commit(Some(id));
+
+                // The commit may yet be lost, so it is not reported. The coordinator must find the outcome by a guard insert.
                 self.coordinator.report_unconfirmed(self.xid, id);
                 Ok(CommitOutcome::Committed(answer))
             }
@@ -525,7 +539,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         let asked = Instant::now();
         tracing::warn!(%xid, branch = %id, resource = self.backend.name(), "the reply to a local COMMIT was lost; resolving the in-doubt branch");
         while asked.elapsed() < IN_DOUBT_LIMIT {
-            // After a failover the old server must not be asked, even if it still replies.
+            // `probe` finds the current primary first. After a failover the old server must not be asked, even if it still
+            // replies.
             let resolved = async {
                 self.backend.probe().await?;
                 match is_xa {

@@ -1,4 +1,7 @@
 //! The TLS settings for connections to a database, from the parameters of its URL.
+//!
+//! Drivers spell those parameters differently. A `Key` stands for all spellings of one. `Key::Authority` is the CA file, as in
+//! `sslrootcert`, or the word `system` for the system's CAs. `Key::Encrypt` is a switch such as `ssl=true`.
 
 use super::{
     Dialect,

@@ -18,10 +18,11 @@ pub struct WriteRules {
     pub(crate) refuse_all: bool,
     /// `local_writes = "pass"`: local writes are not checked for global locks.
     pub(crate) passes_all: bool,
-    /// `late_writes = "refuse"`: a write fails if its trace context names a global transaction that has already committed.
+    /// `late_writes = "refuse"`: a write fails if its xid comes from a request's tracing headers, and that global transaction has
+    /// already committed. Without this setting, it runs as a local write.
     pub refuses_late_writes: bool,
     /// `after_lost_commits = "refuse"`: no session joins a global transaction until an operator has acknowledged a loss of
-    /// commits.
+    /// commits, as by a failover or a restore.
     pub refuses_after_loss: bool,
     /// `require_xid`: the accounts and tables whose local writes fail.
     pub(crate) required: Vec<Required>,
@@ -40,7 +41,9 @@ pub struct WriteRules {
     /// `strict`: whether a global transaction that has not chosen for itself is strict. A strict one cannot commit after a write
     /// has failed because of Atone, unless that write is repeated.
     pub is_strict_by_default: bool,
+    /// The columns that are declared as counters. An undo reverses the addition, instead of restoring the old value.
     pub counters: Vec<Counter>,
+    /// The columns that the application's optimistic locks compare. An undo advances them, instead of setting them back.
     pub version_columns: Vec<super::VersionColumn>,
 }
 
@@ -89,6 +92,8 @@ impl WriteRules {
                 "{key}: {table:?} is not a name; write table or schema.table, without quotes or wildcards"
             ));
         }
+
+        // An account is `user` or `user@host`, without quotes.
         let is_account = |account: &&str| {
             is_name(account.rsplit_once('@').map_or(account, |(user, _)| user)) && !account.contains('\'')
         };
@@ -112,6 +117,8 @@ impl WriteRules {
                 (one.account().unwrap_or("any account"), one.table().unwrap_or("any table"));
             format!("{account} in {table}")
         };
+
+        // `shared` is the direction of the updates that may share a row's lock. `ignored` has the columns that no undo restores.
         let counter = |one: &Counter| {
             let others = list(one.ignored().map(ToString::to_string));
             format!("{}.{} ({:?}, ignoring {others})", one.table, one.column, one.shared)
@@ -174,8 +181,8 @@ impl WriteRules {
 
     /// Whether `schema.table` is never locked or undone.
     ///
-    /// The outbox and the barrier table are always excluded. The other tables of the schema `atone` never are, whatever is
-    /// listed.
+    /// The tables of published messages (`outbox`) and of handled calls (`barrier`) are always excluded. The other tables of the
+    /// schema `atone` never are, whatever is listed.
     pub fn excludes(&self, table: &str) -> bool {
         matches!(table, "atone.outbox" | "atone.barrier")
             || !table.starts_with("atone.") && self.excluded.iter().any(|listed| Self::names(listed, table))

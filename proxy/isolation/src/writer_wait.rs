@@ -13,7 +13,8 @@
 //! while it is still open. A *split commit* is a committed transaction of whose branches the snapshot may have only some. It
 //! counts like an undo.
 //!
-//! `planted` is true only in test builds, which plant a bug to show that the tests find it.
+//! A `LockCheck` makes these waits for one session. `planted` is true only in test builds, which plant a bug to show that the
+//! tests find it.
 
 use super::{
     closure::OPTIONAL_WAIT,
@@ -56,8 +57,8 @@ pub struct Finding {
 /// Why a statement waits.
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose {
-    /// The statement has missed a row or met a duplicate. An undo after this moment would bring that row back, or remove the
-    /// duplicate. `Changes` says which kinds of change count.
+    /// The statement is a write or locking read that has not found a row, or has failed on a duplicate key. An undo after this
+    /// moment would bring that row back, or remove the duplicate. `Changes` says which kinds of change count.
     Keys(Moment, Changes),
     /// The statement has read rows, in a snapshot that was taken within this window. An undo would take back what it has read.
     Read(Window, RowLocks),
@@ -139,7 +140,8 @@ impl Finding {
         Self { met, purpose, is_wide, tables: parts.iter().map(|part| part.table.to_owned()).collect() }
     }
 
-    /// For `read_committed`: the changes whose before or after image meets a read's conditions. Its snapshot lies in the `window`.
+    /// For `read_committed`: the changes whose before or after image meets a read's conditions. Its snapshot lies in the
+    /// `window`. `uses` describes the rows and columns that it reads, and `constants` has the values in its conditions.
     pub async fn of_read(
         undecided: &UndecidedRows,
         uses: &TableUses,
@@ -195,6 +197,7 @@ impl Finding {
     async fn ask(&self, undecided: &UndecidedRows, xid: Option<Xid>) -> Met {
         let parts = Vec::from_iter(self.tables.iter().map(|table| Part::whole(table)));
         loop {
+            // `mark` is the present moment on the view's clock.
             let (window, changes) = match self.purpose {
                 Purpose::Keys(since, changes) => (Window::since(since), changes),
                 Purpose::Read(window, _) => (window, Changes::Visible),
@@ -247,7 +250,9 @@ impl LockCheck<'_> {
         waited
     }
 
-    /// Closes the tables of a starved statement, and gives their present writers time to finish. Only the check after it decides.
+    /// Closes the tables of a statement that undos have failed again and again, and gives their present writers time to finish.
+    /// It does nothing for any other statement. The statement goes on even if they do not finish, because the usual check follows
+    /// it.
     #[dyn_future]
     pub async fn take_turn(&mut self) -> Result<(), Stopped> {
         let (undecided, resource) = (self.undecided, self.waiter.backend.name());
@@ -256,9 +261,11 @@ impl LockCheck<'_> {
             return Ok(());
         };
         tracing::info!(resource, ?tables, "new writers wait for a statement that rollbacks have failed");
+
+        // `unresolved` takes tables of which only the names are known.
         let uses = TableUses { unresolved: tables, ..TableUses::default() };
         let begun = Instant::now();
-        // Those that had begun a write may add their branches during the wait.
+        // Ask again after each wait, because transactions that had begun a write before the closure may still add their branches.
         while let Some(left) = OPTIONAL_WAIT.checked_sub(begun.elapsed()) {
             let mut holders = Finding::of_holders(undecided, &uses, self.xid).await;
             if holders.is_clear() {
@@ -277,7 +284,8 @@ impl LockCheck<'_> {
     async fn follow_writers(&mut self, finding: &mut Finding, wait: Duration) -> Result<(), MissError> {
         let deadline = Instant::now() + wait;
         if !matches!(finding.purpose, Purpose::Keys(..)) && !finding.tables.is_empty() {
-            // A replica has no global locks. Its reads see what the primary has sent.
+            // A replica has no global locks, so a check for holders would always pass there. Its reads see what the primary has
+            // sent.
             if let Purpose::Holders = finding.purpose {
                 self.refuse_on_replica().map_err(MissError::Lock)?;
             }
@@ -291,6 +299,8 @@ impl LockCheck<'_> {
             }
         }
         let metrics = self.waiter.backend.metrics();
+
+        // A read that passes is counted under one of these two metrics, depending on whether it had to wait.
         let reads = if finding.is_clear() { &metrics.relayed_reads } else { &metrics.waited_reads };
         let mut idle_waits = 0;
         loop {
@@ -314,7 +324,8 @@ impl LockCheck<'_> {
             let left = deadline.saturating_duration_since(Instant::now());
             let writers = BTreeSet::from_iter(rows.iter().map(|row| row.writer));
 
-            // A check by keys waits for those rows. The others wait for the decisions of their writers.
+            // A check by keys waits until those rows have no writer, which it asks for as shared locks. The others wait for the
+            // decisions of their writers.
             let waited = if let Purpose::Keys(..) = finding.purpose {
                 let locks = Locks {
                     shared: rows.iter().take(MAX_KEYS).map(|row| row.key.clone()).collect(),
@@ -348,6 +359,7 @@ impl LockCheck<'_> {
         read_wait: Duration,
         lock_wait: Duration,
     ) -> Result<(), MissError> {
+        // There is no leader to wait at, so the writers count as undecided.
         if let Met::Unknown(Unknown::NoLeader(_)) = finding.met {
             return Err(MissError::Undone);
         }
@@ -373,7 +385,7 @@ impl LockCheck<'_> {
             .await
             .map_err(MissError::Lock)?;
 
-        // The default means that all of them have committed.
+        // `decisions` has its default value if all young writers have committed. `follow_writers` then asks the view again.
         if old.is_empty() && decisions == Default::default() {
             self.follow_writers(&mut finding, lock_wait).await
         } else {
@@ -400,6 +412,8 @@ impl LockCheck<'_> {
             holds_rows: !matches!(finding.purpose, Purpose::Read(_, RowLocks::None)),
             writers,
         };
+
+        // Without a leader the check still passes if none of the tables is enlisted, because they can then have no global locks.
         let check = self.undecided.unless_unenlisted(tables, self.coordinator.check_read(request));
         self.ask_leader(WaitKind::Check, Instant::now(), wait, check).await.map(drop)
     }

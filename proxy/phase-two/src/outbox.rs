@@ -1,15 +1,15 @@
 //! Delivers the messages in a database's outbox, at least once, and removes old barrier rows.
 //!
-//! Every proxy of the database delivers, with one loop for each target. A **lane** is the messages that have the same key, and so
-//! must arrive in order. A proxy claims the first message of a lane in the database, which keeps all proxies off that lane. It
-//! then has the coordinator deliver a **run** of the lane's messages in order, and deletes them together.
+//! The *outbox* is the table `atone.outbox`, into which sessions write messages in their own transactions. Each message is for a
+//! *target*, an HTTP service or a broker. A message of a global transaction waits until it is *settled*: released after the
+//! commit, or discarded after the rollback. The *barrier* is a table that makes a service's handler safe against repeated calls.
 //!
-//! A *target* is an HTTP service or a broker. A session *signals* a lane when it has committed a message there. A message of a
-//! global transaction waits until it is *settled*: released after the commit, or discarded after the rollback. The *barrier* is a
-//! table that makes a service's handler safe against repeated calls.
+//! Every proxy of the database delivers, with one loop for each target. A *lane* is the messages that have the same key, and so
+//! must arrive in order. A session *signals* a lane when it has committed a message there. A proxy claims the first message of a
+//! lane in the database, which keeps all proxies off that lane. It then has the coordinator deliver a *run* of the lane's
+//! messages in order, and deletes them together.
 //!
-//! The *outbox* is the table `atone.outbox`, into which sessions write messages in their own transactions. Each loop calls
-//! `await_wake` between its rounds, which pauses it while the database is dormant.
+//! Each loop calls `await_wake` between its rounds, which pauses it while the database is *dormant*, because nobody uses it.
 
 mod delivery;
 mod run;
@@ -44,6 +44,7 @@ const MAX_TARGETS: usize = 1_000;
 /// Runs the background work for a database's outbox and barrier, forever.
 #[dyn_future]
 pub async fn run(backend: Arc<Backend>, coordinator: Client) {
+    // `messaging` says whether the configuration enables the outbox, and for how long it keeps barrier rows if it enables those.
     let messaging = backend.messaging();
     let outbox = async {
         if messaging.outbox {
@@ -111,7 +112,7 @@ async fn dispatch(backend: &Arc<Backend>, coordinator: &Client, mut found: mpsc:
                 targets.insert(target.clone(), signals);
             }
             if let (Some(signals), Some(lane)) = (targets.get(&target), lane) {
-                // The loop's scan makes up for a dropped signal.
+                // A signal may be dropped, because the target's loop also searches the table for lanes.
                 let _ = signals.try_send(lane);
             }
         }
@@ -125,7 +126,7 @@ async fn measure(backend: &Backend, coordinator: &Client, found: mpsc::Sender<St
         if let Some(backlogs) = log(backend, backend.measure_outbox().await) {
             total = backlogs.iter().map(|backlog| backlog.messages).sum();
 
-            // Messages whose delivery was given up need no loop.
+            // A message whose delivery was given up waits for an operator, and needs no loop.
             for backlog in backlogs.iter().filter(|backlog| backlog.state != "gave_up") {
                 // The receiver lives as long as this future.
                 let _ = found.send(backlog.target.clone()).await;

@@ -4,6 +4,9 @@
 //! A task tells the proxy to do one thing for one branch, such as to undo it, to commit it with XA, or to show its rows. Each
 //! report names the primary on which the task has run, so that the leader can ignore work on a wrong server. A report that only
 //! asks for a retry may name none (`""`).
+//!
+//! A task's `resource` is the name of its database, and a `Backend` is the service account's access to that database. Each
+//! database has a `Maintenance`, with its background work and the queues in which its tasks wait.
 
 use super::{
     RollbackSignals, forget,
@@ -28,7 +31,8 @@ use tokio::{
     task::JoinSet,
 };
 
-/// Maximum concurrent inspections.
+/// Maximum concurrent *inspections*. Those are an operator's requests to see a branch's rows (`Inspect`), or to preview, apply or
+/// list remedies for blocked rollbacks (`Operate`).
 const MAX_INSPECTIONS: usize = 4;
 
 /// Databases by name.
@@ -78,6 +82,8 @@ impl Runner {
                 }
             };
             let Some(task) = task else { return };
+
+            // Free the tasks that have finished.
             while running.try_join_next().is_some() {}
             let Some(maintenance) = maintained.get(&task.resource) else {
                 let why = format!("this proxy does not serve '{}'", task.resource);
@@ -86,9 +92,10 @@ impl Runner {
             };
             let backend = maintenance.backend.clone();
 
-            // A database that nobody has used for a while is *dormant*, with its pools closed.
+            // A database that nobody has used for a while is *dormant*, with its pools closed. `note_activity` returns true for
+            // such a database.
             if backend.note_activity() {
-                // The probe makes its monitor wake it. The task need not wait for that.
+                // This request for a check of the primary makes the database's monitor wake it. The task need not wait for that.
                 backend.request_probe();
             }
 
@@ -184,6 +191,8 @@ async fn perform(
     postponed: &DashSet<Work>,
 ) -> (TaskOutcome, Arc<str>) {
     let Task { xid, branch, undo_key, .. } = *task;
+
+    // `signer` has what is needed to check the undo record's signature.
     let signer = signer(backend, xid, branch, undo_key);
     let begun = Instant::now();
     let mut undo = async |remedy: Remedy| {
@@ -215,7 +224,8 @@ async fn perform(
     };
 
     // `Resolve` finds out whether a branch has committed locally. `Restore` and `Keep` are an operator's remedies for a blocked
-    // undo. `Release` and `Discard` settle the transaction's messages in the outbox, and `Forget` deletes an undo record.
+    // undo. `Release` and `Discard` deliver or delete the messages that the transaction has published, which wait in
+    // `atone.outbox`. `Forget` deletes an undo record.
     let result = match task.kind {
         TaskKind::Resolve => resolve(backend, xid, branch).await.map(resolved),
         TaskKind::ResolveXa => xa::resolve(backend, xid, branch).await.map(resolved),

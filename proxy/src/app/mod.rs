@@ -3,9 +3,10 @@
 //! Shutdown uses three tokens, in this order. `ending` makes the health pages fail, so that load balancers send no more clients.
 //! `accepting` stops the listeners, and ends sessions between their local transactions. `stop` ends all background tasks.
 //!
-//! A *waiting* database is not served yet: it was down at start-up, or `also_serve` has just matched it. Its `Arrival` says that
-//! it has come up. The *embedded* coordinator runs in this process if the configuration names no other. The *gateways* are the
-//! HTTP proxies that run requests in global transactions.
+//! A *waiting* database is not served yet: it was down at start-up, or has just been found to match `also_serve`, a pattern in
+//! the configuration for further databases of a PostgreSQL server. Its `Arrival` says that it has come up. The *embedded*
+//! coordinator runs in this process if the configuration names no other. The *gateways* are the HTTP proxies that run requests in
+//! global transactions.
 
 pub(crate) mod check;
 mod coordinators;
@@ -61,8 +62,11 @@ async fn keep_caches_within_budget() {
     }
 }
 
-/// Runs the proxy until a signal stops it. Its file is read again on SIGHUP.
+/// Runs the proxy until a signal stops it. Its configuration file is read again on SIGHUP.
 pub async fn run(mut config: Config) -> Result<(), String> {
+    // Set up what all databases share. `certificate` identifies this proxy to the coordinators, and `metrics` counts the open
+    // sessions. `status_view` carries the status to the HTTP pages. `listings` changes with the names of the databases on the
+    // servers that have an `also_serve`.
     let mut signals = Signals::new()?;
     let certificate = config.certificate()?;
     let (accepting, stop) = (CancellationToken::new(), CancellationToken::new());
@@ -107,6 +111,8 @@ pub async fn run(mut config: Config) -> Result<(), String> {
         change = served.prepare_start(&config.databases, certificate.as_deref()) => change?,
         () = signals.end() => return Ok(()),
     };
+
+    // Start the embedded coordinator, if there is to be one. `open` will hold the connections to the coordinators.
     let (embedded, addresses) = Embedded::start(&config).await?;
     let open = BTreeMap::new();
     let mut coordinators = Coordinators {
@@ -119,6 +125,8 @@ pub async fn run(mut config: Config) -> Result<(), String> {
         stop: stop.clone(),
         open,
     };
+
+    // Serve the prepared databases, start the gateways, and show both on the HTTP pages.
     served.change(change, &mut coordinators);
     let gateways = Gateways::start(&config, &mut coordinators).await?;
     served.publish(&coordinators);
@@ -168,7 +176,7 @@ pub async fn run(mut config: Config) -> Result<(), String> {
             );
 
             // An *owner*, a process that decides transactions, keeps one connection open to show that it lives. That connection
-            // never leaves by itself, and is opened again after the drain.
+            // never leaves by itself, and is opened again after the drain. `announcing` counts those connections.
             let deadline = Instant::now() + Duration::from_secs(config.client_wait_s);
             while metrics.open() > coordinators.sessions.announcing() && Instant::now() < deadline {
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -177,7 +185,8 @@ pub async fn run(mut config: Config) -> Result<(), String> {
         let limit = Duration::from_secs(config.drain_timeout_s);
         tracing::info!(sessions = metrics.open(), "shutting down: draining sessions (timeout {limit:?})");
         let deadline = Instant::now() + limit;
-        // The gateways' requests still need their databases. An endless response must leave the sessions some time.
+        // The gateways drain first, because their requests still need the databases. They get four fifths of the time, so that an
+        // endless response leaves the sessions some.
         gateways.drain(limit - limit / 5).await;
         accepting.cancel();
         if !metrics.wait_for_sessions(deadline.saturating_duration_since(Instant::now())).await {
@@ -186,10 +195,14 @@ pub async fn run(mut config: Config) -> Result<(), String> {
                 "drain timeout: the databases will roll back the open transactions"
             );
         }
+
+        // Other proxies' commits would wait for this proxy's leases to expire. And another cluster of coordinators could not take
+        // over a database that still has the undo records of committed transactions.
         coordinators.return_leases().await;
         served.flush_deletions().await;
         stop.cancel();
-        // This comes first: each PostgreSQL connection is a task that ends only when it is closed.
+        // Close the databases before the wait for the tasks, because each PostgreSQL connection is a task that ends only when it
+        // is closed.
         served.close().await;
         tasks::drain(Duration::from_secs(2)).await;
         embedded.stop().await;
@@ -209,7 +222,8 @@ async fn gather(first: Arrival, queue: &mut mpsc::Receiver<Arrival>) -> Vec<Arri
     [first].into_iter().chain(others).take(MAX_ARRIVALS).collect()
 }
 
-/// Applies the databases and targets in the file. An invalid file or an unusable database changes nothing.
+/// Applies the databases in the configuration file, and its *targets*, the services and brokers that the embedded coordinator
+/// calls. An invalid file or an unusable database changes nothing.
 async fn reload(
     config: &mut Config,
     served: &mut Databases,

@@ -99,6 +99,7 @@ pub(super) struct Reply<T> {
 }
 
 impl<T> Reply<T> {
+    /// Gives the response in both output formats: as the text that `format` makes, and as JSON.
     pub(super) fn show(self, format: impl FnOnce(&T) -> String) -> Shown {
         Shown { text: format(&self.body), json: self.json }
     }
@@ -119,6 +120,7 @@ fn base(address: &str, trust: &Trust) -> String {
 }
 
 impl Server {
+    /// `bases` has the nodes' addresses, separated by commas. `trust` has the command line's options for the token and the CA.
     pub(super) fn new(bases: &str, trust: &Trust) -> Result<Self, CallError> {
         let config = ureq::Agent::config_builder()
             .timeout_connect(Some(CONNECT))
@@ -135,6 +137,7 @@ impl Server {
         Ok(Self { agent: config.into(), bases, bearer, insecure: trust.insecure })
     }
 
+    /// Sends a GET. A parameter of `query` that has no value is left out.
     pub(super) fn get<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -195,6 +198,7 @@ impl Server {
         Err(silent.unwrap_or_else(|| CallError::Refused("no server was given".to_owned())))
     }
 
+    /// Adds the token to a request, if there is one.
     fn signed<B>(&self, request: ureq::RequestBuilder<B>) -> ureq::RequestBuilder<B> {
         match &self.bearer {
             Some(bearer) => request.header("authorization", bearer),

@@ -1,7 +1,8 @@
 //! The gRPC and HTTP listeners: accepting connections, TLS handshakes and peer identity. The services
 //! authorize requests.
 //!
-//! A port without authentication admits only the process's own user and root. A `Stranger` says why a client is neither.
+//! A port without authentication admits only two users of the operating system: the one that runs this process, and root. A
+//! `Stranger` says why a client is neither.
 
 mod connection;
 mod peer_user;
@@ -120,7 +121,8 @@ impl Acceptor {
                 Users::All => None,
                 Users::OwnAndRoot => peer_user::check(&socket, from).await.err(),
             };
-            // The HTTP port has pages for everybody, so its guard decides for each request.
+            // Only the gRPC port refuses a stranger here. The HTTP port has pages for everybody, so `connection.of` below records
+            // the stranger, and each request is judged by that.
             if audience == Audience::Peers
                 && let Some(stranger) = &stranger
             {

@@ -4,7 +4,7 @@
 //! for the state's lock. So the gRPC connections have a runtime of their own. It moves bytes, answers HTTP/2 pings, and sends
 //! and answers heartbeats. It hands everything else to the workers, including the decoding and encoding of messages.
 //!
-//! Code on the network threads must never lock the state or the leader's memory.
+//! Code on the network threads must never lock the replicated state or the leader's memory, or it would wait like the workers.
 
 use crate::cluster::Cluster;
 use crate::drain::Spawner;
@@ -54,6 +54,7 @@ pub fn serve_grpc(
     network: &NetworkThreads,
     spawner: &Spawner,
 ) {
+    // The caller runs on the workers. While `_entered` lives, new tasks are spawned on the network threads instead.
     let workers = Handle::current();
     let _entered = network.handle.enter();
     let proxies = CoordinatorServer::new(service::Service::new(Arc::clone(cluster), spawner.clone()))
@@ -139,6 +140,7 @@ struct PeerDispatcher {
 impl Peers for PeerDispatcher {
     type ReplicateStream = BoxStream<'static, Result<wire::PeerMessage, Status>>;
 
+    /// Answers the Raft leader's stream of log entries.
     async fn replicate(
         &self,
         request: Request<Streaming<wire::PeerMessage>>,

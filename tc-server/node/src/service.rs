@@ -5,8 +5,9 @@
 //! A stream begins with the proxy's *hello*. The leader then sends three kinds of message: answers to requests, *events* of the
 //! feed that keeps the proxy's view of the locks up to date, and *pushed* messages such as phase-two tasks.
 //!
-//! The proxy's *view* is its copy of the global locks. A *frame* is one gRPC message, which carries many of these messages. A
-//! *task* tells a proxy to work on a branch, for example to undo it.
+//! The proxy's *view* is its copy of the global locks. Its *tenant* is the group of proxies whose global transactions it sees. A
+//! *frame* is one gRPC message, which carries many of these messages. A *task* tells a proxy to work on a branch, for example to
+//! undo it.
 
 mod embedded;
 mod event_frames;
@@ -82,7 +83,8 @@ impl Service {
 }
 
 /// The service for other nodes. It hands forwarded HTTP requests to the `ApiHandler`, relayed requests of Seata's clients to
-/// `Seata`, and all other messages to the `Cluster`.
+/// `Seata`, and all other messages to the `Cluster`. Seata is another transaction manager, whose Java clients this coordinator
+/// also serves.
 pub struct PeerService(Arc<Cluster>, ApiHandler, Arc<Seata>);
 
 /// Serves a request to the HTTP API that another node has passed on.
@@ -135,7 +137,7 @@ impl Coordinator for Service {
     }
 }
 
-/// How often a stream looks for changed members.
+/// How often a stream checks whether the cluster's list of nodes has changed.
 const MEMBER_CHECK: Duration = Duration::from_secs(1);
 
 type Inbound = Streaming<wire::FromProxy>;
@@ -185,7 +187,8 @@ impl Service {
         };
         self.spawner.spawn("session", session.run(inbound));
 
-        // The response's metadata has the log position, the cluster's time and the number of the tenant's blocked rollbacks.
+        // The response's metadata has the log position, by which the proxy notices a coordinator that has lost its data. It also
+        // has the leader's clock and the number of the tenant's blocked rollbacks.
         let mut response = Response::new(ReceiverStream::new(outbound));
         if let Ok(log) = log.to_string().parse() {
             response.metadata_mut().insert(LOG, log);
@@ -257,7 +260,8 @@ impl Session {
                     self.outgoing.add_pushed(message);
                     continue;
                 }
-                // While a batch is due anyway, further events stay in their queue. `send_after_events` collects them.
+                // `outgoing` may be holding events back, to send them as a batch. Further events then stay in their queue, and
+                // `send_after_events` collects them when the batch is due.
                 event = self.events.recv(), if !self.outgoing.is_batching() => {
                     // The leader drops its end when the backlog is too long.
                     let Some(event) = event else { return };
@@ -283,6 +287,7 @@ impl Session {
     /// The answers were given after those events, and the proxy relies on that order. For example, its view must have a branch by
     /// the time that the answer to the branch's Register arrives.
     async fn send_after_events(&mut self, mut messages: Vec<CoordinatorMessage>) -> Result<(), ()> {
+        // Collect the queued events. `outgoing.take` is told whether the frame also has answers.
         let queued = (0..self.events.len()).map_while(|_| self.events.try_recv().ok());
         self.outgoing.add_to_next_frame(queued);
         let (events, pushed) = self.outgoing.take(!messages.is_empty());

@@ -142,8 +142,9 @@ impl XidPrefix {
         (1 << (5 * (LENGTH - self.length))) - 1
     }
 
-    /// The id of the W3C trace that a gateway starts for its transaction. A *gateway* is a proxy's HTTP listener, which runs
-    /// requests in global transactions.
+    /// The id of the W3C trace that a gateway starts for its transaction. Services pass that id on in the header `traceparent`,
+    /// and in the comments of their statements. A *gateway* is a proxy's HTTP listener, which runs requests in global
+    /// transactions.
     ///
     /// The id is the prefix, followed by a hash of the prefix. So a proxy can tell from a `traceparent` alone that a statement
     /// belongs to a gateway's request, and yet the id reveals no secret.

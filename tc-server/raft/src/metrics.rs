@@ -21,8 +21,9 @@ pub enum RetryReason {
 /// Values of the `reason` label, in the order of [`RetryReason`].
 const RETRY_REASONS: [&str; 4] = ["put off", "no report", "proxy gone", "proxy unhealthy"];
 
-/// How a call to a *target* has ended. That is a service or broker that the coordinator calls for a TCC branch, saga step or
-/// message.
+/// How a call to a *target* has ended. That is an HTTP service or a broker. The coordinator calls it to deliver a message, to
+/// confirm or cancel what the service has reserved (a *TCC branch*), or for a step of a *saga*, a sequence of calls with
+/// compensations.
 #[derive(Debug, Clone, Copy)]
 pub enum CallOutcome {
     /// The target accepted it.
@@ -49,8 +50,8 @@ pub enum CommitWaitOutcome {
     Cycle,
     /// The commit goes on without a decision, because the wait has lasted too long.
     Timeout,
-    /// The commit fails, because the wait for a firm dependency has met a cycle or the timeout. A firm dependency must be decided
-    /// first.
+    /// The commit fails, because it has met a cycle or the timeout in the wait for a *firm* dependency. That is one without whose
+    /// decision it must not go on.
     Refused,
 }
 
@@ -64,9 +65,9 @@ pub struct NodeMetrics {
     pub applied: Latency,
     /// Waits for global locks, whatever their outcome.
     pub lock_waits: Latency,
-    /// Finished transactions whose trace did not reach the collector.
+    /// Finished transactions whose OpenTelemetry trace did not reach the collector.
     pub traces_dropped: Counter,
-    /// Branches that were undone although a direct write had changed other columns of their rows.
+    /// Branches that were undone although a *direct* write, one that bypassed the proxy, had changed other columns of their rows.
     pub kept_direct_writes: Counter,
     calls: [Counter; CALL_OUTCOMES.len()],
     commit_waits: [Counter; COMMIT_WAIT_OUTCOMES.len()],
@@ -77,7 +78,9 @@ pub struct NodeMetrics {
 }
 
 impl NodeMetrics {
-    /// Records the transactions that these effects finished. The leader calls it once per [`Effects`].
+    /// Records the duration of phase two for each transaction that an applied log entry has finished. Its `effects` list the
+    /// candidates: the transactions that it has `decided`, and those in which a branch has `moved` to another status. The leader
+    /// calls it once per [`Effects`].
     pub fn observe_finished(&self, state: &State, effects: &Effects) {
         let changed: BTreeSet<_> = effects.decided.iter().chain(&effects.moved).collect();
         for tx in changed.into_iter().filter_map(|xid| state.transaction(*xid)) {
@@ -158,7 +161,8 @@ impl NodeMetrics {
     }
 }
 
-/// `None` if the transaction is not finished, or if its timeline was full before the decision.
+/// The time from a transaction's decision to its end. `None` if it is not finished, or if its `timeline`, a limited list of its
+/// events, was full before the decision.
 fn phase_two_duration(tx: &Transaction) -> Option<Duration> {
     let decided = tx.timeline.iter().find(|e| matches!(e.kind, EventKind::Commit | EventKind::Rollback))?;
     Some(Duration::from_millis(tx.finished_at?.saturating_sub(decided.at)))

@@ -21,24 +21,25 @@ use crate::{
 /// Words that constrain or compute a column, or give it a type that cannot be captured.
 const CONSTRAINING: &str = "UNIQUE PRIMARY KEY REFERENCES CHECK AUTO_INCREMENT SERIAL BIGSERIAL SMALLSERIAL GENERATED AS \
     VERSIONING VECTOR";
-/// What ADD can add besides a column.
+/// The words after ADD that begin something other than a single column. The parenthesis begins a list of columns.
 const OTHER_OBJECTS: &str = "INDEX KEY FULLTEXT CONSTRAINT PRIMARY UNIQUE FOREIGN CHECK EXCLUDE NOT PARTITION PERIOD SYSTEM SPATIAL VECTOR (";
 /// The names that a default may use. Any other may be a column, whose undecided value it would copy, or a function that writes.
 const IN_DEFAULTS: &str = "NULL TRUE FALSE NOW CURRENT_TIMESTAMP CURRENT_DATE LOCALTIMESTAMP UUID GEN_RANDOM_UUID JSON_ARRAY JSON_OBJECT";
 /// Words with which a new definition may change the stored bytes.
 const CONVERTING: &str = "SET CHARSET COLLATE BINARY ASCII UNICODE BYTE ZEROFILL USING ARRAY [";
 
-/// DDL that is additive if its table allows it. With `changes_columns` the table must have a key, and each
-/// redefinition must widen its column.
+/// DDL that is additive if its table allows it. With `changes_columns`, each redefinition must widen its column. The table must
+/// then also have a key, because a row's lock key would otherwise be the whole row, and would change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Extension {
     /// It does more than add indexes.
     pub changes_columns: bool,
     /// The new definitions of existing columns.
     pub redefined: Vec<Redefinition>,
-    /// The first word of each new column's type, in lower case.
+    /// The first word of each new column's type, in lower case. The proxy must be able to capture that type.
     pub added_types: Vec<String>,
-    /// The columns of the index that a CREATE INDEX adds, without quotes.
+    /// The columns of the index that a CREATE INDEX adds, without quotes. On PostgreSQL, they must not be so wide that the index
+    /// could reject a row which an undo brings back.
     pub indexed: Vec<String>,
     /// The word after that statement's USING, in lower case.
     pub index_method: Option<String>,
@@ -87,6 +88,8 @@ pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Extension> {
             _ => return None,
         };
         let column = name_of(column);
+
+        // Collect every token that spells the column's name, in whatever case.
         let written = clauses.iter().map(|token| String::from_utf8_lossy(token.text(sql)));
         let spellings =
             written.map(|text| unquoted(&text).to_owned()).filter(|text| text.eq_ignore_ascii_case(&column));
@@ -197,7 +200,8 @@ impl Capacity {
 /// know the new column, and inserts its row without it.
 fn may_be_omitted(definition: Cursor<'_>) -> bool {
     let is_constant = |default: Cursor<'_>| {
-        // Further options may follow the default. So only its first item is looked at, and each function call after that.
+        // `default` is everything after DEFAULT, as in `0 NOT NULL COMMENT 'x'`, so it may include further options. Only its
+        // first token or parenthesis is looked at, and each function call after that.
         let is_evaluated = |at: &usize| *at < default.next(0) || default.is_call(*at);
         default
             .indexes()

@@ -1,4 +1,7 @@
 //! Control statements: the `atone_*` functions and the xid variable. Each dialect parses them into these types.
+//!
+//! A session that is *bound* to a global transaction makes each of its local transactions a branch of it. A *target* is an HTTP
+//! service or a broker that the coordinator calls.
 
 use crate::{
     token::{Cursor, Dialect},
@@ -67,7 +70,8 @@ impl Control {
 /// The operation of a [`Control`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Function {
-    /// `atone_begin([name[, timeout_ms[, options]]])` begins a global transaction, and binds the session to it.
+    /// `atone_begin([name[, timeout_ms[, options]]])` begins a global transaction, and binds the session to it. The options are a
+    /// text such as `'strict,owner=ID'`.
     Begin,
     /// `atone_create([name[, timeout_ms[, options]]])` begins one, and binds nothing.
     Create,
@@ -83,11 +87,13 @@ pub enum Function {
     Commit,
     /// `atone_rollback([xid])`
     Rollback,
-    /// `atone_own(id)` announces that the session stands for an owner, the process that will decide a transaction.
+    /// `atone_own(id)` announces that the session stands for an owner, the process that will decide a transaction. When an owner
+    /// is gone, its transactions are rolled back.
     Own,
     /// `atone_status(xid)`
     Status,
-    /// `atone_tcc(target, confirm_path, cancel_path[, payload[, headers]])` adds a service's try-confirm-cancel branch.
+    /// `atone_tcc(target, confirm_path, cancel_path[, payload[, headers]])` adds a try-confirm-cancel branch, in which a service
+    /// reserves something. The coordinator calls one of the two paths after the decision.
     Tcc,
     /// `atone_barrier(token)` makes a service's handler safe against repeated and reordered calls.
     Barrier,

@@ -1,19 +1,19 @@
-//! The reservations of this proxy's own sessions. Most never reach the leader.
+//! The reservations of this proxy's own sessions. Most never reach the leader. A *reservation* is a place in the queue for a
+//! global lock, which a statement takes before it locks the row. A `Ticket` identifies it, and tickets sort by age.
 //!
 //! A key that nobody else wants needs no place in the leader's queue. Its reservation is only noted here, as a *hold*. The leader
 //! learns of a hold when another session is affected:
 //!
 //! * Another session of this proxy wants one of its keys. The hold is sent just before that session's request.
-//! * DDL closes a table, and must wait for its users.
-//! * A new stream begins, as after an election.
+//! * DDL closes a table to new writers, and must wait for its present users.
+//! * A new stream to the leader begins, as after an election.
 //! * Other proxies serve the same database, and the hold has lasted for [`SEND_AFTER`]. The feed then tells them. Before that, two
 //!   first users of a key can meet in the database, where the checks after a statement and at its commit handle them.
 //!
-//! Lock order: this registry, then the embedded leader, then the view.
+//! Mutexes are locked in this order: the `Registry`, then those of a leader that runs in this process, then the view's.
 //!
-//! A *reservation* is a place in the queue for a global lock, which a statement takes before it locks the row. A `Ticket`
-//! identifies it. A *rival* is another transaction that wants one of its keys, and a key is *hot* if it has had a rival lately.
-//! The *view* is the proxy's copy of the global locks, and the *feed* is the leader's stream of events that keeps it current.
+//! A *rival* is another transaction that wants one of a reservation's keys, and a key is *hot* if it has had a rival lately. The
+//! *view* is the proxy's copy of the global locks, and the *feed* is the leader's stream of events that keeps it current.
 
 use super::Client;
 use crate::view::key_index::{KeyIndex, Mode, with_modes};
@@ -31,8 +31,9 @@ pub(super) const SEND_AFTER: Duration = Duration::from_millis(1);
 
 /// For how long after its last rival a key is reserved at the leader, if other proxies may want it too.
 const HOT_FOR: Duration = Duration::from_secs(2);
-/// The most keys that are remembered as hot, and the most in a request that makes them so.
+/// The most keys that are remembered as hot.
 const MAX_HOT_KEYS: usize = 10_000;
+/// The most keys that one request can make hot.
 const MAX_HOT_REQUEST: usize = 100;
 
 /// The caller's reasons to reserve at the leader. Conflicts among this proxy's own reservations are found in this module.
@@ -84,7 +85,8 @@ enum KnownTo {
 }
 
 impl Holds {
-    /// The holds that a new stream must begin with. An earlier leader may have known them, and the requests of their rivals follow.
+    /// The holds that a new stream must begin with. An earlier leader may have known them. The new one must have them before the
+    /// waiting requests of their rivals are sent again.
     ///
     /// The oldest holds come first, up to `MAX_RESENT_KEYS` keys. A reservation that may still wait in the queue is left out,
     /// because its own call is repeated.
@@ -194,7 +196,8 @@ impl Client {
     pub(super) fn note_hold(&self, request: Reserve, rivalry: Rivalry) -> Option<Reserve> {
         let mut holds = self.holds();
         let has_rival = rivalry.may_be_wanted_elsewhere || holds.is_contended(&request);
-        // A hot key is free for a moment whenever its queue is empty, and the next two users may then come at once.
+        // A hot key is reserved at the leader even without a known rival. It is free for a moment whenever its queue is empty,
+        // and two proxies might then both take it as a hold.
         let prefers_leader = rivalry.prefers_leader || rivalry.has_peers && holds.is_hot(&request);
         if has_rival || prefers_leader && self.connected() {
             holds.send_users_of(self, &request);

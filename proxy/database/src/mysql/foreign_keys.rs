@@ -1,4 +1,5 @@
-//! The foreign keys from and to a table, with their cascade rules.
+//! The foreign keys from and to a table, with their cascade rules. A key's *child* is the table that has it, and its *parent* is
+//! the table that it references. Each is given as a schema and a name.
 //!
 //! On MySQL they come from the data dictionary's views. For the same views MariaDB opens every table of every
 //! schema, and has been seen to crash, so InnoDB's own dictionary is read there.
@@ -125,7 +126,7 @@ async fn of_innodb(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, 
             ))
             .await?;
 
-        // The id is ambiguous, so the query has also found the columns of another key.
+        // If the number of columns is wrong, the id is ambiguous, and the query has also found the columns of another key.
         if columns.len() != count {
             columns = columns_in_table(conn, &child, &id).await?;
         }

@@ -21,7 +21,8 @@ use std::collections::BTreeSet;
 
 const ROWS_PER_QUERY: usize = 200;
 
-/// Queries that each return one digest of the indexed values of some of these rows. `None` if an image does not match its table.
+/// Queries that each return one digest of the indexed values of some of these rows. `entry` is the catalog's description of their
+/// table. `None` if an image does not match its table.
 pub fn index_value_queries(entry: &Entry, rows: &[&Row]) -> Option<Vec<String>> {
     let table = entry.table.as_ref().ok()?;
     let mysql = entry.as_mysql();
@@ -41,7 +42,8 @@ pub fn index_value_queries(entry: &Entry, rows: &[&Row]) -> Option<Vec<String>> 
     );
 
     // Define the generated columns that those read. A generated column may read earlier ones, so go backwards. Each is cast to
-    // its column's type, because the index has the value as that type stores it.
+    // its column's type, because the index has the value as that type stores it. `needed` is all the SQL so far, which is
+    // searched for a column's quoted name.
     let mut needed = values.concat();
     let mut generated = Vec::new();
     for (name, expression) in mysql.generated.iter().rev() {
@@ -60,7 +62,8 @@ pub fn index_value_queries(entry: &Entry, rows: &[&Row]) -> Option<Vec<String>> 
     // The row's number keeps two equal digests from cancelling each other in the XOR.
     values.push("`atone row`".to_owned());
 
-    // Rows with the same inputs have the same results.
+    // Write each row's `inputs`, the stored columns that the expressions read, as literals. Rows with the same inputs have the
+    // same results, so the set keeps only one of them.
     let inputs = BTreeSet::from_iter(indexed.iter().flat_map(|one| &one.inputs));
     let mut selected = BTreeSet::new();
     for row in rows {
@@ -115,7 +118,7 @@ fn typed_literal(entry: &Entry, column: &Column, value: Option<&[u8]>) -> Option
     })
 }
 
-/// The CAST type that converts a value as a column of this type does.
+/// The CAST type that converts a value as a column of this type does. It is `char` for any type that is not listed.
 pub(super) fn cast_type(column_type: &str) -> String {
     let column_type = column_type.split(' ').next().unwrap_or_default();
     match column_type.split('(').next().unwrap_or_default() {

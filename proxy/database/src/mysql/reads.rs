@@ -1,7 +1,8 @@
 //! Reads of applications' rows before a write and during phase one.
 //!
-//! They take no locks. On the session's own connection a locking read of a missing row would lock a gap, and make
-//! concurrent inserts deadlock. A plain read there would fix the session's snapshot too early.
+//! They run on the service account's connections, and take no row locks. The session's own connection would not do. There, a
+//! locking read of a missing row would lock a gap, and make concurrent inserts deadlock. A plain read would fix the session's
+//! snapshot too early.
 
 use super::MySql;
 use crate::BackendError;
@@ -72,7 +73,9 @@ impl MySql {
         let (statements, max_rows) =
             (format!("USE {}; {}", identifier(schema), statements.join("; ")), max_rows * visibilities.len());
         let (mut conn, _) = self.query_connection().await?;
-        // After an error, the isolation level would apply to the next user of the connection.
+
+        // Have the pool reset the connection when it returns, unless the read succeeds. After an error, the isolation level would
+        // otherwise apply to its next user.
         conn.reset_connection(true);
         let read = async {
             let mut result = conn.query_iter(statements).await?;
@@ -105,7 +108,8 @@ impl MySql {
         }
         let level = visibility.level();
         let (mut conn, _) = self.query_connection().await?;
-        // After an error, the isolation level would apply to the next user of the connection.
+
+        // As in `read_expected`, the connection is reset unless all reads succeed.
         conn.reset_connection(true);
         let mut results = Vec::with_capacity(queries.len());
         for query in queries {

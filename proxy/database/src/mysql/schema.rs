@@ -3,13 +3,19 @@
 //!
 //! The schema records the *resource's name*, under which all proxies know this server, and its *lineage*, a random id that
 //! replicas and backups inherit.
+//!
+//! A table with the column `one` has a single row, in which `one` is 1.
 
 use super::text_query::with_values;
 use crate::{BackendError, lineage};
 use atone_protocol::Lineage;
 use mysql_async::{Conn, prelude::Queryable};
 
-/// The undo table has no auto-increment column, which would change the application's LAST_INSERT_ID().
+/// Creates the schema, the undo table and `atone.resource`. That table comes last, so its existence shows that the rest was
+/// created.
+///
+/// A large undo record is split into `parts` rows, numbered by `part`. Its `status` is `GUARD` for a guard row, and `UNDONE`
+/// after its undo. The undo table has no auto-increment column, which would change the application's LAST_INSERT_ID().
 const CREATE: [&str; 3] = [
     "CREATE DATABASE IF NOT EXISTS atone",
     "CREATE TABLE IF NOT EXISTS atone.undo_log (
@@ -34,8 +40,8 @@ const LINEAGE: &str = "CREATE TABLE IF NOT EXISTS atone.lineage (
         lineage CHAR(16) CHARACTER SET ascii COLLATE ascii_bin NOT NULL
     ) ENGINE = InnoDB COMMENT 'By which proxies tell this server, and all that is made from it, from others of its name.'";
 
-/// Ties the server to one cluster of coordinators and its log position (`service::coordinators`). Older installations lack this
-/// table too.
+/// Ties the server to one cluster of coordinators and its log position (`service::coordinators`). `entry` is a log index, and
+/// `run` is the random id of a period of leadership. Older installations lack this table too.
 const COORDINATORS: &str = "CREATE TABLE IF NOT EXISTS atone.coordinators (
         one TINYINT NOT NULL PRIMARY KEY,
         cluster VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
@@ -44,7 +50,7 @@ const COORDINATORS: &str = "CREATE TABLE IF NOT EXISTS atone.coordinators (
         seen TIMESTAMP(6) NOT NULL DEFAULT CURRENT_TIMESTAMP(6)
     ) ENGINE = InnoDB COMMENT 'Which coordinators decide about this server, how far their log had come, and when.'";
 
-/// `name type` of each column, in order.
+/// `name type` of each column of `atone.undo_log`, in order.
 const EXPECTED: &str = "xid char(26), branch_id bigint unsigned, part smallint unsigned, parts smallint unsigned, \
     status enum('NORMAL','GUARD','UNDONE'), record longblob, created_at timestamp(6)";
 
@@ -57,7 +63,8 @@ pub(super) async fn prepare(conn: &mut Conn, name: &str) -> Result<Lineage, Back
             conn.query_drop(statement).await.map_err(database)?;
         }
     }
-    // Two names for one server would split its lock space.
+    // The first proxy records its name for the server, and `check` refuses any other. Global locks are kept by that name, so
+    // under two names the same row could be locked twice.
     conn.query_drop(with_values("INSERT IGNORE INTO atone.resource (one, name) VALUES (1, ?)", (name,)))
         .await
         .map_err(database)?;

@@ -1,11 +1,12 @@
-//! The foreign keys from and to a table. Both sides derive the same lock from the same catalog row.
+//! Reads the foreign keys from and to a table, and works out how their values are locked. A key's *child* is the table that has
+//! it, and its *parent* is the table that it references. Both derive the same lock from the same catalog row.
 //!
 //! A row that starts to reference a parent takes a shared global lock on the referenced value, and the parent's deletion takes it
 //! exclusively. So both tables must compute the same bytes for that value. A *plain* key takes them from the row's image. A
 //! *derived* key needs a cast or the server's help. A *lock name* is a table's name in lock keys.
 //!
 //! A column's *form* is the rule that gives its equal values the same bytes (`super::forms`). A list of `forms` has one for each
-//! stored column, or `None` where no such rule is known.
+//! stored column, or `None` where no such rule is known. A column is *stored* unless it is generated.
 
 use super::partition_tree::TREE;
 use crate::{ForeignKeys, Parent, Reference};
@@ -22,7 +23,9 @@ use tokio_postgres::{Error, Row, types::Type};
 /// `TREE` defines `tree`, which has the OIDs of the table and all its partitions. The actions `c`, `n` and `d` are CASCADE, SET
 /// NULL and SET DEFAULT.
 ///
-/// `OFFSET 0` keeps the server from converting every foreign key of the database to JSON.
+/// The table's partitions add only their own keys (`conparentid = 0`), and not their copies of the table's keys. Keys that are
+/// `NOT ENFORCED` are left out. Older releases lack the column `conenforced`, so it is read from the row as JSON. `OFFSET 0`
+/// keeps the server from converting every foreign key of the database that way.
 fn query(here: &str, there: &str, and: &str) -> String {
     format!(
         "{TREE} SELECT f.oid AS key_oid, o.oid AS other_oid, n.nspname AS other_schema, o.relname AS other_name, \
@@ -51,8 +54,8 @@ pub(super) fn parents() -> String {
     query("conrelid", "confrelid", "")
 }
 
-/// The query for foreign keys that reference the table. Partitions repeat their parent's foreign key, so only
-/// the parent's is listed.
+/// The query for foreign keys that reference the table. The partitions of a referencing table each have a copy of its key, and
+/// those copies are left out.
 pub(super) fn children() -> String {
     let first = "AND NOT EXISTS (SELECT FROM pg_constraint p WHERE p.oid = f.conparentid AND p.confrelid = f.confrelid)";
     query("confrelid", "conrelid", first)
@@ -63,7 +66,7 @@ pub(super) fn children() -> String {
 pub(super) struct AllForeignKeys {
     /// The foreign keys that apply to all of the table's rows.
     pub keys: ForeignKeys,
-    /// At least one cascades to another table.
+    /// A DELETE or UPDATE of this table may write the rows that reference it, as by CASCADE or SET NULL.
     pub cascades: bool,
     /// All foreign keys, as they are locked. They include those of single partitions, which are treated as applying to all rows.
     links: Vec<Link>,
@@ -187,6 +190,7 @@ impl Link {
             // The parent locks a value when it appears or disappears. The child takes a shared lock on it in the parent's table.
             locked: self.parent.as_deref().map_or(Locked::WhenChanged, |to| Locked::InParent(to.into())),
             parts: key.parts.iter().map(|at| part(&self.pairs[at.column])).collect(),
+            // Only a partial index has a `condition`. `from` names the columns whose change may change the key's value.
             condition: None,
             from: self.pairs.iter().map(|pair| self.own(pair).name.to_lowercase()).collect(),
             // `timed` says that the server may change one of the columns by itself, although the statement does not assign it.
@@ -235,6 +239,7 @@ pub(super) fn read(children: &[Row], parents: &[Row]) -> Result<AllForeignKeys, 
 
 impl AllForeignKeys {
     /// Whether the table has a column in a foreign key whose type is not `SIMPLE`. Its form must then be read from the catalog.
+    /// `fields` gives each column's type, with its index in `columns`.
     pub(super) fn unclear(&self, columns: &[Column], fields: &[Field]) -> bool {
         let mut all = self.links.iter().flat_map(|link| link.pairs.iter().map(|pair| link.own(pair)));
         let simple = |at| fields.iter().any(|f| f.column == Some(at) && SIMPLE.contains(&f.kind));

@@ -1,10 +1,9 @@
 //! The identity of a PostgreSQL server: a text that changes whenever the server may have lost commits.
 //!
-//! After a crash, even of one backend while the postmaster keeps running, commits made with
-//! synchronous_commit = off may be lost. The only trace that every role can read is the reset time of the
-//! recovery prefetch statistics, but `pg_stat_reset_shared()` changes that too. So the first identity of each
-//! run is pinned in an unlogged table, which a crash empties. It remains the server's name after a reset, and
-//! all proxies agree on it.
+//! After a crash, even of one backend while the postmaster keeps running, commits made with synchronous_commit = off may be lost.
+//! The only sign of a crash that every role can read is the reset time of the recovery prefetch statistics, but
+//! `pg_stat_reset_shared()` changes that too. So the first identity of each run is pinned in an unlogged table, which a crash
+//! empties. It remains the server's identity after such a reset, and all proxies agree on it.
 //!
 //! A *run* is the time from one start or crash recovery of the server to the next. To *pin* an identity is to store it in the
 //! table `atone.server`.
@@ -22,7 +21,8 @@ const WITH_TIMELINE: &str = "SELECT pg_catalog.concat_ws(':', \
     pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8) END, \
     (SELECT extract(epoch FROM stats_reset) FROM pg_catalog.pg_stat_recovery_prefetch), \
     pg_catalog.current_database())";
-/// For services that refuse the WAL functions, as Aurora does. Two servers do not start in one microsecond.
+/// For managed services that refuse the WAL functions, as Aurora does. The start time tells servers apart, because no two start
+/// in the same microsecond.
 const WITHOUT_WAL: &str = "SELECT pg_catalog.concat_ws(':', \
     extract(epoch FROM pg_catalog.pg_postmaster_start_time()), pg_catalog.pg_is_in_recovery(), \
     (SELECT extract(epoch FROM stats_reset) FROM pg_catalog.pg_stat_recovery_prefetch), \
@@ -32,7 +32,7 @@ const START_ONLY: &str = "SELECT pg_catalog.concat_ws(':', \
     extract(epoch FROM pg_catalog.pg_postmaster_start_time()), pg_catalog.pg_is_in_recovery(), \
     pg_catalog.current_database())";
 
-/// The ways in which a service refuses a function or view.
+/// The ways in which a managed service refuses a function or view.
 const REFUSALS: [SqlState; 5] = [
     SqlState::FEATURE_NOT_SUPPORTED,
     SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -105,7 +105,7 @@ impl IdentityQuery {
         Ok(Identity { name: pinned.unwrap_or_else(|| current.clone()), current, unpinned })
     }
 
-    /// The diagnosis for the database `name`: whether this query can detect a crash of one backend.
+    /// The line of `atone doctor` for the database `name`: whether this query can detect a crash of one backend.
     pub(super) fn finding(self, name: &str) -> Finding {
         Finding::unless(
             name,

@@ -18,8 +18,8 @@ use std::{
 };
 use tokio_postgres::{Error, Row};
 
-/// Domains whose CHECK uses user-defined objects, and all types built from them: arrays, ranges, domains and
-/// composites. Each comes with its `pg_depend` identity. Usually there are none.
+/// Domains whose CHECK uses user-defined objects, and all types built from them: arrays, ranges, domains and composites. `class`
+/// and `part` are the `classid` and `objid` under which `pg_depend` lists what each one uses. Usually there are none.
 const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
     SELECT contypid, k.tableoid, k.oid FROM pg_constraint k WHERE contypid >= 16384 AND \
         (SELECT true FROM pg_depend WHERE classid = k.tableoid AND objid = k.oid AND refobjid <> contypid LIMIT 1) \
@@ -27,14 +27,17 @@ const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
         FROM checked, LATERAL (SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND refobjid = checked.oid \
             AND classid IN ('pg_type'::regclass, 'pg_class'::regclass) OFFSET 0) users)";
 
-/// Returns two fingerprints of the catalog. It follows `CHECKED`.
+/// Returns two fingerprints of the catalog. Like `OBJECTS`, its text must follow that of `CHECKED`.
 ///
 /// The first covers [`OBJECTS`], [`PARTITIONS`] and the stored code, and is much cheaper to compute than those. It is the number
 /// of their catalog rows with the sum of their `xmin`, which DDL changes.
 ///
 /// The second is the fingerprint of the *names*. It covers the objects that may take the place of another one with the same name
 /// on a search path: operators, and the types and functions whose name is not unique. Each table and view has a type of its name.
-/// Temporary objects are left out.
+/// Temporary objects are left out, and `typarray <> 0` leaves out array types.
+///
+/// `others_functions!` is `pg_proc` without the proxies' own temporary functions. `stored_code_versions!` adds the catalog rows
+/// of the stored code.
 const VERSION: &str = concat!(
     "SELECT concat(count(*), ' ', sum(made::text::int8)), \
     (SELECT coalesce(bit_xor(hashnameextended(name, id::int8 << 32 | schema::int8)), 0) FROM ( \
@@ -110,8 +113,9 @@ impl Postgres {
         self.side_effects.read().unwrap_or_else(PoisonError::into_inner).all.clone()
     }
 
-    /// A number that changes when a name may have come to mean another object. While the catalog is not read in time, it changes
-    /// every second.
+    /// A number that changes when a name may have come to mean another object. A session then stops reusing prepared statements
+    /// by their text. While the catalog is not read in time, the number changes every second, since a change may have been
+    /// missed.
     pub fn names_version(&self) -> u64 {
         let names = self.side_effects.read().unwrap_or_else(PoisonError::into_inner).names;
         names.map_or(0, |(asked, fingerprint)| {
@@ -131,6 +135,7 @@ impl Postgres {
         let (mut session, _) = self.query_connection().await?;
 
         // Read both fingerprints. That of the names is always stored, unless a check that began later has stored its own.
+        // `finish` converts an error in decoding a row.
         let rows = session.recurring_query(&format!("{CHECKED} {VERSION}"), &[]).await?;
         let version: String = session.finish(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())?;
         for row in &rows {

@@ -3,9 +3,10 @@
 //! Applications insert into both in their own local transactions, so whatever is read back is treated as their input.
 //! Rows are changed by primary key only, which never waits for an application's uncommitted insert.
 //!
-//! The *outbox* holds messages until they are delivered to their *target*. A message is `waiting` for the decision of its global
-//! transaction, `ready` for delivery, or `gave_up` until an operator retries it. A *lane* is a sequence of messages that must be
-//! delivered in order. The *barrier* table has the tokens of calls that a service has handled already.
+//! The *outbox* holds messages until they are delivered to their *target*, an HTTP service or a broker. A message is `waiting`
+//! for the decision of its global transaction, `ready` for delivery, or `gave_up` until an operator retries it. A *lane* is the
+//! messages with one key, which must be delivered in order. A message without a key is a lane of its own. The *barrier* table has
+//! the tokens of calls that a service has handled already.
 //!
 //! The *outbox task* is the proxy's background task that delivers the messages. The SQL here is built from the dialect's
 //! `Syntax`:
@@ -53,10 +54,12 @@ pub struct Messaging {
     pub outbox: bool,
     /// How long barrier rows are kept. `None`: there is no barrier table.
     pub barrier: Option<Duration>,
-    /// The outbox has version 2, which stores traces and lets applications delay a message.
+    /// The outbox has version 2, which lets applications delay a message. It also stores each message's `traceparent`, the W3C id
+    /// of the trace in which it was published.
     migrated: AtomicBool,
     /// The targets and lanes in which messages may have become ready.
     signalled: Mutex<Vec<(String, Lane)>>,
+    /// Wakes the outbox task after a signal.
     changed: Notify,
     /// Each target's `Policy`, which has the limits for its calls, with the time at which it was fetched.
     policies: DashMap<String, (Policy, Instant)>,
@@ -156,8 +159,8 @@ impl Backend {
         for (_, table, create) in tables.into_iter().filter(|(enabled, ..)| *enabled) {
             self.create_table(table, create).await?;
         }
-        // The migration may fail, because a prepared branch may lock the table until this proxy finishes it. The outbox task then
-        // tries again, and logs why.
+        // The migration may fail, because a prepared XA branch may lock the table until this proxy finishes it. The outbox task
+        // then tries again, and logs why.
         let _ = self.migrate_outbox().await;
         Ok(())
     }
@@ -167,6 +170,8 @@ impl Backend {
         if !self.messaging.outbox || self.messaging.is_migrated() {
             return Ok(());
         }
+
+        // The query succeeds only if the table has the column that version 2 adds. `select::<N>` reads rows of `N` columns.
         let probe = || self.select::<1>("SELECT traceparent FROM atone.outbox LIMIT 0");
         if probe().await.is_err() {
             let migrated = match &self.side {
@@ -191,7 +196,8 @@ impl Backend {
     }
 
     /// The statement with which a session publishes a message. With an `xid`, the message waits for that transaction's decision.
-    /// With a `delay`, its `created_at` is the time at which it is due, so it holds up no other message until then.
+    /// With a `delay`, its `created_at` is the time at which it is due, so it holds up no other message until then. `next_at` is
+    /// the earliest time of its next attempt.
     pub fn outbox_insert(&self, message: &Message, xid: Option<Xid>, delay: Duration) -> String {
         let Message { id, target, key, payload, traceparent, .. } = message;
         let Syntax { now, insert: (before, after), .. } = self.syntax();
@@ -241,7 +247,7 @@ impl Backend {
         Ok(self.select(&sql).await?.0.into_iter().map(|[xid]| xid).collect())
     }
 
-    /// The SQL for a message's state, as operators see it.
+    /// The SQL for a message's state, as operators see it. A ready message that is not due yet is shown as `delayed`.
     fn shown_state(&self) -> String {
         format!(
             "CASE WHEN state = 'ready' AND created_at > (SELECT {}) THEN 'delayed' ELSE state END",

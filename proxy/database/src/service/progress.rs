@@ -1,5 +1,6 @@
-//! `atone.progress`: the cluster's time at the last deletion of undo records. With it, the coordinator can tell exactly which
-//! branches a database has lost in a failover or restore.
+//! `atone.progress`: the time of the last deletion of undo records, by the clock of the coordinator's leader (the *cluster's
+//! time*). With it, the coordinator can tell exactly which branches a database has lost in a failover or restore. The table has
+//! one row, whose key is `one = 1`.
 //!
 //! A committed branch's undo record is deleted, so a missing record alone does not show a loss. The proxy therefore writes the
 //! time before each deletion. A server whose table has the time 100 has every branch whose global transaction had committed
@@ -65,6 +66,8 @@ impl Backend {
         let Some(coordinator) = coordinator.get().filter(|_| exists.get().is_some()) else {
             return Ok(Writability::Unknown);
         };
+
+        // Note how many writes have begun, and then wait for the running one. A write with a higher number began after this call.
         let before = begun.load(Relaxed);
         let mut written = written.lock().await;
         // A new primary must keep its own time and its records until the coordinator has compared them.
@@ -99,7 +102,8 @@ impl Backend {
             return Err(BackendError::ServerChanged(self.name.clone()));
         }
 
-        // With a known time, the UPDATE finds no row if the table has gone back behind it.
+        // Without a known time, insert the row or advance the existing one. With one, the UPDATE finds no row if the table has
+        // gone back behind it.
         let statement = if known == 0 {
             let advance = self.syntax().advance_progress.replace("{time}", &time.to_string());
             format!("INSERT INTO {TABLE} VALUES (1, {time}) {advance}")
@@ -188,9 +192,9 @@ impl Backend {
         };
         let (mut rows, server) = self.select(&query).await?;
 
-        // `machine` is the start of the server's identity. The other parts of an identity change with a restart. The parts are
+        // `machine` is the start of the server's identity, which a restart does not change. An identity has parts that are
         // separated by colons. On MySQL only the last one changes, which is the server's start time. On PostgreSQL the first two
-        // are kept, which are normally the system identifier and the timeline.
+        // stay, which are normally the system identifier and the timeline.
         let parts = server.split_inclusive(':');
         let lasting = match &self.side {
             Side::MySql(_) => parts.clone().count().saturating_sub(1),

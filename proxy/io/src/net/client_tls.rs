@@ -96,6 +96,7 @@ impl ClientTls {
     }
 }
 
+/// Reads a certificate chain and its key from two PEM files, which may be the same.
 fn read(certificate: &Path, key: &Path) -> Result<Arc<Acceptors>, String> {
     let wrong = |path: &Path, e: &dyn std::fmt::Display| format!("{}: {e}", path.display());
     let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
@@ -156,6 +157,7 @@ fn store(directory: &Path, certificate: &str, key: &str) -> io::Result<()> {
     fs::remove_file(&draft)?;
     match linked {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            // The existing file is used instead, so this process must be able to read it.
             fs::File::open(directory.join(KEY_FILE)).map(drop)
         }
         Err(error) => Err(error),

@@ -10,7 +10,8 @@
 //! the network and may be late. With `Delivery::Direct`, the proxy is in this process and applies each event at once, so its
 //! lease needs neither acknowledgements nor a log entry.
 //!
-//! A *Register* is the request with which a branch takes its global locks. A `SessionId` names a proxy's stream.
+//! A *Register* is the request with which a branch takes its global locks. A `SessionId` names a proxy's stream, and a *resource*
+//! is a database. `self.with` locks the replicated `state`, and the `memory` that only this leader has.
 //!
 //! The signal `acknowledged` wakes the Registers that wait for leases, so that they look again. `view_leased` wakes
 //! `end_view_leases`.
@@ -32,7 +33,8 @@ fn refused(why: &str) -> Answer {
 }
 
 impl Leader {
-    /// Starts the feed of a connected proxy. Its transport must deliver each event before any answer that is given later.
+    /// Starts the feed of a connected proxy. Its transport must deliver each event before any answer that is given later. `sink`
+    /// takes the events, which begin with a snapshot of the `Sources`.
     pub fn subscribe(
         &self,
         stream: SessionId,
@@ -82,9 +84,15 @@ impl Leader {
                 // This proxy is the first choice for the branch's phase-two task.
                 memory.proxies.record_registrant(stream, xid, branch);
             }
+
+            // While a database is in use, one of its proxies is named to do its background work.
             memory.proxies.note_use(resource, Instant::now());
+
+            // Put the branch into the feed, and note its tables for a report to operators.
             memory.feed.registered(state, &memory.changes, xid, branch, session);
             memory.table_writers.proxy_registered(state, &memory.proxies, xid, branch);
+
+            // The registering stream needs no acknowledgement, because it gets the event before the answer.
             memory.view_leases.request_acknowledgements(&mut memory.feed, stream, resource, Instant::now())
         });
 
@@ -121,10 +129,11 @@ impl Leader {
         }
     }
 
-    /// Answers a question by a linearizable read. A deposed leader would not know of its successor's Registers.
+    /// Answers a question with the position of the newest event. `linearize` first confirms that this node still leads, because a
+    /// deposed leader would not know of its successor's Registers.
     async fn confirm_position(&self, stream: SessionId, resource: &str) -> Answer {
-        // After a database has lost commits, some undos are repeated there, which is its *repair*. Their keys are not known, so
-        // no view can show them.
+        // After a database has lost commits, as in a restore, some undos are repeated there, which is its *repair*. Their keys
+        // are not known, so no view can show them, and the answer must wait.
         if let Err(refusal) = self.await_repairs(resource).await {
             return refusal;
         }
@@ -198,7 +207,8 @@ impl Leader {
     pub async fn end_view_leases(&self) {
         loop {
             let (ended, has_none) = self.with(|state, memory| {
-                // The start of a lease may have been logged after its end.
+                // Take over each logged lease that the memory lacks, so that its end is logged too. A lease may have ended in
+                // memory before the entry for its start was applied.
                 memory.view_leases.inherit(state, Instant::now());
                 (memory.view_leases.expire(Instant::now()), memory.view_leases.is_empty())
             });

@@ -1,7 +1,9 @@
 //! The leader's end of a proxy's stream, whether that is a gRPC call or lies within one process.
 //!
-//! A stream starts with the proxy's *hello*, which names its protocol version, its tenant and its databases. `accept` checks
-//! that. `ProxyStream::report` then hands each message that needs no answer to the leader.
+//! A stream starts with the proxy's *hello*, which names its protocol version, its tenant and its databases, or *resources*.
+//! `accept` checks that. `ProxyStream::report` then hands each message that needs no answer to the leader.
+//!
+//! A *tenant* is a group of proxies or databases that sees only its own global transactions.
 
 use crate::cluster::Cluster;
 use crate::leader::{LeaderRef, SessionId};
@@ -13,15 +15,18 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Capacity of a stream's queue of tasks and deadlock requests.
+/// Capacity of a stream's queue of the messages that the leader initiates, such as tasks and deadlock requests. It has nothing to
+/// do with the table `atone.outbox`.
 const OUTBOX: usize = 512;
 
 /// A connected proxy. Dropping it disconnects the proxy, so that its tasks are reassigned however the stream ends.
 pub(super) struct ProxyStream {
     pub leader: LeaderRef,
+    /// The leader's id of this stream.
     pub id: SessionId,
     /// The tenant of every message on this stream.
     pub tenant: Arc<str>,
+    /// The proxy's name, for logs and operators.
     proxy: String,
 }
 
@@ -35,7 +40,8 @@ pub(super) struct Accepted {
     pub log: LogPosition,
 }
 
-/// Connects a proxy, unless its version, its tenant or one of its databases is refused.
+/// Connects a proxy, unless its version, its tenant or one of its databases is refused. `peer` is the role as which the other end
+/// has authenticated.
 pub(super) async fn accept(
     cluster: &Cluster,
     leader: LeaderRef,
@@ -63,6 +69,8 @@ pub(super) async fn accept(
     if let Some(resource) = resources.iter().find(|resource| resource.lineage.is_none()) {
         return Err(Status::invalid_argument(format!("resource '{}' has no lineage", resource.name)));
     }
+
+    // A tenant in the proxy's certificate takes precedence, and the hello must not name another one.
     let tenant: Arc<str> = peer.effective_tenant(&tenant).map_err(Status::permission_denied)?.into();
 
     let (outbox, pushed) = mpsc::channel(OUTBOX);
@@ -80,7 +88,7 @@ pub(super) async fn accept(
 }
 
 impl ProxyStream {
-    /// Handles a message that has no answer. It takes effect at once.
+    /// Handles a message that has no answer. It takes effect at once. `FromProxy` says what each message means.
     pub(crate) fn report(&self, message: FromProxy) {
         let leader = &self.leader;
 

@@ -1,5 +1,7 @@
-//! The snapshot file, replaced atomically: `version 1 | "ATONESN" 7 | crc32 4 | length 8 | image` (sizes in
-//! bytes). The checksum covers version and image.
+//! The snapshot file, which holds the replicated state as of one log entry. It is replaced atomically.
+//!
+//! The file has a version (1 byte), `ATONESN` (7), a CRC-32 (4), the image's length (8) and then the *image*. That is the encoded
+//! state with its metadata, and has nothing to do with a row's images. The checksum covers the version and the image.
 
 use super::SnapshotMeta;
 use crate::raft::recover::REPLACE_NODE;
@@ -90,7 +92,8 @@ fn body(bytes: &[u8]) -> Result<&[u8], SnapshotError> {
     Ok(body)
 }
 
-/// The checksum of a snapshot. It covers the version, so that a corrupted version byte does not select another format.
+/// The checksum of a snapshot. From version 3 on it covers the version, so that a corrupted version byte does not select another
+/// format.
 fn checksum(version: u8, body: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     if checksum_covers_version(version) {

@@ -9,7 +9,7 @@ pub enum ColumnKind {
     Number,
     /// FLOAT and DOUBLE: the shortest digits that round-trip.
     Float,
-    /// BIT: its number. Also ENUM and SET, in records before version 3.
+    /// BIT: its number. Undo records before format version 3 also use it for ENUM and SET.
     Ordinal,
     /// CHAR: bytes in the column's character set, without the padding. The string names that character set.
     Char(String),

@@ -11,6 +11,10 @@
 //! For example, a read takes its snapshot between the moments 10 and 20. It may have seen a branch that was registered at 15, or
 //! one that was undone at 12. It cannot have seen one that was undone at 9 or registered at 21.
 //!
+//! `Database` is the view of one database. Its `branches` are the undecided ones, and `undone` is a *history* of those that were
+//! undone lately, which forgets its oldest. `gaps` has the ends of the gaps that may hide an undone branch, newest first.
+//! `unseen_end` is the end of the newest gap in which any branch may have ended, if only by a commit.
+//!
 //! In these queries, `xid` is the statement's own transaction, whose changes never count.
 
 use super::{BranchKey, Database};
@@ -30,7 +34,8 @@ pub const ANY_TABLE: &str = "";
 pub enum Changes {
     /// Those that have deleted or overwritten a row, and so may hide it from a write or locking read.
     Hiding,
-    /// All changes except counter updates. A reader may store the values of those changes, but expects a counter's value to move.
+    /// All changes except updates of declared counters. A reader may store a value that it has read, so an undo of that value
+    /// matters. But it expects a counter to move anyway.
     Storable,
     /// The storable ones, and [split commits](BranchState::SplitCommit).
     Visible,
@@ -155,6 +160,7 @@ impl Branch {
         }
     }
 
+    /// Describes the branch for a caller. Its keys are not copied, and `has_more_keys` says that the lists are incomplete.
     fn without_keys(&self) -> UndecidedBranch {
         let Self { xid, id, status, undo_key, session, .. } = *self;
         UndecidedBranch {
@@ -214,7 +220,8 @@ impl Database {
         }
 
         // Otherwise there are five ways, in this order: a gap may hide a branch, a name may mean any table, a table has an
-        // undecided branch, a table has an undone branch, or the history has forgotten such a branch.
+        // undecided branch, a table has an undone branch, or the history has forgotten such a branch. `table_names` gives the
+        // tables with undecided branches that a name may mean.
         let names = names();
         let is_named = |table: &str| may_name(names, table);
         let mut tables = names.iter().filter_map(|name| self.table_names.get(name)).flatten();
@@ -267,13 +274,15 @@ impl Database {
         let rows = rows.clone().map(R::into);
         let is_meant = |table: &str| rows.clone().any(|one| one.table == table || one.table == ANY_TABLE);
 
-        // Give up if the view may lack an undone branch. Where split commits matter, a commit in a gap is enough for that.
+        // Give up if the view may lack an undone branch, or a commit where split commits matter. `has_undos_of` says whether the
+        // history is complete for this window.
         let may_lack_commit = changes == Changes::Visible && self.unseen_end > window.since;
         if may_lack_commit || !self.has_undos_of(window, is_meant) {
             return Seen::Incomplete;
         }
 
-        // The indexes give the undecided branches. A statement by key meets only that key's holders, however many its table has.
+        // The indexes give the undecided branches. A statement by key meets only that key's writers, however many its table has.
+        // Those are the holders that conflict with a shared lock.
         let mut undecided = BTreeSet::new();
         for one in rows.clone() {
             match (self.tables.get(one.table), one.keys) {

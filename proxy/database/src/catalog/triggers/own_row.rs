@@ -4,10 +4,13 @@
 //! then overwrite the value that the undo restores. `InUndo` lists the cases in which that is harmless. An *obstacle* is the
 //! reason for refusing a write. Its text lacks the subject, which is the trigger, as in "sets id, by which …".
 //!
-//! An `Entry` is the catalog's description of a table, with its triggers. A trigger has a `form()` only if the proxy understands
-//! its body. `Fired` is one trigger as one write fires it, and a `Firing` lists the events of that write and of its undo. A
-//! trigger *skips the undo* if its body tests whether an undo is running, and then does nothing. A `NewAssignment` is one
-//! `SET NEW.column = value`, with two properties:
+//! An `Entry` is the catalog's description of a table, with its triggers. Its `table` is an error if the rows cannot be captured,
+//! and has only the *stored* columns, which are those that are not generated. Its *row key*, `table.key`, identifies a row. A
+//! trigger has a `form()` only if the proxy understands its body. `Fired` is one trigger as one write fires it, and a `Firing`
+//! lists the events of that write and of its undo. A trigger *skips the undo* if its body tests whether an undo is running, and
+//! then does nothing. `fired_by_undo` leaves such triggers out.
+//!
+//! A `NewAssignment` is one `SET NEW.column = value`, with two properties:
 //!
 //! * Its `inputs` are only the new row (`NewRow`), also the time, a UUID or the user (`Environment`), or anything.
 //! * Its `effect` may be to set the current time (`Stamps`), to add to the old value (`Increments`), to set a missing value
@@ -55,6 +58,7 @@ fn has_column(table: &Table, key: &Key, column: &str) -> bool {
 
 /// Whether a unique key other than the row key depends on this column, directly or through an expression.
 fn is_unique(table: &Table, column: &String) -> bool {
+    // `derived` has the keys on expressions or generated columns, and `from` the stored columns that such a key is computed from.
     table.uniques.iter().any(|key| has_column(table, key, column))
         || table.derived.iter().any(|index| index.from.contains(column))
 }
@@ -78,7 +82,8 @@ impl Trigger {
 pub(super) fn changed_key(trigger: &Trigger, table: &Table, firing: &Firing) -> Option<String> {
     trigger.set_columns().into_iter().find_map(|column| {
         // Rows are found or locked by all columns of a table without a key, and otherwise by the row key and both ends of foreign
-        // keys. Some writes also use the unique values in their text.
+        // keys. Some writes, such as upserts, also use the unique values in their text. `referenced` has this table's keys that
+        // foreign keys point to, and `parents` its own foreign keys.
         let links = table.referenced.iter().chain(table.parents.iter().map(|parent| &parent.key));
         let is_needed = table.is_keyless()
             || links.chain([&table.key]).any(|key| has_column(table, key, column))
@@ -101,7 +106,8 @@ pub(super) fn changed_key(trigger: &Trigger, table: &Table, firing: &Firing) -> 
 /// The obstacle, if the trigger may keep the undo from restoring a column.
 pub(super) fn unrestorable_column(fired: &Fired<'_>) -> Option<String> {
     let Fired { trigger, entry, table, context, .. } = fired;
-    // The undo advances a declared version, so the server cannot confirm an expression that reads one.
+    // The configuration may declare a table's *version column*, for optimistic locks. The undo advances that column instead of
+    // restoring it, so the before image cannot confirm an expression that reads it.
     let reads_version = |assignment: &NewAssignment| {
         context.rules.version_columns.iter().any(|version| {
             WriteRules::names(&version.table, &entry.name)
@@ -169,6 +175,8 @@ impl Entry {
             .fired_by_undo(Verb::Update)
             .flat_map(Trigger::assignments)
             .any(|other| other.column == *column && other.effect == AssignmentEffect::Increments);
+
+        // A CHECK that relates this column to another one may reject the default beside that column's restored value.
         let may_violate_check = self.related_by_check.iter().any(|name| name.to_lowercase() == *column);
 
         // The value must need no other row or variable, and must not be computed from the column itself. An assignment that

@@ -3,12 +3,15 @@
 //! A waiter keeps its position until it gets its keys, fails or leaves. A later request for one of those keys
 //! waits behind it, unless its transaction already holds the key or both requests are shared.
 //!
-//! Its requests are the Registers of branches, which hold their row locks already. A waiter's id is its position.
+//! Its requests are *Registers*, with which branches take their global locks. Those branches hold their row locks already. A
+//! waiter's id is its position.
 //!
-//! `Waiters` also owns the two other parts of the wait-for graph. `Reservations` is the queue in which sessions wait before they
-//! take their row locks, and `Graph` has all other waits. So cycles are broken here, while `deadlock.rs` finds them. A `Party` of
-//! a cycle is a global transaction, or a session outside any. `Held` gives read access to the global locks. A wakeup grants
-//! nothing: the waiter proposes its Register again, and then leaves.
+//! `Waiters` also owns the two other parts of the graph of who waits for whom, in which a cycle is a deadlock. `Reservations` is
+//! the queue in which sessions wait before they take their row locks, and `Graph` has all other waits. So cycles are broken here,
+//! while `deadlock.rs` finds them. A `Party` of a cycle is a global transaction, or a session outside any.
+//!
+//! `Held` gives read access to the global locks. A `Wakeup` wakes or fails one waiter. It grants nothing: a woken waiter proposes
+//! its Register to the Raft log again, and then leaves.
 
 use super::{
     deadlock::Graph,
@@ -231,8 +234,8 @@ impl Waiters {
     /// Fails victims until no cycle passes through `who`.
     pub(crate) fn break_cycles_of(&mut self, who: &Party, held: Held<'_>) {
         while let Some(cycle) = self.cycle(who, held) {
-            // No victim is needed if the cycle has a wait that gives way. Some waits, such as that of a commit for the writers
-            // whose rows it has read, do that: their edge in the cycle is removed (`yielding`).
+            // No victim is needed if the cycle has a *yielding* wait, which gives way: its edge in the cycle is removed. An
+            // example is the wait of a commit for the writers whose rows it has read.
             if self.graph.yielding.give_way(&cycle) {
                 continue;
             }
@@ -240,8 +243,9 @@ impl Waiters {
             // From here the cycle begins at the victim.
             let Some((victim, cycle)) = self.choose_victim(cycle, held) else { return };
 
-            // A cycle through the DDL of a migration has its own rule. In any other, a member that waits only because of a
-            // reservation may overtake it, which breaks the cycle without an error.
+            // A transaction may wait at a table that a migration has closed, while the migration's next DDL waits for that
+            // transaction. `spare_migration` breaks such a cycle by failing a reservation. In any other cycle, a member that
+            // waits only because of a reservation may overtake it, which breaks the cycle without an error.
             if self.reservations.spare_migration(&cycle, held) || self.reservations.overtake(&cycle, held) {
                 continue;
             }
@@ -255,6 +259,7 @@ impl Waiters {
 
     /// Fails the wait by which `victim` takes part in a cycle. Returns false if it has none that can fail.
     fn fail_victim(&mut self, victim: &Party, cycle: &[Party], held: Held<'_>) -> bool {
+        // The victim may wait for a reservation, in a read, in this queue or in a database. They are tried in that order.
         if self.reservations.fail_victim(cycle, held) || self.graph.fail_readers(victim, cycle) {
             return true;
         }
@@ -274,7 +279,8 @@ impl Waiters {
     pub(crate) fn wake_next<'l>(&self, locks: impl IntoIterator<Item = &'l Lock>, held: Held<'_>) {
         let mut next = BTreeSet::new();
         for lock in locks {
-            // Behind the first exclusive request, only its own transaction and current holders may proceed.
+            // `first` is the transaction of the first exclusive request. Behind that request, only this transaction and the key's
+            // current holders may proceed.
             let mut first = None;
             for (id, shared) in self.by_lock.get(lock).into_iter().flatten() {
                 let waiter = &self.by_id[id];

@@ -5,8 +5,10 @@
 //! A *task* tells a proxy to do one thing for one branch, such as to undo it. A *job* is the leader's record of a task.
 //!
 //! A job goes from `Queued` to `Sent` to `Reported`, and is removed when the state no longer wants it. After a failure it waits
-//! in `Backoff`, and is then queued again. Without a report in time, it is queued again at once. A `TaskTarget` is the database
-//! that a task needs, with what decides which proxies may get it. A `SessionId` names one proxy's connection to the leader.
+//! in `Backoff`, and is then queued again. Without a report in time, it is queued again at once.
+//!
+//! A *resource* is a database. A `TaskTarget` is the resource that a task needs, with the transaction's *tenant*: the group of
+//! proxies that may get the task. A `SessionId` names one proxy's connection to the leader.
 
 use crate::leader::proxies::{SessionId, TaskTarget};
 use atone_protocol::{BranchId, TaskId, TaskKind, Xid};
@@ -73,8 +75,9 @@ pub(in crate::leader) struct Jobs {
 /// The tasks a transaction needs now. `committing` says that a caller waits for its commit. `is_committed` says whether a branch,
 /// on the given resource, is known to have committed locally.
 ///
-/// An AT branch is an ordinary one, with an undo record. A `Resolve` task finds out whether a branch has committed locally, and
-/// `Forget` deletes its undo record. `Release` and `Discard` deliver or delete a transaction's messages.
+/// A branch of `Kind::At` is an ordinary one, with an undo record. One of `Kind::Messages` stands for the messages that the
+/// transaction has published in a database. A `Resolve` task finds out whether a branch has committed locally, and `Forget`
+/// deletes its undo record. `Release` and `Discard` deliver or delete those messages.
 pub(in crate::leader) fn wanted(
     tx: &Transaction,
     committing: bool,
@@ -84,6 +87,8 @@ pub(in crate::leader) fn wanted(
     let task = |kind: TaskKind| {
         move |(id, b): (BranchId, &atone_tc_server_raft::state::Branch)| (id, (kind, target(b)))
     };
+
+    // `registered` leaves out the branches that are finished, failed or blocked, or that an operator is resolving.
     let of = |kind: Kind| tx.registered().filter(move |(_, b)| b.kind == kind);
 
     // A prepared XA branch may hold the row locks that an undo needs, or the rows of messages. So those tasks wait until their
@@ -93,13 +98,14 @@ pub(in crate::leader) fn wanted(
     };
 
     // The rollback of a transaction with many branches has an index that names the next ones to undo. It exists only while all
-    // open branches wait for an ordinary undo.
+    // unfinished branches wait for an ordinary undo.
     if let Some(order) = tx.undo_order() {
         let next = order.next_branches().filter_map(|id| Some((id, tx.branch(id)?)));
         return next.map(task(TaskKind::RollBack)).collect();
     }
     match &tx.decision {
-        // Before a commit, each branch must be known to have committed locally. With `rollback_only`, there will be no commit.
+        // Before a commit, each branch must be known to have committed locally. `rollback_only` is set once a branch has failed,
+        // and there will then be no commit.
         None if committing && tx.rollback_only.is_none() => {
             let unknown = |kind| of(kind).filter(|(id, b)| !is_committed(*id, &b.resource));
             let xa = unknown(Kind::Xa).map(task(TaskKind::ResolveXa));
@@ -114,7 +120,8 @@ pub(in crate::leader) fn wanted(
         Some(Decision::Rollback(_)) => newest_of_each_resource(tx)
             .into_iter()
             .filter(after_xa)
-            // Seata's clients may have newer branches in the same database, under another resource name. Those are undone first.
+            // The coordinator also serves the Java clients of Seata, another transaction manager. They may have newer branches in
+            // the same database, under another resource name. Those are undone first.
             .filter(|(_, branch)| tx.is_next_to_undo(branch))
             .filter_map(|(id, b)| Some((id, (undo(b.status)?, target(b)))))
             .chain(of(Kind::Xa).map(task(TaskKind::RollBackXa)))
@@ -254,8 +261,8 @@ impl Jobs {
         self.set(key, Phase::Sent(session), Some(now + RESEND));
     }
 
-    /// Marks the outcome as being proposed. If the entry has no effect because of a competing one, the task
-    /// is assigned again.
+    /// Marks the outcome as being proposed. If the job still exists after `RESEND`, its log entry has had no effect, as after a
+    /// competing one, and the task is assigned again.
     pub(crate) fn reported(&mut self, key: Key, now: Instant) {
         self.set(key, Phase::Reported, Some(now + RESEND));
     }

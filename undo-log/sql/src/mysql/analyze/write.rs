@@ -74,8 +74,8 @@ pub struct Write {
     pub order: Option<Range<usize>>,
     /// UPDATE, DELETE: where its LIMIT begins.
     pub limit: Option<usize>,
-    /// The `tail` selects the same rows twice in a row: it has no LIMIT, subquery, variable or volatile function. Otherwise the
-    /// statement must be run on the keys of the captured rows.
+    /// The `tail` selects the same rows for the image query as for the write after it: it has no LIMIT, subquery, variable or
+    /// volatile function. Otherwise the statement must be run on the keys of the captured rows.
     pub stable: bool,
     /// UPDATE, DELETE: the columns for which WHERE demands one value, each with that value, as in `WHERE id = 7`.
     pub pinned: Vec<(String, Value)>,
@@ -114,6 +114,8 @@ impl Write {
         let no_write = || Unsupported::new("a statement that is not INSERT, REPLACE, UPDATE or DELETE");
         let statement = outline.statement().ok_or_else(no_write)?;
         let main = outline.main_block().map_err(not_understood)?;
+
+        // The main block is the write itself, without its WITH clause. Nothing may follow it.
         let block = main.filter(|block| block.span.end == statement.span.end).ok_or_else(no_write)?;
         let verb = match block.verb {
             outline::Verb::Insert | outline::Verb::Replace => Verb::Insert,
@@ -160,6 +162,7 @@ impl Write {
             }
         }
 
+        // Refuse the constructs that would make the capture wrong.
         refuse_forbidden(outline, blocks, block, &write.table)?;
 
         // Let the third-party parser sqlparser read the statement too, and refuse it if the two disagree.
@@ -224,6 +227,7 @@ impl Write {
 
 /// Whether a write has none of the syntax that sqlparser knows only in part: modifiers, joins, hints, upserts and queries.
 fn is_basic(block: &Block) -> bool {
+    // `is_partial` says that the table has a PARTITION clause. `deleted` has the targets of a `DELETE a, b FROM …`.
     let has_plain_table = match (&block.insert, &block.sources[..]) {
         (Some(insert), _) => {
             let has_more = insert.has_partition || insert.alias.is_some() || insert.on_conflict.is_some();

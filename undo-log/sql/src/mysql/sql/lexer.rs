@@ -182,7 +182,7 @@ impl Lexer<'_> {
             b'`' => self.quoted(b'`', Kind::Quoted)?,
             b'?' => self.parameter(),
             b'@' => self.variable()?,
-            // A dot is followed by a name.
+            // What follows a dot is a name, even if it begins like a number or a literal, as in `t.1a`.
             byte if is_word_byte(byte) && self.behind_dot() => self.word(),
             b'x' | b'X' | b'b' | b'B' if self.peek(1) == b'\'' => self.digits()?,
             b'n' | b'N' if self.peek(1) == b'\'' => {
@@ -210,12 +210,14 @@ impl Lexer<'_> {
         self.last.is_some_and(|t| t.end == self.at && t.is_punct(self.sql, b'.'))
     }
 
+    /// Reads a token of one byte.
     fn one(&mut self, kind: Kind) -> Kind {
         self.at += 1;
         kind
     }
 
-    /// `?`, or one of the proxy's numbered markers such as `?12`, which no server accepts.
+    /// Reads `?`, or a numbered marker such as `?12`. The proxy writes those in its own copies of a statement, to tell its values
+    /// apart. No server accepts them.
     fn parameter(&mut self) -> Kind {
         self.at += 1;
         let digits = self.sql[self.at..].iter().take_while(|byte| byte.is_ascii_digit()).count();
