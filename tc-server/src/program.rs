@@ -1,4 +1,6 @@
 //! The command line of `atone-tc`: its arguments, its runtime and its exit code.
+//!
+//! A *target* is a service or broker that the coordinator calls, and has a `[[target]]` section in the configuration.
 
 use crate::doctor;
 use crate::server::{Running, start};
@@ -46,7 +48,8 @@ pub async fn main() -> ExitCode {
     // `--check` prints its findings and exits. A note does not change the exit code.
     if let Some(file) = arguments.config.as_ref().filter(|_| arguments.check) {
         let mut found = doctor::check(file);
-        // If the file cannot be loaded, `check` has reported that, and the probes use the defaults.
+        // Nacos is the service registry in which the clients of Seata, another coordinator, can find this one. If the file cannot
+        // be loaded, `check` has reported that, and the probes use the defaults.
         found.extend(doctor::probe_nacos(&Config::load(file).unwrap_or_default()).await);
         for found in &found {
             match found {
@@ -92,6 +95,8 @@ async fn run(arguments: Arguments) -> Result<(), Box<dyn std::error::Error>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut reload = signal(SignalKind::hangup())?;
+
+    // The file is watched only if the cluster forms by itself, from the addresses in the key `members`.
     let members_file = arguments.config.as_deref().filter(|_| !config.members.is_empty());
     let running = tokio::select! {
         running = start(config) => running.map_err(|error| format!("{of}{error}"))?,
@@ -141,7 +146,7 @@ async fn follow_members(running: &Running, file: Option<&Path>) -> std::convert:
     }
 }
 
-/// Reads the `[[target]]` sections again: the services and brokers that the coordinator calls.
+/// Reads the `[[target]]` sections again. They replace the current targets only if all of them are valid.
 fn reload_targets(running: &Running, file: Option<&Path>) -> Result<(), String> {
     let config = Config::load(file.ok_or("there is no --config")?).map_err(|error| error.to_string())?;
     running.prepare_targets(&config).map(|apply| apply())

@@ -101,6 +101,8 @@ impl Url {
         for (key, text) in parts.into_iter().filter(|(_, text)| !text.is_empty()) {
             url.values.insert(key, decode(text, environment)?);
         }
+
+        // Check the port before the parameters. If the `@` is missing, the password has been taken for the port.
         url.port()?;
         url.add_parameters(parameters, environment)?;
         Ok(url)
@@ -155,7 +157,8 @@ impl Url {
     }
 }
 
-/// An application's URL, split into what the proxy understands and what only the application's driver does.
+/// A URL that was copied from an application, from which `first_file` writes a first configuration. It is split into what the
+/// proxy understands and what only the application's driver does.
 pub(crate) struct ApplicationUrl {
     /// The URL without its parameters.
     pub base: String,
@@ -163,7 +166,8 @@ pub(crate) struct ApplicationUrl {
     pub kept: Vec<String>,
     /// The names of the other parameters.
     pub dropped: Vec<String>,
-    /// The schemas that a dropped parameter `schema` or `currentSchema` names.
+    /// The schemas that a dropped parameter `schema` or `currentSchema` names. On PostgreSQL they are the default for the
+    /// configuration's key `schemas`.
     pub schemas: Vec<String>,
 }
 

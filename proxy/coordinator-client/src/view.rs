@@ -3,12 +3,15 @@
 //! [`View`] follows the events and knows whether it is current. [`Database`] answers the questions about one database.
 //! Nothing here does I/O, so the simulation runs the same code as the proxy.
 //!
-//! Each stream from the leader starts with a *snapshot* of the undecided branches, and goes on with numbered events. The view is
-//! *current* if it has every lock. The proxy knows that in two ways. It may hold a *lease*, during which a registration waits
-//! until this proxy has acknowledged its event. Or it sends the leader a *question* for the position of the newest event.
+//! A *stream* is one connection to the leader. It starts with a *snapshot* of the undecided branches, and goes on with numbered
+//! events. The view is *current* if it has every lock. The proxy knows that in two ways. It may hold a *lease*, during which a
+//! registration waits until this proxy has acknowledged its event. Or it sends the leader a *question* for the position of the
+//! newest event.
 //!
 //! The events of one stream are its *feed*. A `Moment` is a time on the view's logical clock, which ticks with each change. The
 //! clock and the history of ended branches outlast a stream, so that an election alone fails no running statement.
+//!
+//! A `resource` is the name of a database. The proxy's *peers* are the other proxies that serve one of its databases.
 
 mod branch;
 mod database;
@@ -41,7 +44,8 @@ pub struct View {
     had_peers: bool,
     clock: Moment,
     databases: BTreeMap<Arc<str>, Database>,
-    /// Until the snapshot is complete: the databases as the last stream has left them. They give only advice.
+    /// Until the snapshot is complete: the databases as the last stream has left them. They may lack the newest locks, so only
+    /// `last_known` returns them. The complete snapshot takes over their history (`continue_from`).
     previous: BTreeMap<Arc<str>, Database>,
 }
 
@@ -55,7 +59,7 @@ enum Stage {
 }
 
 struct Lease {
-    /// The lease counts only once the view has this event.
+    /// The leader's newest event at the time of the grant. The lease counts only once the view has that event.
     from: Position,
     until: Instant,
 }
@@ -75,7 +79,8 @@ pub enum Reaction {
     Nothing,
     /// Tell the leader that the view has this event.
     Acknowledge(Position),
-    /// Tell the leader of the reservations that only this proxy knows, because another proxy has joined.
+    /// Tell the leader of the reservations that only this proxy knows, because another proxy has joined and may want the same
+    /// keys.
     SendReservations,
 }
 
@@ -148,7 +153,7 @@ impl View {
         }
     }
 
-    /// Whether the view is current without a question.
+    /// Whether a lease shows the view to be current, so that the leader need not be asked.
     pub fn is_leased(&self, now: Instant) -> bool {
         self.lease.as_ref().is_some_and(|lease| now < lease.until && self.has(lease.from))
     }

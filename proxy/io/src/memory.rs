@@ -195,7 +195,8 @@ impl Charge {
         Err(Exhausted)
     }
 
-    /// Like [`Self::raise_to`], for data that must not be refused, such as that of an undo. It takes the room from large statements.
+    /// Like [`Self::raise_to`], for data that must not be refused, such as that of an undo. The total may then exceed the limit,
+    /// and further charges of large statements are refused.
     #[inline]
     pub fn force_to(&mut self, bytes: usize) {
         if bytes >= self.bytes + MIB {

@@ -21,11 +21,12 @@
 //!   which a snapshot was taken. The view has a *gap* if it has missed a part of the window, as in an election.
 //! * A `Question` asks the view for the branches that such a snapshot may include. It has a *part* for each use of a table.
 //! * A *suspect* is one of those branches, together with its undo record. An `Effect` is what it did to one row.
-//! * `Changes::Visible` asks for all changes but counter updates. It includes a transaction that has committed several branches,
-//!   of which the snapshot may have only some.
+//! * `Changes::Visible` asks for all changes but *counter updates*, which only add to a column that is declared as a counter. It
+//!   includes a transaction that has committed several branches, of which the snapshot may have only some.
 //! * A change *concerns* the read unless there is a *proof* that it cannot affect the result (`proof`).
 //!
-//! `planted` is true only in test builds, which plant a bug to show that the tests find it.
+//! `planted` is true only in test builds, which plant a bug to show that the tests find it. `WINDOW` is a pause that widens such
+//! a bug's race, and is unrelated to `Window`.
 
 use crate::{
     examine::{Depth, PartKeys, Question, Suspect, Unknown, confirmed_suspects},
@@ -59,7 +60,7 @@ use std::{
 /// The most rows that are replaced in one read.
 const MAX_ROWS: usize = 1_000;
 
-/// How deeply views may be nested in a read that is answered from before images.
+/// How deeply SQL views may be nested in a read that is answered from before images.
 pub const MAX_VIEW_DEPTH: usize = 4;
 
 /// Why a read cannot be answered from before images, and so must wait for the decision.
@@ -97,7 +98,8 @@ pub struct CommittedRead<'a> {
     pub arrived: Moment,
 }
 
-/// The rows to replace. The guess holds if the snapshot is taken before anything else happens to them.
+/// The rows to replace in a read. They are a *guess* because they are chosen before the snapshot is taken. The guess holds if the
+/// snapshot is taken before anything else happens to them.
 #[derive(Default)]
 pub struct Guess {
     /// The moment from before the guess. The snapshot is taken after it.
@@ -152,6 +154,7 @@ impl CommittedRead<'_> {
     pub async fn guess(&self, deadline: Instant) -> Result<Guess, NoImages> {
         const PAUSE: Duration = Duration::from_millis(1);
         while Instant::now() < deadline {
+            // Let the view learn of every undo that is complete by now. `mark` then gives the view's present moment.
             if self.undecided.coordinator().connected() {
                 self.undecided.catch_up().await;
             }
@@ -219,8 +222,8 @@ impl CommittedRead<'_> {
         let window = snapshot.window();
         let mut siblings = self.branches_in(window).await?;
 
-        // A row that the reader's transaction has changed keeps that version. For any other, its oldest change has the image to
-        // show, if the snapshot certainly lies within the time of its global lock.
+        // A row that the reader's local transaction has changed (`snapshot.changed`) keeps that version. For any other, its
+        // oldest change has the image to show, if the snapshot certainly lies within the time of its global lock.
         let treatment = |key: &LockKey, versions: &[Version<'_>]| match () {
             () if snapshot.changed.contains(key) => Treatment::Keep,
             () if snapshot.has_images_of(&versions[0].suspect.seen) => Treatment::Replace,
@@ -282,6 +285,8 @@ impl CommittedRead<'_> {
         }
 
         // List the suspects in the order of their registration, with those that earlier reads of this snapshot have hidden.
+        // `only_row` narrows a part to one lock key if its condition gives the whole key. `Depth::Images` also fetches the
+        // suspects' undo records.
         let parts = self.uses.parts(Role::Read, |rows| PartKeys::only_row(rows, self.constants));
         let question =
             Question { xid, window, changes: Changes::Visible, depth: Depth::Images, parts: &parts };
@@ -306,10 +311,12 @@ impl CommittedRead<'_> {
         let unknown =
             if self.undecided.coordinator().connected() { Ok(None) } else { Err(NoImages::NO_LEADER) };
 
-        // Find the rows for which a change has no proof. `concerned` has their canonical keys, by table.
+        // Find the rows for which a change has no proof. `concerned` has their keys by table. The keys are *canonical*: their
+        // bytes are equal whenever the database treats two keys as equal.
         let mut concerned = BTreeMap::<&str, (&Arc<Entry>, BTreeSet<&Datum>)>::new();
         let conditions = Vec::from_iter(parts.iter().map(|part| part.condition(self.constants)));
         for suspect in &suspects {
+            // `Undecided` only says that the branch still holds its locks, which it also does while it is being undone.
             let is_active = suspect.seen.state == BranchState::Undecided
                 && suspect.seen.branch.status == TxStatus::Active;
 
@@ -323,7 +330,7 @@ impl CommittedRead<'_> {
             };
             for (part, condition) in parts.iter().zip(&conditions) {
                 // `are_its_own` says which of the record's tables this part reads. `has_met` is true for a change that has no
-                // proof.
+                // proof. A part lacks `conditions` if its table's definition is unknown, and such a table cannot be replaced.
                 let are_its_own = Vec::from_iter(record.tables.iter().map(|shape| part.is(shape)));
                 for effect in record.effects().filter(|effect| are_its_own[effect.row.table as usize]) {
                     if part.has_met(
@@ -366,7 +373,8 @@ impl CommittedRead<'_> {
                 guess.branches.extend(versions.iter().map(|version| version.suspect.seen.branch.id));
 
                 // Remember the hidden changes, which the reader must not overwrite later. Only those from before the read count.
-                // In a single database too, a read does not see a change that begins after it.
+                // Without Atone, too, a read does not see a change that begins after it, and nothing keeps its client from
+                // overwriting that.
                 let earlier =
                     versions.iter().filter(|version| version.suspect.seen.registered_at <= self.arrived);
                 guess.stale.extend(earlier.filter_map(|Version { suspect, index, .. }| {

@@ -10,7 +10,8 @@
 //!
 //! A `Captured` is a row's image with its canonical values: its key, its unique values, and its *references*. Those are the
 //! values that other rows may reference, and the parent values that it references itself. A lock on such a value is an *existence
-//! lock*. A *fence* key stands for a whole table. An `Intent` says what a statement does with its rows.
+//! lock*. A *fence* key stands for a whole table, and is the lock with which DDL keeps global transactions out of it. An `Intent`
+//! says what a statement does with its rows.
 
 use super::key_set::KeySet;
 use atone_protocol::{EXISTENCE, LockKey};
@@ -38,7 +39,8 @@ impl Locks {
     pub fn tables(&self) -> BTreeSet<&str> {
         let mut tables = BTreeSet::new();
         let mut previous = None;
-        // The keys are ordered by table, so only a change of table needs an insertion.
+        // The keys are ordered by table, so only a change of table needs an insertion. `identity` gives the table's name as
+        // bytes, which is cheaper than `table`.
         for key in self.exclusive.iter().chain(self.shared.iter()).chain(self.counter.iter()) {
             let (table, ..) = key.identity();
             if previous.replace(table) != Some(table) {
@@ -61,7 +63,7 @@ impl Locks {
     /// conflict with those, so it becomes exclusive.
     pub fn into_keys(mut self, counters: &DeclaredCounters) -> [Vec<LockKey>; 2] {
         // The counter locks become the shared ones. A former shared key becomes exclusive if it is a row of a table with
-        // counters. Fence keys and existence locks are no rows, and stay shared.
+        // counters. Fence keys and existence locks, whose index names start with `EXISTENCE`, are not rows and stay shared.
         for key in std::mem::replace(&mut self.shared, std::mem::take(&mut self.counter)) {
             let stays_shared =
                 key.is_fence() || key.index().starts_with(EXISTENCE) || !counters.covers(key.table());
@@ -167,7 +169,7 @@ impl Locks {
 
 /// The lock key for a key value of this table. `key.shown` is only its text for display.
 pub fn lock_key(table: &str, key: &Canonical) -> LockKey {
-    // The values of this index cannot be compared, so they all share one lock.
+    // The suffix marks an index whose values the proxy cannot compare as the server does. They all share one lock.
     if key.index.ends_with(ANY_VALUE) {
         return LockKey::new(table, &key.index, &[], "*");
     }

@@ -1,4 +1,5 @@
-//! The rows that reads have answered from before images. A write must not save their old values over the change that was hidden.
+//! The rows for which a read has returned the before image, and so has *hidden* an undecided change. A later write of the same
+//! client must not save those old values over that change.
 //!
 //! For example, a payment has set an order to `paid`, and is undecided. A second request loads the order as `open`, edits its note,
 //! and saves all columns. If the payment has committed by then, that save would reopen the order. So it fails with a retryable error.
@@ -58,7 +59,8 @@ pub(crate) struct StaleRow {
     record: Arc<UndoRecord>,
     /// The index into the record's rows.
     index: usize,
-    /// The index of the record's first change of that row, unless the row only got its key from another.
+    /// The index into the record's `changes` of the first change of that row, which has its before image. `None` if the row came
+    /// into being by an UPDATE of another row's key.
     first_change: Option<usize>,
     read_at: Instant,
 }
@@ -66,8 +68,9 @@ pub(crate) struct StaleRow {
 impl StaleRow {
     /// The change of the row with this `index` among the rows of the writer's undo record.
     pub(crate) fn new(writer: Xid, record: Arc<UndoRecord>, index: usize) -> Self {
-        // The first change of the row has its before image. If that change has moved another row to this key, the row did not
-        // exist before, and has none.
+        // `rows` has each key once, with its after image, and `changes` has the steps in order. After `UPDATE t SET id = 2 WHERE
+        // id = 1`, the change belongs to row 1, and its `moved_to` is row 2. Row 2 did not exist before, so it has no before
+        // image.
         let first_change = record
             .changes
             .iter()
@@ -76,14 +79,15 @@ impl StaleRow {
         Self { writer, record, index, first_change, read_at: Instant::now() }
     }
 
+    /// The row's table, and its images before and after the branch. Nothing in this file reads `is_counter_update`.
     fn change(&self) -> (&Shape, Effect<'_>) {
         let row = &self.record.rows[self.index];
         let before = self.first_change.and_then(|at| self.record.changes[at].before.as_ref());
         (&self.record.tables[row.table as usize], Effect { row, before, is_counter_update: false })
     }
 
-    /// Whether this use of a table reads or saves a changed column, and its condition may match the row before or
-    /// after the change.
+    /// Whether this use of a table concerns the change. It must be the row's table, and it must read or save a changed column.
+    /// Its condition must also possibly match the row, before or after the change.
     fn is_used_by(&self, used: &UsedTable, condition: &Condition<'_>) -> bool {
         let (shape, effect) = self.change();
         used.rows.entry.is(shape)
@@ -181,7 +185,8 @@ impl StaleRows {
     }
 }
 
-/// The statement's uses of tables in this role, each with its condition.
+/// The statement's uses of tables in this role, each with its condition. The condition gets no list of columns (`None`), because
+/// `is_used_by` compares the columns itself.
 fn conditions<'u>(
     uses: &'u TableUses,
     role: Role,

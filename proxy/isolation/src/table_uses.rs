@@ -1,11 +1,11 @@
-//! [`TableUses`]: the one description of the rows that a statement uses, from which every check makes its question.
+//! [`TableUses`]: the description of the rows that a statement uses. Every check for undecided changes starts from it.
 //!
-//! A plan builds it from the statement's outline and the catalog entries of its tables. What is not known of a table stands for any
-//! of its rows.
+//! A plan builds it from the statement's outline and from the catalog's `Entry` for each of its tables. What is not known of a
+//! table stands for any of its rows.
 //!
 //! The *outline* is what the SQL parser has found in the statement: its tables and their conditions. A check asks which undecided
-//! rows the statement has met, and that *question* has one *part* for each use of a table (`examine`). A table's *heirs* are the
-//! PostgreSQL tables that inherit from it.
+//! rows the statement has met, and that *question* has one `Part` for each use of a table (`examine`). A part's `PartKeys` can
+//! narrow it to some of the table's lock keys. A table's *heirs* are the PostgreSQL tables that inherit from it.
 //!
 //! A table is known to one of three degrees. A `UsedTable` has its definition, and a `Restricted` with the
 //! statement's condition on it. An *unresolved* table has only its full name. Of *namesakes* only the bare name is
@@ -59,11 +59,11 @@ pub struct UsedTable {
 #[derive(Debug, Clone, Default)]
 pub struct TableUses {
     pub tables: Vec<UsedTable>,
-    /// The tables of which only the name in lock keys is known. It may be [`ANY_TABLE`].
+    /// The tables of which only the name is known, as `schema.table`. The name [`ANY_TABLE`] stands for all tables.
     pub unresolved: Vec<String>,
     /// The tables in which it chooses rows, and of which not even the schema is known.
     pub namesakes: Vec<Namesakes>,
-    /// The statement has a limit, so that other rows may take the place of those that it would lock now.
+    /// The statement has a LIMIT. If one of the rows that it would lock now is undone, another row may take its place.
     pub has_limit: bool,
 }
 
@@ -102,7 +102,8 @@ impl UsedTable {
         Self { role, rows, columns, position: None }
     }
 
-    /// The parts of a question for these of its rows: that of the table, and one for each table that inherits from it.
+    /// The parts of a question for these of its rows: that of the table, and one for each table that inherits from it. `keys`
+    /// narrows only the first, because an heir's rows are locked under its own name.
     pub fn parts<'u>(&'u self, rows: &'u Restricted, keys: PartKeys<'u>) -> impl Iterator<Item = Part<'u>> {
         let row_use = if self.role == Role::Locked { RowUse::Locked } else { RowUse::Consulted };
         let own = move || Part { row_use, ..Part::matching(rows, self.columns.as_deref()) };
@@ -118,6 +119,9 @@ impl TableUses {
             // A table that cannot be captured has no undecided rows.
             let table = entry.table.as_ref().ok()?;
             let columns = Some(place.saved_columns(table)).filter(|columns| !columns.is_empty())?;
+
+            // `predicate` is the statement's usual condition on the table, except for an upsert. There it describes the existing
+            // rows that the new values may conflict with.
             let restriction = Restriction { predicate: place.predicate(table), ..place.restriction() };
             Some(UsedTable::new(Role::Saved, Restricted::new(&entry, restriction), Some(columns.into())))
         };
@@ -128,8 +132,9 @@ impl TableUses {
     /// table in its text, with that table's catalog entry.
     pub fn read<'a>(uses: impl IntoIterator<Item = (TableUse<'a>, Arc<Entry>)>) -> Self {
         let used = |(place, entry): (TableUse<'_>, Arc<Entry>)| {
-            // Collect the columns that it reads. In a partition or a table with partitions all count, because the bounds may
-            // depend on any column.
+            // Collect the columns that it reads, and those by which row-level security chooses rows. `None` stands for all. In a
+            // partition or a table with partitions (`may_share_rows`) all count, because the partition bounds may depend on any
+            // column.
             let table = entry.table.as_ref().ok().filter(|_| !entry.may_share_rows());
             let columns = table
                 .and_then(|table| place.read_columns(table, &entry.generated_columns()))
@@ -143,7 +148,7 @@ impl TableUses {
         Self { tables: uses.into_iter().map(used).collect(), ..Self::default() }
     }
 
-    /// Any row of these tables.
+    /// Describes a statement that may use any row of the tables in `reach`, which are those that it may write.
     pub fn whole(reach: &Reach) -> Self {
         let unresolved = match reach {
             Reach::Tables(tables) => tables.written.iter().cloned().collect(),
@@ -161,8 +166,8 @@ impl TableUses {
     ) -> Self {
         let mut all = Self { has_limit: conditions.is_some_and(Conditions::has_limit), ..Self::default() };
 
-        // With SKIP LOCKED there is nothing to check. In a single database a hidden row would be locked, and so be
-        // skipped anyway.
+        // With SKIP LOCKED there is nothing to check. If the undecided change were an ordinary open transaction, it would hold
+        // the hidden row's lock, so the statement would skip that row anyway.
         let locked = locked.filter(|_| !conditions.is_some_and(Conditions::skips_locked));
         for (entry, table) in locked.filter_map(|entry| Some((entry, entry.table.as_ref().ok()?))) {
             let uses =
@@ -188,7 +193,7 @@ impl TableUses {
 
     /// The changes that may affect the statement's choice of rows. In a locked table, only a change that hides a row matters
     /// (`Hiding`), because the statement locks the rows that match. In a consulted table, a row that matches only after its
-    /// change counts too (`Storable`).
+    /// change counts too. That needs `Storable`, which is all changes except additions to declared counters.
     pub(crate) fn searched_changes(&self) -> Changes {
         let consults = self.with_role(Role::Consulted).next().is_some()
             || self.namesakes.iter().any(|all| all.row_use == RowUse::Consulted);
@@ -216,7 +221,8 @@ impl TableUses {
         self
     }
 
-    /// Whether each of its tables is one that the statement's own text names, so that the text can be rewritten.
+    /// Whether each of its tables is one that the statement's own text names, so that the text can be rewritten to read before
+    /// images.
     pub fn are_all_named(&self) -> bool {
         self.unresolved.is_empty()
             && self.namesakes.is_empty()
@@ -253,7 +259,8 @@ impl TableUses {
     }
 }
 
-/// The possible table names of a statement whose conditions the proxy cannot read: its words and quoted names, in lower case.
+/// The possible table names of a statement whose conditions the proxy cannot read: its words and quoted names, in lower case. The
+/// splitting also yields empty strings, which are dropped because `ANY_TABLE` is the empty name.
 pub fn possible_table_names(text: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(text).to_lowercase();
     let ends_word = |c: char| c.is_ascii() && !c.is_ascii_alphanumeric() && c != '_' && c != '$';

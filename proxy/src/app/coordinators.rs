@@ -3,7 +3,7 @@
 //!
 //! A *tenant* is a group of databases whose transactions are kept apart from those of other groups. A `Backend` is the service
 //! account's access to one database, and `Backends` maps names to them. A connection *announces* its databases to the
-//! coordinator, which then sends it their phase-two tasks.
+//! coordinator, which then sends it their phase-two tasks. The protocol calls a database a `resource`.
 //!
 //! Each database records the cluster that serves it and a position in that cluster's log. The proxy compares a leader with that
 //! record before it trusts it, and so notices a coordinator that was started empty or restored from an old backup.
@@ -45,11 +45,13 @@ pub(crate) struct Coordinators {
 /// A tenant's connection.
 pub(crate) struct TenantConnection {
     pub client: Client,
-    /// Counts the writing requests that match no route of the tenant's gateways, for `atone coverage`.
+    /// Counts the writing HTTP requests that match no route of the tenant's *gateways*, and so get no global transaction. A
+    /// gateway is an HTTP proxy that begins one for each request on a route. `atone coverage` reports these counts.
     pub unrouted: Arc<UnroutedRequests>,
     /// The databases that it announces, and whose phase-two tasks it runs.
     served: watch::Sender<Backends>,
-    /// Their deadlock monitors.
+    /// Their deadlock monitors. Each reports its database's waits for row locks, so that the coordinator can find cycles across
+    /// databases.
     watched: watch::Sender<MonitoredDatabases>,
 }
 
@@ -65,7 +67,8 @@ impl Coordinators {
             return connection.clone();
         }
 
-        // The tenant has no connection yet. Create its client, and the handlers for the coordinator's requests.
+        // The tenant has no connection yet. Create its client, and the handlers for the coordinator's requests. `phase_two` and
+        // `deadlock_requests` are the queues of those requests, and `driver` runs the connection.
         let (client, mut phase_two, mut deadlock_requests, mut driver) =
             Client::with_driver(self.options(tenant, announced(&backends)));
         // `served` publishes the tenant's databases, and the handlers read them through clones of its receiver, `now`. `watched`
@@ -77,6 +80,9 @@ impl Coordinators {
             client.restrict_commits();
         }
         client.set_verifier(witness(now.clone()));
+
+        // Operators ask through the coordinator for three things: the client sessions, the counts of writes for `atone coverage`,
+        // and the undelivered messages in the databases' outbox tables.
         let (sessions, own) = (self.sessions.clone(), now.clone());
         client.set_session_handler(Box::new(move |request| {
             sessions.answer(request, |resource| own.borrow().contains_key(resource))
@@ -89,6 +95,8 @@ impl Coordinators {
             let writes = backends.values().flat_map(|backend| backend.write_counts().list(backend.name()));
             writes.chain(requests.list()).collect()
         }));
+
+        // The client owns this handler, so the handler gets a weak handle that does not keep the connection open.
         let (coordinator, own) = (client.downgrade(), now.clone());
         client.set_outbox_handler(Box::new(move |request| {
             if let Some(coordinator) = coordinator() {
@@ -137,7 +145,7 @@ impl Coordinators {
         if let Some(connection) = self.open.get(tenant) {
             resources.retain(|resource| !connection.served.borrow().contains_key(&resource.name));
         }
-        // A dry run must not report a primary.
+        // This is only a trial connection, so it must not report a server. The leader could take that report for a failover.
         resources.iter_mut().for_each(|resource| resource.primary.clear());
 
         // If no leader answers, nothing can be checked. Otherwise each database must also accept that leader's log.
@@ -201,7 +209,9 @@ fn witness(served: watch::Receiver<Backends>) -> LogVerifier {
     })
 }
 
-/// The databases, as the proxy describes them to the coordinator.
+/// The databases, as the proxy describes them to the coordinator. `primary` identifies the server at the database's address, and
+/// `unusable` says that it is read-only or fails the proxy's checks. `lineage` is the id that the database keeps across
+/// failovers. `settings` are those in which all proxies of a database should agree.
 fn announced(backends: &Backends) -> Vec<Announced> {
     let announced = |backend: &Arc<Backend>| Announced {
         name: backend.name().to_owned(),

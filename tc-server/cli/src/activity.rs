@@ -1,4 +1,7 @@
 //! `atone locks` and `atone sessions`: who holds what, and who waits.
+//!
+//! Each command calls the coordinator's HTTP API, and a function here formats the answer as text. The API calls a database a
+//! `resource`. `cell` formats one field, and gives an empty text for `None`.
 
 use super::http::{CallError, Server, segment};
 use super::table::{cell, duration, missing_proxies, table};
@@ -138,6 +141,7 @@ fn locks(answer: &api::Locks) -> String {
     )
 }
 
+/// Describes what a session waits for: a global lock by its table and key, or else a row lock of the database.
 fn awaited(wait: &api::Wait) -> String {
     match &wait.table {
         None => format!("a row lock in {}", cell(&wait.resource)),

@@ -1,5 +1,5 @@
-//! The audit log. Each action has one JSON line that is durable before anything is proposed, and one with its
-//! outcome.
+//! The audit log. Each action has two JSON lines with the same random `id`. The first is durable before the action is proposed to
+//! the Raft log, and the second adds its outcome.
 //!
 //! The log belongs to the node and is not replicated, so it also records attempts that the cluster never saw.
 //! Applications' routine requests go to a second file, so that they cannot rotate operator actions away.

@@ -1,8 +1,8 @@
 //! The replicated state: transactions, branches and global locks as a pure function of the Raft log.
 //!
-//! [`State::apply`] is the only way to change it. It is total (every entry gets a reply) and deterministic:
-//! it uses only ordered maps and takes the time from the entry, never from a clock. Lock waiters, branch
-//! reports and tasks are in the leader's memory, not here. Rows never reach the coordinator.
+//! [`State::apply`] is the only way to change it. It is total (every entry gets a reply) and deterministic: it uses only ordered
+//! maps and takes the time from the entry, never from a clock. The queues for locks, the proxies' reports of local commits, and
+//! the tasks of phase two are in the leader's memory, not here. Rows never reach the coordinator.
 //!
 //! A transaction is *undecided* until its commit or rollback is logged. It is *finished* once phase two of all its branches is
 //! done. A finished one is then *retained* for a while, so that its status can be queried, in ever smaller forms:
@@ -11,7 +11,13 @@
 //! 2. encoded, in the *archive* of `retention`;
 //! 3. as a mere commit or rollback, in `outcomes`.
 //!
-//! After that it is *forgotten*. The *format* says which entries and stored fields all nodes understand. It only rises.
+//! After that it is *forgotten*.
+//!
+//! The *format* is a version number. It says which entries and stored fields all nodes understand, and it only rises.
+//!
+//! Not every branch is a local transaction. The coordinator finishes a *TCC* branch (try, confirm, cancel) by an HTTP call to a
+//! service. A *saga* is a transaction that consists of a list of such calls, which are compensated if one fails. A *tenant* is a
+//! group of databases whose transactions are kept apart from those of other groups.
 
 mod apply;
 mod archive;
@@ -76,13 +82,15 @@ pub const MAX_TIMEOUT_MS: u64 = 600_000;
 pub const MAX_SAGA_TIMEOUT_MS: u64 = 30 * 86_400_000;
 /// The default timeout of a transaction.
 pub const DEFAULT_TIMEOUT_MS: u64 = 60_000;
-/// The *horizon*. An xid contains its begin time. One that is older than this can have no live branch, so it may be forgotten.
+/// The *horizon*: the age at which an xid can have no live branch any more, and so may be forgotten. An xid contains its begin
+/// time.
 pub const HORIZON_MS: u64 = 15 * 60_000;
 /// How long a finished transaction is retained.
 pub const KEEP_MS: u64 = 60 * 60_000;
-/// Maximum finished transactions retained in full while the log has no archive.
+/// The most finished transactions that are retained in full. It matters only while the log has no archive, which otherwise takes
+/// them much earlier.
 pub const MAX_FINISHED: usize = 200_000;
-/// How far a caller's clock may be ahead. An xid from the future would outlive its horizon.
+/// How far a caller's clock may be ahead. An xid from far in the future would reach the horizon too late.
 pub const AHEAD_MS: u64 = 5 * 60_000;
 /// Maximum branches in one transaction.
 pub const MAX_BRANCHES: usize = 10_000;
@@ -100,7 +108,7 @@ pub struct State {
     clock: Millis,
     /// Behind `Arc`, so that copying for a snapshot is cheap. A transaction is copied on write.
     transactions: BTreeMap<Xid, Arc<Transaction>>,
-    /// Derived from the branches, and so not stored.
+    /// The global locks. They are derived from the branches, so a snapshot stores only their counts of releases.
     #[serde(skip)]
     locks: Locks,
     /// Counts of transactions and branches, for metrics.
@@ -126,10 +134,11 @@ pub struct State {
     /// Each database's primary, and the proxies that may have open branches.
     #[serde(skip)]
     topology: Topology,
-    /// The headers of TCC and saga calls, and the ids of ended sagas.
+    /// The HTTP headers of TCC and saga calls. It also has the ids of ended sagas, so that a repeated request still finds them.
     #[serde(skip)]
     callback_data: callbacks::CallbackData,
-    /// The statements that Atone has failed, and that keep their transactions from committing until they are repeated.
+    /// The statements that got one of Atone's own errors, such as a timeout for a global lock. An application may swallow that
+    /// error, so its transaction cannot commit until the statement has been repeated with success.
     #[serde(skip)]
     failed_writes: FailedWrites,
     /// The commits that databases have lost in a failover or restore.
@@ -147,8 +156,9 @@ pub struct State {
     /// The archive of older finished transactions, and its memory budget.
     #[serde(skip)]
     retention: retention::Retention,
-    /// The newest time that each database is known to have in its table `atone.progress`. An older one there reveals a restore
-    /// from a dump. This field also has the rows of lost commits.
+    /// The newest timestamp that each database is known to have in its table `atone.progress`. If a proxy finds an older one
+    /// there, the database was restored from a dump. This field also names the rows that the transactions in `losses` had
+    /// written.
     #[serde(skip)]
     restores: losses::Restores,
     /// The undecided transactions that only one account may commit, each with that account.

@@ -1,6 +1,8 @@
 //! Records operator actions before and after they run, and serves `GET /v1/audit`.
 //!
 //! There are two logs. `audit` has the actions of operators, and `requests` has what applications ask for their own transactions.
+//!
+//! A `Principal` is the client of a request: its network address, and the holder of its token if it has sent one.
 
 use super::access::Principal;
 use super::forward::{Caller, Forwarded};
@@ -67,7 +69,8 @@ fn clean(what: &str, text: &str, most: usize) -> Result<String, ApiError> {
     }
 }
 
-/// Builds an audit event from a request. `who` and `why` are the request's `by` and `reason`. `xid` may be empty.
+/// Builds an audit event from a request. `who` and `why` are the request's `by` and `reason`. The event names the token's holder,
+/// with `by` in parentheses if that differs. `xid` may be empty.
 pub(super) fn event(
     action: &str,
     xid: String,
@@ -151,7 +154,8 @@ pub(super) async fn list(
     let entries = lines.into_iter().filter_map(|line| serde_json::from_value(line).ok());
     let mut events: Vec<_> = entries.map(|entry| api::AuditEntry { node: me, ..entry }).collect();
 
-    // Ask the other nodes, unless one of them has sent this request.
+    // Ask the other nodes, unless one of them has sent this request (`forwarded`). `Caller` passes the client's own token on to
+    // them.
     let members = admin.cluster.node().filter(|_| forwarded.is_none()).map(|node| node.members());
     let others = members.into_iter().flatten().filter(|member| Some(member.node) != me);
     let of_xid = xid.map(|xid| format!("&xid={xid}")).unwrap_or_default();

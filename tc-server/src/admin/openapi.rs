@@ -67,12 +67,14 @@ impl Route {
             operation["requestBody"] = json!({ "content": content(&json!(body(requests))) });
         }
         if let Some(role) = access::needed(&self.method, self.path) {
-            // The empty alternative is a coordinator without tokens.
+            // The route needs a token with this role. The empty alternative is for a coordinator that has no tokens configured.
             operation["security"] = json!([{ "token": [role.as_str()] }, {}]);
         }
         operation
     }
 
+    /// The route's responses by status code. With a listed code that is no success, such as 409, the body may be either the reply
+    /// or an error.
     fn responses(&self, schemas: &mut SchemaGenerator) -> Value {
         let error = json!(schemas.subschema_for::<api::Error>());
         let mut responses = json!({ "default": { "description": "Error", "content": content(&error) } });
@@ -94,6 +96,7 @@ fn content(schema: &Value) -> Value {
     json!({ "application/json": { "schema": schema } })
 }
 
+/// Describes a parameter whose `place` is `path` or `query`. Routes list only names, so the name decides the type.
 fn parameter(name: &str, place: &str) -> Value {
     let kind = match name {
         "limit" | "older_than_ms" | "newer_than_ms" | "node" | "connection" => "integer",

@@ -34,7 +34,8 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// The enlisted names of a table and of the tables that foreign keys connect it with.
+/// The enlisted names of a table and of the tables that foreign keys connect it with. An ordinary write can skip the check for
+/// global locks only if none of them is enlisted.
 pub type Neighborhood = Arc<[String]>;
 
 /// The catalog's description of one table.
@@ -58,7 +59,8 @@ pub struct Entry {
     pub parents: Vec<String>,
     /// The stored columns that a CHECK constraint relates to another column.
     pub related_by_check: Vec<String>,
-    /// The schema version at which this entry was last known to be accurate.
+    /// The *schema version* at which this entry was last known to be accurate. That is a number which is cheap to read from the
+    /// server, and which DDL on the table changes.
     pub confirmed: Confirmed,
     /// The part of `table` that undo records store: its name, its columns and its key. The first record that needs it fills this
     /// in, and all share it.
@@ -75,8 +77,8 @@ pub enum DialectEntry {
 }
 
 impl Entry {
-    /// Marks the table as one that cannot be captured if the key `schemas` does not list its schema. The service account could
-    /// not undo a write there.
+    /// Marks the table as one that cannot be captured if the configuration's key `schemas` does not list its schema. The service
+    /// account could not undo a write there.
     pub(crate) fn limit_to(&mut self, schemas: &atone_proxy_config::WritableSchemas) {
         if let Ok(table) = &self.table
             && let Some(why) = schemas.refusal(&table.schema)
@@ -180,7 +182,7 @@ pub struct PostgresEntry {
     pub exact_indexes: Vec<String>,
     /// Its owner's code may run as the service account.
     pub(crate) trusted: bool,
-    /// Its owner, if its statements run as that role.
+    /// Its owner, if the service account takes that role for its statements on the table.
     pub(crate) runs_as_owner: Option<String>,
     /// It has no partitions, user types or stored expressions other than defaults.
     pub(crate) is_simple: bool,
@@ -264,7 +266,8 @@ impl Entry {
         }
     }
 
-    /// MySQL: whether it is a view, which has no storage engine.
+    /// MySQL: whether it is a view. A view has no table definition in `created`, and no storage engine that could make it
+    /// `non_transactional`.
     pub fn is_view(&self) -> bool {
         matches!(&self.specific, DialectEntry::MySql(mysql) if mysql.created.is_empty())
             && !self.non_transactional
@@ -349,7 +352,8 @@ impl Entry {
         has("max_id") && has("step")
     }
 
-    /// Whether it has both the name and the columns of one of the [`ID_TABLES`].
+    /// Whether it has both the name and the columns of one of the [`ID_TABLES`], from which well-known libraries take blocks of
+    /// ids. `insert_order` has the names of all visible columns.
     fn is_known_id_table(&self) -> bool {
         let Ok(table) = &self.table else { return false };
         let has = |name: &&str| table.insert_order.iter().any(|column| column.eq_ignore_ascii_case(name));
@@ -358,8 +362,11 @@ impl Entry {
         ID_TABLES.iter().any(is_it)
     }
 
-    /// Whether `exclude_sequence_tables` covers it by its columns. Hibernate's form counts only on MySQL, because Hibernate has
-    /// real sequences on PostgreSQL. A table with triggers that an undo would fire never counts.
+    /// Whether its columns show it to be a table of ids, which the setting `exclude_sequence_tables` exempts from locks and
+    /// undos. A library keeps its block of ids in memory, so after an undo the same ids would be handed out again.
+    ///
+    /// Hibernate's form counts only on MySQL, because Hibernate has real sequences on PostgreSQL. A table with triggers that an
+    /// undo would fire never counts.
     pub fn is_sequence_table(&self) -> bool {
         let is_hibernates =
             matches!(self.specific, DialectEntry::MySql(_)) && self.looks_like_sequence_table();
@@ -367,7 +374,8 @@ impl Entry {
     }
 
     /// Whether it is never locked or undone, because the configuration excludes it or because it is a table of ids without
-    /// cascades. Unlike `is_excluded`, this includes the proxy's outbox and barrier tables.
+    /// cascades. Unlike `is_excluded`, this includes the proxy's own tables `atone.outbox` and `atone.barrier`, into which
+    /// applications insert.
     pub fn is_unprotected(&self, rules: &atone_proxy_config::WriteRules) -> bool {
         rules.excludes(&self.name)
             || rules.excludes_sequence_tables && self.is_sequence_table() && self.cascades.is_empty()

@@ -33,7 +33,7 @@ use tokio_postgres::types::Type;
 
 const ROWS_PER_QUERY: usize = 200;
 
-/// A row of [`EXPRESSIONS`]. Its fields are:
+/// A row of the catalog query [`EXPRESSIONS`], which runs on the table and its partitions (`TREE`). Its fields are:
 ///
 /// * 0: the name of the index, or of the column whose collation the row gives.
 /// * 1: the expression's position in the index. `None` stands for the index's predicate, and -1 for a column's collation.
@@ -80,7 +80,8 @@ fn wanted(table: &Table) -> Vec<&str> {
     table.derived.iter().flat_map(|index| index.names()).filter(|name| is_index_value(name)).collect()
 }
 
-/// The column names in row order.
+/// The column names in the order of a binary row's fields. A generated column is not among `table.columns`, so its field has the
+/// name.
 fn names(table: &Table, layout: &Layout) -> Vec<String> {
     let name = |(column, generated): (Option<usize>, &Option<String>)| match column {
         Some(column) => table.columns[column].name.clone(),
@@ -100,8 +101,8 @@ impl Session {
         };
         let fetched: Vec<Expression> = self.finish(rows.iter().map(read).collect())?;
 
-        // A row has an index's name, a position and a text. No position stands for the predicate, and -1 for the collation of a
-        // column.
+        // `found` gives the SQL text for a name and a position, as `Expression` defines them. `self.finish` above only marks the
+        // connection idle and converts the driver's error.
         let found = |name: &String, at: Option<i32>| {
             fetched
                 .iter()
@@ -163,13 +164,14 @@ impl Session {
             return Ok(());
         }
 
-        // Group the rows by the values that the expressions read, and take the known results from the cache. `open` keeps the
-        // groups whose results are still missing.
+        // `asked` has the table's expressions, and `answers` is the cache of their results. `start` clears that cache if the
+        // expressions have changed. Group the rows by their `inputs`, the values that the expressions read, and take the known
+        // results from the cache. `open` keeps the groups whose results are still missing.
         let answers = self.answers();
         answers.start(layout.oid, asked);
         let mut open: BTreeMap<_, Vec<&[u8]>> = BTreeMap::new();
         for record in records {
-            // A row of another table fails to decode later anyway.
+            // Skip a row that does not have this table's fields. It fails to decode later anyway.
             let Some(inputs) = asked.inputs(record) else { continue };
             open.entry(inputs).or_default().push(record);
         }
@@ -194,6 +196,8 @@ impl Session {
         } else {
             self.evaluator(entry, trusted).await?
         };
+
+        // Each input is a parameter, and a query that runs as the owner can have at most `PARAMS_AS_OWNER` of them.
         for rows in open.chunks(ROWS_PER_QUERY.min(PARAMS_AS_OWNER / first.len().max(1))) {
             let inputs: Vec<_> = rows.iter().map(|(inputs, _)| inputs.as_slice()).collect();
             let fetched =
@@ -236,11 +240,13 @@ impl Session {
         asked: &IndexValues,
         rows: &[&[Value<'_>]],
     ) -> Result<Vec<Vec<u8>>, BackendError> {
+        // Pass the values on in their binary form (`Raw`), each with the OID of its type.
         let values: Vec<_> =
             rows.iter().flat_map(|inputs| inputs.iter()).map(|(kind, value)| (Raw(*value), *kind)).collect();
         let params: Vec<_> = values.iter().map(|(raw, kind)| (raw as _, type_numbered(*kind))).collect();
 
         // The owner's code runs in a transaction, whose rollback in `end_reading` discards anything that the code has written.
+        // The empty text means a BEGIN without options.
         if runner.owner.is_some() {
             self.begin("").await?;
         }

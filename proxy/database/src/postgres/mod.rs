@@ -123,12 +123,13 @@ pub struct Postgres {
     name: String,
     connector: Reloadable<Connector>,
     limits: Reloadable<PoolLimits>,
-    /// Any server is accepted, and nothing is written to it.
+    /// The server is configured as a replica that serves only reads. Any server is then accepted, and nothing is written to it.
     read_only: bool,
     identity_query: IdentityQuery,
     catalog: Catalog,
     /// The functions, views and other objects through which a read may write or lock rows.
     side_effects: RwLock<side_effects::Snapshot>,
+    /// The names that may mean a partition, whose rows are locked under the name of its root.
     partition_names: partition_names::PartitionNames,
     /// The server that is accepted as the primary, with the connection pools to it.
     primary: Primary<Pools>,
@@ -145,7 +146,8 @@ pub struct Postgres {
 pub(crate) const DATABASES: &str =
     "SELECT datname::text, oid::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1";
 
-/// The embedded coordinator's advisory lock: `atone` in ASCII.
+/// The key of the advisory lock that a proxy with an embedded coordinator holds: `atone` in ASCII. A second such proxy would not
+/// see the first one's global locks, so only one may serve the database.
 const CLAIM: i64 = 0x61_746f_6e65;
 
 impl Postgres {
@@ -154,6 +156,10 @@ impl Postgres {
         let connector = Connector::new(name, account);
         let client = connector.connect().await?;
         let database = |error| BackendError::database(name, error);
+
+        // Refuse an unsuitable server. Behind a connection pooler, the proxy would not get whole sessions. A publication that
+        // includes the proxy's new tables would stop each subscriber that lacks them. A `finding` is the result of a check, for
+        // the log.
         surroundings::check_pooler(&client, &connector, name).await?;
         if !account.read_only {
             requirements::check(&client, name).await?;
@@ -177,8 +183,9 @@ impl Postgres {
             lineage
         };
 
-        // `pin` stores the identity in the database, so that all proxies go on using it after a reset of the server's
-        // statistics. `current` is what the identity query gives at present.
+        // `pin` stores the identity in the database, so that all proxies go on using it after a reset of the server's statistics.
+        // The stored identity is `identity.name`. `identity.current` is what the identity query gives at present, and is accepted
+        // as an `alias` of the same server.
         let identity = identity_query.identify(&client).await.map_err(database)?;
         if !account.read_only {
             identity.pin(&client, name).await;
@@ -266,7 +273,8 @@ impl Postgres {
         self.connect(|pools| async move { pools.finishers.get().await }).await
     }
 
-    /// The table with this OID, at most a second old. None if it does not exist or is temporary.
+    /// The entry of the table with this OID. It may be from the cache, and is then at most a second old. None if it does not
+    /// exist or is temporary.
     pub async fn entry(&self, oid: u32) -> Result<Option<Arc<Entry>>, BackendError> {
         if let Some(known) = self.catalog.recent(oid) {
             return Ok(known);
@@ -286,9 +294,9 @@ impl Postgres {
         let (mut session, _) = self.query_connection().await?;
 
         // Read the versions of this table and of others in use in one query, and renew the entries whose versions are unchanged.
-        // A *version* is a cheap digest of a table's definition, and `surroundings` is one of the other objects that its entry
-        // depends on. Each row also says whether any trigger is deferrable, and whether the table is *simple*, with no place for
-        // code.
+        // A *version* is a cheap digest of a table's definition. `surroundings` is the same kind of digest of the other objects
+        // on which its entry depends, such as its types. Each row also says whether any trigger is deferrable, and whether the
+        // table is *simple*, which means that only its defaults and triggers can run user-defined code.
         let (asked, oids) = (std::time::Instant::now(), self.catalog.in_use_with(oid));
         let [mut version, mut surroundings] = [None; 2];
         let mut is_simple = false;

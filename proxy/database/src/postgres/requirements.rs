@@ -85,9 +85,9 @@ const UNWRITABLE_SCHEMAS: &str = "SELECT DISTINCT n.nspname::text FROM pg_class 
     AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE')) ORDER BY 1";
 /// An undo runs as the owner of its table. This query lists the owners whose role the service account cannot take yet. It leaves
 /// out superusers. It also leaves out the members of the service account's own role, since granting one of those would form a
-/// cycle. It considers the tables in the schemas `$1`, or all if that is empty. Before the first migration, the database's owner
-/// stands for them. The second column says that the grant would make the service account a member of `rds_iam`. On RDS it could
-/// then no longer log in with a password.
+/// cycle. It considers the tables in the schemas `$1`, or all if that is empty. While there are no such tables yet, the
+/// database's owner stands for their owners. The second column says that the grant would make the service account a member of
+/// `rds_iam`. On RDS it could then no longer log in with a password.
 const UNREACHABLE_OWNERS: &str = "WITH owners AS (SELECT c.relowner AS oid FROM pg_class c \
     JOIN pg_namespace n ON n.oid = c.relnamespace WHERE (cardinality($1) = 0 OR n.nspname::text = ANY ($1)) \
     AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'atone') AND c.relkind IN ('r', 'p') AND c.relpersistence = 'p') \
@@ -119,7 +119,7 @@ pub(super) async fn missing_grants(client: &Client, account: &Account) -> Result
         )));
     }
 
-    // Without one of the following, the proxy refuses only the tables concerned.
+    // The following rights are optional. Without one of them, the proxy refuses only the tables concerned.
     for row in client.query_typed(UNREACHABLE_OWNERS, &[(schemas, Type::TEXT_ARRAY)]).await? {
         let grant = format!("GRANT {} TO {user}", quote(row.try_get(0)?));
         found.push(if row.try_get(1)? {
@@ -147,6 +147,9 @@ pub(super) async fn missing_grants(client: &Client, account: &Account) -> Result
     if !holds("suppresses_triggers")? && !can_suppress_triggers(client).await? {
         optional("SET ON PARAMETER session_replication_role", "to undo writes to tables with triggers");
     }
+
+    // The server sees only the proxy's address, so the proxy applies the address rules of `pg_hba.conf` to its clients. If it
+    // cannot read them, it needs its own list, the setting `allow_from`.
     match client.batch_execute("SELECT FROM pg_hba_file_rules() LIMIT 1").await {
         // `pg_read_all_data` covers the view, but not the function behind it.
         Err(error) if error.as_db_error().is_some() => {

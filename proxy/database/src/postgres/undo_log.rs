@@ -1,8 +1,8 @@
 //! Undo table maintenance and lock wait queries on PostgreSQL.
 //!
-//! An undo record has one row for each of its *parts*. Its status is `NORMAL` until it is `UNDONE`. A row with the status `GUARD`
-//! takes the place of a missing record, so that its branch can no longer commit. A *wait lock* is an advisory lock on which a
-//! session blocks while it waits for a global lock (`crate::service::wait_locks`).
+//! A large undo record is split into *parts*, numbered from 0, and has one row for each. Its status is `NORMAL` until it is
+//! `UNDONE`. A row with the status `GUARD` takes the place of a missing record, so that its branch can no longer commit. A *wait
+//! lock* is an advisory lock on which a session blocks while it waits for a global lock (`crate::service::wait_locks`).
 //!
 //! A server's *identity* is a text that changes with each restart or failover. `query_connection` returns a pooled connection
 //! with its server's identity. A parameter `primary` is the identity of the server to which a pid belongs. `Session::finish`
@@ -26,14 +26,16 @@ const OLDEST: &str = "(SELECT least(now(), (SELECT min(coalesce(xact_start, \
 /// The first key of all wait locks: the letters `aton`. A session that waits for one really waits for a global lock.
 pub(crate) const WAIT_LOCK_CLASS: u32 = 0x6174_6f6e;
 
-/// The values of `xid` and `branch_id` for these branches.
+/// The values of `xid` and `branch_id` for these branches. The column is a signed integer, so an id is stored with its bits
+/// unchanged.
 fn columns(branches: &[(Xid, BranchId)]) -> (Vec<String>, Vec<i64>) {
     branches.iter().map(|(xid, branch)| (xid.to_string(), signed(*branch))).unzip()
 }
 
 impl Postgres {
-    /// Cancels the statement of one of the service account's backends, if `primary` is still the primary. An undo that gives way
-    /// needs this, because the server would go on waiting for its lock even after the connection is closed.
+    /// Cancels the statement of one of the service account's backends, if `primary` is still the primary. An undo needs this when
+    /// it stops waiting for a row lock in order to let other tasks run, because the server would go on waiting for its lock even
+    /// after the connection is closed.
     pub(crate) async fn abandon(&self, pid: u64, primary: &str) -> Result<(), BackendError> {
         let (mut session, here) = self.query_connection().await?;
         let Some(pid) = i32::try_from(pid).ok().filter(|_| *here == *primary) else { return Ok(()) };

@@ -1,14 +1,17 @@
-//! The loop that delivers one database's messages to one target. Each round acknowledges the finished runs, scans a page for
-//! lanes that no session has signalled, and claims as many lanes as there are free slots.
+//! The loop that delivers one database's messages to one target.
 //!
 //! A *message* is a row of the table `atone.outbox`, which an application has committed together with its other writes. Its
 //! *target* is the HTTP service or broker that must get it at least once. The coordinator makes the call, and the proxy then
 //! deletes the row. A message is *ready* unless it waits for its global transaction or has been given up. It is *due* if it is
 //! also neither claimed nor paused after a failure.
 //!
-//! A *lane* is the messages of one key, which are delivered in order. A *run* is some consecutive messages of a lane. A proxy
-//! *claims* a lane in the database, which keeps the other proxies off it. A session *signals* a lane when it has committed a
-//! message there. Each run takes one *slot* of the target's concurrency limit.
+//! A *lane* is the messages of one key, which are delivered in order. A *run* is some consecutive messages of a lane. A session
+//! *signals* a lane when it has committed a message there.
+//!
+//! Each round of the loop takes three steps. It *acknowledges* the finished runs, by writing their outcomes to the table. It
+//! scans a page of the table for lanes that no session has signalled. Then it starts a run in each free *slot* of the target's
+//! concurrency limit. Before a run, the proxy *claims* the lane by marking its first message in the table, which keeps the other
+//! proxies off it.
 //!
 //! The `Schedule` decides which lanes get a `Turn`, which is one run. A lane's *class* is `Retry` if its first message has
 //! failed before, and otherwise `Fresh`. The target's `Policy` has its timeout, its concurrency limit and its rules for
@@ -157,8 +160,8 @@ impl Delivery {
     /// Writes the outcomes of the finished runs to the database: it postpones the failed messages, and deletes the delivered
     /// ones.
     async fn acknowledge(&mut self) -> Result<(), BackendError> {
-        // A lane stays claimed only while the first message of its run exists. So the failed messages are postponed before any
-        // is deleted.
+        // The claim is stored in the first message of a run, so deleting that message frees the lane. The failed messages are
+        // therefore postponed first. Otherwise another proxy could retry one without its pause.
         let setbacks =
             Vec::from_iter(self.finished.iter().filter_map(|(_, outcome)| outcome.setback.as_ref()));
         self.backend.postpone_messages(&setbacks).await?;
@@ -173,8 +176,8 @@ impl Delivery {
         for (turn, Outcome { delivered, setback }) in self.finished.drain(..) {
             self.last_busy = Instant::now();
 
-            // A lane whose message has failed waits for its pause. If none has failed, or the message was given up, the lane
-            // goes on.
+            // A lane whose message has failed waits for its pause. If none has failed, or the message was given up, the lane goes
+            // on. The number of delivered messages decides how long its next run may be.
             let next = setback
                 .and_then(|setback| setback.pause)
                 .map_or(Next::Continue(delivered.len()), Next::RetryAfter);
@@ -183,7 +186,8 @@ impl Delivery {
         Ok(())
     }
 
-    /// Reads the next page of each scan that is due, and schedules its lanes.
+    /// Reads the next page of each scan that is due, and schedules its lanes. A scan also waits until the lanes of its previous
+    /// page have had their turns (`wants_page`).
     async fn scan(&mut self) -> Result<(), BackendError> {
         for scan in &mut self.scans {
             if scan.next_page > Instant::now() || !self.schedule.wants_page(scan.class) {
@@ -215,6 +219,8 @@ impl Delivery {
     /// Starts a run for each turn whose lane can be claimed, and ends the other turns.
     async fn start(&mut self, mut turns: Vec<Turn>, policy: Policy) -> Result<(), BackendError> {
         let (backend, coordinator) = (self.backend.clone(), self.coordinator.clone());
+
+        // These runs share one `Claim`. `self.claim` fills in its end, `until`, once it has read the server's clock.
         let mut claim = Claim { backend, coordinator, policy, since: Instant::now(), until: 0 };
         let mut claimed = self.claim(&mut turns, &mut claim).await;
         for turn in turns {
@@ -240,7 +246,8 @@ impl Delivery {
     ) -> Result<HashMap<Lane, Vec<Due>>, BackendError> {
         let lanes = Vec::from_iter(turns.iter().map(|turn| (turn.lane.clone(), turn.limit)));
         let mut runs = self.backend.due_messages(&self.target, &lanes).await?;
-        // A new message may be behind one that has failed. That lane waits for a slot of its own class.
+        // A signal queues a lane as `Fresh`, although its first message may be an older one that has failed. Such a lane goes
+        // back to the schedule, and waits for a slot as a retry.
         let is_misplaced = |turn: &mut Turn| {
             turn.class == Class::Fresh && runs.get(&turn.lane).is_some_and(|run| run[0].message.is_retry)
         };

@@ -23,7 +23,7 @@ const MAX_LANES: usize = 20_000;
 const FIRST_RUN: usize = 4;
 const GROWTH: usize = 8;
 const MAX_RUN: usize = 128;
-/// The most messages in all runs.
+/// The most messages in all runs together. Each slot gets an equal share.
 const MAX_PREFETCH: usize = 4_096;
 /// After a longer pause, a lane is left to the scan.
 const MAX_TIMED_PAUSE: Duration = Duration::from_secs(5);
@@ -145,8 +145,9 @@ impl Schedule {
     pub(crate) fn end(&mut self, Turn { lane, class, .. }: Turn, next: Next, now: Instant) {
         self.queues[class as usize].running -= 1;
         match next {
-            // A lane with a key is read again even after a short run, because signals were ignored while it was claimed, on this
-            // proxy and on others. A message without a key is a lane of its own, which ends with it.
+            // A lane with a key is read again even after a short run, because it may have got new messages. Their signals had no
+            // effect during the run: this proxy knew the lane already, and the others found it claimed in the database. A message
+            // without a key is a lane of its own, which ends with it.
             Next::Continue(count) if matches!(lane, Lane::Key(_)) => {
                 let limit = (count * GROWTH).clamp(FIRST_RUN, MAX_RUN);
                 self.queues[Class::Fresh as usize].turns.push_back(Turn { lane, class: Class::Fresh, limit });

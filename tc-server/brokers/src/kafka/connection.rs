@@ -1,4 +1,6 @@
-//! An authenticated connection to a broker. It has one request at a time, so a cancelled request only costs its connection.
+//! An authenticated connection to a Kafka broker, over which the coordinator delivers applications' messages.
+//!
+//! It has one request at a time. A cancelled request leaves the connection unusable, but affects no other request.
 
 use super::messages::{self, Metadata, Produced, text};
 use super::producers::Producer;
@@ -24,7 +26,8 @@ const CLIENT_ID: &str = "atone";
 /// The first version of Metadata that can keep a broker from creating the topic.
 const METADATA_VERSION: i16 = 4;
 const MAX_RESPONSE: u32 = 16 << 20;
-/// The pause while a broker fetches a block of producer ids. The timeout of the attempt bounds the repetitions.
+/// The pause while a broker fetches a block of producer ids. The repetitions end when the caller's attempt to deliver the message
+/// times out.
 const LOADING_PAUSE: Duration = Duration::from_millis(50);
 
 /// How connections are opened.
@@ -46,6 +49,7 @@ fn malformed() -> io::Error {
 }
 
 impl Connector {
+    /// Connects to `host:port`, asks which API versions the broker supports, and logs in if a login is configured.
     pub(crate) async fn connect(&self, address: &str) -> io::Result<Connection> {
         let (host, port) = address.rsplit_once(':').unwrap_or_default();
         let host = host.trim_matches(['[', ']']);

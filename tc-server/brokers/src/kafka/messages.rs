@@ -1,4 +1,4 @@
-//! Builds a producer's requests, and takes what it needs from their responses.
+//! Builds a Kafka producer's requests, and takes what it needs from their responses.
 
 use super::producers::Stamp;
 use kafka_protocol::ResponseError;
@@ -41,7 +41,7 @@ pub(crate) fn produce_version(response: &ApiVersionsResponse) -> Result<i16, Str
 /// What a broker knows of one topic.
 pub(crate) struct Metadata {
     pub error: Option<ResponseError>,
-    /// The address of each partition's leader, if it has one.
+    /// The address of each partition's leader, if it has one. The index is the partition's number.
     pub leaders: Vec<Option<String>>,
     /// The addresses of all the cluster's live brokers.
     pub brokers: Vec<String>,

@@ -1,7 +1,11 @@
 //! The connected proxies, the primaries they report, and the branches they report as locally committed.
 //!
-//! A *session* here is one proxy's stream, not a client's connection. A *task* is one step of phase two. A *lineage* is the id
-//! that a database keeps across failovers. A *round* is one decision about a database's primary (`succession`).
+//! A *session* here is one proxy's stream, not a client's connection. A *task* is one step of phase two. A *resource* is a
+//! database, known by its configured name. Its *lineage* is the id that it keeps across failovers. A *tenant* is a group of
+//! databases whose transactions are kept apart from those of other groups.
+//!
+//! A database's `Succession` decides which of its servers is the primary. It starts a new numbered *round* whenever another
+//! server may have taken over.
 //!
 //! A proxy is *at the primary* if its address for a database leads to that server, and only then gets the database's tasks. A
 //! *verdict* tells it whether that is so. `Fitness` orders the proxies from healthy to unusable, so the lesser value is the
@@ -28,7 +32,8 @@ use tokio::time::Instant;
 
 /// Maximum outstanding tasks per proxy, besides deletions. Below the capacity of the client's task queue.
 const MAX_TASKS: usize = 256;
-/// Maximum outstanding deletions of undo records per proxy. They wait for their batch there, and must keep no undo waiting.
+/// Maximum outstanding deletions of undo records per proxy. A proxy collects these tasks (`Forget`) into batches. They have their
+/// own limit, so that they keep no undo waiting.
 const MAX_DELETIONS: usize = 8_192;
 
 /// Identifies a proxy's stream.
@@ -90,9 +95,9 @@ impl Outstanding {
 pub(super) struct Served {
     /// The identity of the database.
     pub lineage: Option<Lineage>,
-    /// The database's address, for messages.
+    /// The database's address, for error messages.
     pub address: String,
-    /// See [`Resource::settings`].
+    /// The proxy's settings in which all proxies of the database should agree. See [`Resource::settings`].
     pub settings: BTreeMap<String, String>,
     /// What the proxy was last told about its server: whether that is the primary.
     verdict: Option<Verdict>,
@@ -112,7 +117,7 @@ pub struct TaskTarget {
     pub lineage: Option<Lineage>,
     /// The transaction's tenant. Task reports are trusted, so another tenant's proxy must not get the task.
     pub tenant: String,
-    /// The branch has a signed undo record, so its tasks need the key.
+    /// The branch has a signed undo record, so its tasks must carry the key that verifies it.
     pub signed: bool,
 }
 
@@ -144,10 +149,11 @@ pub(super) struct Proxies {
     departed: ranking::Departed,
     /// By resource name. Kept after its proxies disconnect.
     pub databases: BTreeMap<String, Succession>,
-    /// Branches reported as locally committed, with their database's round. A later round voids them even if the same
-    /// server stays: it may have been rebuilt from another in between.
+    /// The branches that were reported as locally committed, each with its database's round. Before a global commit, the leader
+    /// has a proxy check any branch that lacks such a report. A later round voids the reports even if the same server stays: it
+    /// may have been rebuilt from another in between.
     branch_reports: BTreeMap<(Xid, BranchId), u64>,
-    /// The branches that are between their Register and their report, each with the stream of its proxy.
+    /// The branches that have been registered and whose local commit is not reported yet, each with the stream of its proxy.
     in_phase_one: BTreeMap<(Xid, BranchId), SessionId>,
     /// The streams that have registered the branches of unfinished transactions.
     registrants: BTreeMap<Xid, BTreeMap<BranchId, SessionId>>,
@@ -182,7 +188,7 @@ impl Proxies {
     /// Adds a proxy. Fails, with advice for the operator, if a connected proxy serves a different database
     /// under the same name.
     ///
-    /// `topology` has the logged primaries, and `run` is the random id of this period of leadership.
+    /// `topology` has the primaries that the Raft log records, and `run` is the random id of this period of leadership.
     pub(crate) fn connect(
         &mut self,
         ProxyIdentity { name, tenant, version }: ProxyIdentity,
@@ -203,8 +209,9 @@ impl Proxies {
             let lineage = resource.lineage;
             let (address, settings) = (resource.address.clone(), resource.settings.clone());
 
-            // What is known under this name is kept only if it is the same database. A new record starts its round numbers far
-            // from those of other leaders and earlier streams.
+            // What is known under this name is kept only if it is the same database. The last argument of a new `Succession` is
+            // its first round number. It lies far from those of other leaders and earlier streams, so that an old report is not
+            // taken for one of the present round.
             let known = self.databases.remove(&name).filter(|known| known.lineage == lineage);
             let mut database = known.unwrap_or_else(|| {
                 let logged = topology.primaries.get(&(name.clone(), lineage)).cloned();
@@ -260,7 +267,8 @@ impl Proxies {
             for (name, served) in &mut session.resources {
                 let Some(database) = self.databases.get(name) else { continue };
 
-                // The *view* is what this proxy has reported about the server that its address leads to.
+                // The *view* is what this proxy has reported about the server that its address leads to. Its `standing` says
+                // whether that server is the primary, is refused, or is still being decided on.
                 let Some(view) = database.views.get(id) else { continue };
                 let verdict = Verdict {
                     resource: name.clone(),
@@ -293,7 +301,7 @@ impl Proxies {
         Some(session.outstanding)
     }
 
-    /// Whether a proxy is at this resource's primary, as far as is known.
+    /// Whether a proxy is at this resource's primary. It is also true while the proxy has reported no server for it.
     pub(crate) fn is_at_primary(&self, id: SessionId, resource: &str) -> bool {
         self.databases.get(resource).is_none_or(|database| database.admits(id))
     }
@@ -323,7 +331,7 @@ impl Proxies {
         }
     }
 
-    /// The branches that are between their Register and the report of their local commit.
+    /// The branches that are between their registration and the report of their local commit.
     pub(crate) fn in_phase_one(&self) -> impl Iterator<Item = (Xid, BranchId)> {
         self.in_phase_one.keys().copied()
     }

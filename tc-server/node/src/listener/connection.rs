@@ -23,9 +23,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// An accepted connection.
 pub struct Connection {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
-    /// The role in the client's certificate. It is anonymous without one.
+    /// Whether the client is a coordinator node or a proxy, according to its certificate. It is anonymous without one.
     peer: Peer,
-    /// Set if the port checks the client's user in the operating system, and that check has failed.
+    /// Why the client is not admitted, if the port is limited to the process's own operating system user and root.
     stranger: Option<Stranger>,
     /// Counts the connection against the port's limit until it is dropped.
     _slot: OwnedSemaphorePermit,
@@ -42,7 +42,7 @@ impl Connection {
         Self { stream: Either::Right(Box::new(stream)), peer, stranger: None, _slot: slot, idle: None }
     }
 
-    /// Records the result of checking the client's user.
+    /// Records the result of checking the client's operating system user. `None` means that it has passed, or was not checked.
     pub(super) fn of(self, stranger: Option<Stranger>) -> Self {
         Self { stranger, ..self }
     }

@@ -2,7 +2,7 @@
 //!
 //! Seata is another transaction coordinator, and Atone can serve its clients. Such a client writes its database itself, and also
 //! commits or undoes its branches when it is told to. A client knows a *resource*, such as a database, by an *id* like a JDBC
-//! URL. Atone derives the resource's *name* from that id.
+//! URL. Atone derives the resource's *name* from that id. A client registers with a first message, its `Hello`.
 
 use super::codec::{Command, Hello, kind};
 use super::names;
@@ -38,6 +38,7 @@ pub(crate) enum Reach {
 /// A registered connection.
 pub(crate) struct Client {
     pub identity: Arc<SeataClient>,
+    /// The group of transactions that it may see and finish.
     pub tenant: String,
     /// The major and minor number of its release.
     pub release: (u32, u32),
@@ -55,6 +56,8 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    /// The client that has sent this hello to the coordinator node `node`. Its texts are shortened and cleared of control
+    /// characters (`names::label`). Fails if its release is too old.
     pub(crate) fn new(
         hello: &Hello,
         node: u64,
@@ -64,7 +67,7 @@ impl Client {
     ) -> Result<Self, String> {
         let version = names::label(&hello.version);
         let mut numbers = version.split('.').map_while(|number| number.parse().ok());
-        // The Go client calls itself 1.1, and would not notice a refused commit.
+        // The minimum also keeps out Seata's Go client, which calls itself 1.1, and would not notice a refused commit.
         let release = numbers.next().zip(numbers.next()).filter(|release| *release >= (1, 4));
         let release = release.ok_or_else(|| {
             format!("client version '{version}' is not supported; use Java client 1.4 or later")
@@ -115,7 +118,8 @@ impl Client {
     /// Sends phase two of a branch to this client, and waits for its branch status. `resource` is the client's own id of the
     /// resource.
     async fn finish(&self, task: &SeataTask, resource: String) -> SeataOutcome {
-        // The numbers are those of Seata's `BranchType`.
+        // The numbers are those of Seata's `BranchType`. An AT branch has an undo record of the client's own, and a TCC branch
+        // has methods to confirm and cancel it. `data` is the text that the client has registered with the branch.
         let mode = match task.branch.mode {
             SeataMode::At => 0,
             SeataMode::Tcc => 1,
@@ -170,7 +174,7 @@ impl Clients {
         Some(client.finish(task, resource).await)
     }
 
-    /// Has one client of each database delete the undo records that are older than `days`.
+    /// Has one client of each database delete the records in Seata's own undo table that are older than `days`.
     pub(crate) fn purge(&self, days: i16) {
         let mut databases = BTreeMap::new();
         for client in self.lock().values() {

@@ -1,9 +1,9 @@
-//! The connection of one application that uses Seata's client library. Requests run concurrently in both directions, and are
-//! matched by id.
+//! The connection of one application that uses the client library of Seata, another transaction coordinator whose protocol Atone
+//! also serves. Requests run concurrently in both directions, and are matched by id.
 //!
 //! The client begins with a *hello*, which registers it. It then sends requests, perhaps several *merged* into one frame. The
-//! coordinator sends it *commands* through the `outbox`. Most commands are *tasks*, each of which is phase two of one branch. The
-//! client answers a task with one byte, Seata's `BranchStatus`.
+//! coordinator sends it *commands* through the `outbox`, an in-memory queue. Most commands are *tasks*, each of which is phase
+//! two of one branch. The client answers a task with one byte, Seata's `BranchStatus`.
 
 use super::clients::{Client, Outgoing};
 use super::codec::{self, DecodeError, Frame, Hello, MAX_FRAME, Message, Request, Response, Writer, kind};
@@ -45,6 +45,7 @@ enum Envelope {
 struct Connection<'a> {
     seata: &'a Seata,
     address: SocketAddr,
+    /// The group of transactions that this client may see.
     tenant: &'a str,
     /// `None` until the first hello.
     client: Option<Arc<Client>>,
@@ -103,7 +104,8 @@ impl Connection<'_> {
                 self.tasks.retain(|_, task| !task.is_closed());
             }
             let can_send = self.output.0.len() < MAX_BACKLOG;
-            // In this order, everything that is ready shares one write.
+            // The arms are tried in order. The ready responses and commands are therefore added to `output` first, and share one
+            // write.
             tokio::select! {
                 biased;
                 Some((envelope, responses, cost)) = self.requests.next() => {
@@ -148,7 +150,9 @@ impl Connection<'_> {
                     self.handle(frame)?;
                 }
                 Err(error) => {
-                    // A client's first frame registers its transaction manager, and every client reads the default codec.
+                    // The client uses an unsupported serialization or compression, so its frame cannot be read. Tell it why, in
+                    // the form of a refused hello. That fits, because a client's first frame is the hello of its transaction
+                    // manager (`HELLO_TM`). Every client can read a reply in the default codec.
                     if let DecodeError::Codec(id) = error {
                         self.output.hello(id, kind::HELLO_TM, Err(&error.to_string()));
                     }
@@ -184,7 +188,8 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// Handles a hello. The first one registers the client, and a further one adds resources.
+    /// Handles a hello. The first one registers the client, and a further one adds *resources*, such as the databases on which it
+    /// can finish branches.
     fn register(&mut self, hello: &Hello) -> Result<(), String> {
         let client = match &self.client {
             Some(client) => client,

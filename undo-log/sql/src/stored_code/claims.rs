@@ -10,7 +10,8 @@
 //! So `Claims` remembers which variables hold claimed rows. `Search::on` later drops a search whose key comes from a claim.
 //!
 //! A *piece* is the outline (`crate::outline`) of the tokens between two semicolons of a body. A *source* is a table or derived
-//! table of a block. A list of words, as in `is(at, "A B")`, means any one of them.
+//! table of a block. `piece.part(span)` gives the tokens of a span, and `one(at)` gives a single token. `folded_name` gives a
+//! name in the form in which the server compares it. A list of words, as in `is(at, "A B")`, means any one of them.
 
 use crate::{
     condition::folded_name,
@@ -36,7 +37,8 @@ pub(super) fn is_within_claim(block: &Block, blocks: &[Block]) -> bool {
 pub(super) fn is_claimed(outline: &Outline<'_>, blocks: &[Block], block: &Block, source: &Source) -> bool {
     let name_of = |source: &Source| outline.part(source.table()?).last_name();
 
-    // A locking clause applies to the sources that it names after OF, or else to all.
+    // A locking clause applies to the sources that it names after OF, or else to all. A source's `reference` is the token by
+    // which the statement names it: its alias, or else its table's name.
     let is_locked = |claim: &Block, source: &Source| {
         let reference = source.reference().and_then(|at| outline.cursor().name(at));
         let names_it = |name: &Span| outline.part(name).last_name() == reference;
@@ -49,7 +51,8 @@ pub(super) fn is_claimed(outline: &Outline<'_>, blocks: &[Block], block: &Block,
         true => is_locked(claim, source),
         // The block is a subquery in the claim's select list, whose values are returned.
         false if claim.results.iter().any(|item| item.contains(&block.span.start)) => false,
-        // Any other subquery is covered if it reads a table that the claim locks, or if the claim locks a derived table.
+        // Any other subquery is covered if it reads a table that the claim locks, or if the claim locks a derived table
+        // (`has_block`), which may contain this very block.
         false => claim.sources.iter().any(|locked| {
             let has_block = locked.table().is_none();
             is_locked(claim, locked) && (has_block || name_of(locked) == name_of(source))
@@ -62,8 +65,8 @@ impl Claims {
     pub(super) fn add(&mut self, piece: &Outline<'_>) {
         let all = piece.cursor();
         let blocks = piece.blocks().unwrap_or_default();
-        // Find the names that receive the piece's rows: the targets of INTO, the variable of a loop (`FOR r IN`), and the name of
-        // a cursor (`OPEN c FOR`, `c CURSOR`).
+        // Find the names that receive the piece's rows: the variables after `INTO [STRICT]`, the variable of a loop (`FOR r IN`),
+        // and the name of a cursor (`OPEN c FOR`, `c CURSOR`).
         let into =
             all.indexes().filter(|at| all.follows(*at, "INTO") && !all.follows(at - 1, "INSERT MERGE"));
         let lists =
@@ -81,7 +84,8 @@ impl Claims {
         for table in sources.filter_map(|source| piece.part(source.table()?).last_name()) {
             self.0.entry(table.to_lowercase()).or_default().extend(targets.iter().cloned());
         }
-        // A claiming cursor passes its rows on: after `FETCH c INTO v`, the variable `v` holds them too.
+        // A claiming cursor passes its rows on: after `FETCH c INTO v`, the variable `v` holds them too. A FETCH has no blocks,
+        // so that test keeps the table after a query's FROM from being taken for a cursor.
         let cursors = all.indexes().filter(|at| all.follows(*at, "FETCH FROM IN") && blocks.is_empty());
         let cursors = BTreeSet::from_iter(cursors.filter_map(|at| folded_name(all.one(at))));
         for variables in self.0.values_mut().filter(|variables| !variables.is_disjoint(&cursors)) {
@@ -128,7 +132,8 @@ impl Claims {
             _ => None,
         });
         for comparison in joins.flatten().chain(&block.conjuncts).filter_map(|one| one.comparison.as_ref()) {
-            // The claimed value may stand on either side, as in `id = v` or `v = id`.
+            // The claimed value may stand on either side. In `id = v`, the parser puts `id` into `columns` and `v` into `value`.
+            // In `v = id`, it takes `v` for the column, so the real column is the `value`.
             let reversed = comparison.column().is_some_and(is_claimed).then_some(&comparison.value);
             let names = if is_claimed(&comparison.value) {
                 Vec::from_iter(&comparison.columns)

@@ -1,19 +1,20 @@
-//! [`Code`]: the searches, calls and writes in one body, or in the client's statement.
+//! [`Code`]: the tables and routines that the client's statement uses, or the *body* of a routine or trigger. The proxy needs
+//! them to find the undecided changes that may affect the statement.
 //!
 //! A *search* is one use of a table, with the condition by which rows are chosen there. Calls and writes are recorded because
 //! they lead to further code: routines and triggers (`super::reach`). A *claim* is a read with SKIP LOCKED by which a worker
-//! takes a job. `Claims` has the variables that hold the results of claims.
+//! takes a job. Its rows are locked already, so a later write of them need not wait (`super::claims`).
 //!
 //! The *outline* is the structure of a statement: its query blocks, with their tables, conditions and clauses (`crate::outline`).
-//! If it cannot read a statement, every name in that statement counts as a table.
+//! If the parser cannot build it, every name in that statement counts as a table.
 //!
 //! The same statement is read in two ways. `searches` has the tables by which it chooses rows to write or lock, and `reads` has
 //! those whose rows it may return or copy. `INSERT INTO a SELECT … FROM b WHERE id = 7` gives a write to `a`, and both a search
 //! and a read on `b` with `id = 7`.
 //!
 //! A *block* is one SELECT or write, and a *source* is one of its tables. A `Scope` is a statement's outline with the names that
-//! may be variables in it. An `Operand` is a constant or such a variable. A list of words, as in `is(at, "A B")`, means any one
-//! of them.
+//! may be variables in it. An `Operand` is a constant or such a variable. A `Cursor` is a range of tokens, and `at` is an index
+//! into it. `outline.part(span)` gives the tokens of a span. A list of words, as in `is(at, "A B")`, means any one of them.
 //!
 //! A search starts as `Search::anywhere`: any row of the named table may count. Its `restriction` then narrows that to the rows
 //! which meet the statement's condition. If a table's name cannot be read, there is no search, and the code reaches all tables.
@@ -144,7 +145,8 @@ impl Code {
         code
     }
 
-    /// What a cascade or a partition does: it may fire the triggers of this table.
+    /// Code that only fires the triggers of this table. It stands for a write that reaches the table by a cascade, or as a
+    /// partition.
     pub fn firing(schema: &str, table: &str) -> Self {
         let mut code = Self::default();
         code.fire_all(table, &Qualifier::Schema(schema.to_lowercase()));
@@ -212,8 +214,8 @@ impl Code {
                 self.reaches_all = true;
                 continue;
             };
-            // The text sees none of the routine's variables, and its `$1` is another value. So only its constants are kept, and
-            // its calls and writes pass on no values.
+            // The text sees none of the routine's variables, and its `$1` is another value. So `given(constant)` keeps only the
+            // constants in its conditions, and its calls and writes pass on no values.
             let inner = Self::of_body(list.cursor(), [].into_iter(), &|_| None);
             let constant =
                 |operand: &Operand| matches!(operand, Operand::Constant { .. }).then(|| operand.clone());
@@ -294,6 +296,8 @@ impl Code {
         let keywords = Vec::from_iter(
             all.indexes().filter(|at| all.is(*at, "FROM JOIN TABLE UPDATE MERGE") || is_unparsed(*at)),
         );
+
+        // `COPY table FROM` has the keyword too, but it loads a file and reads no table.
         let only_loads = all.is(0, "COPY") && all.find("FROM").is_some();
         if keywords.is_empty() || only_loads {
             return;
@@ -363,10 +367,13 @@ impl Code {
         search.restriction = used.restriction();
         search.claimed_columns = claims.columns(scope.outline, block, &search.name);
         search.variables = shadowed_variables(scope, &search);
-        // The search is `Locked` if the statement locks each row that it finds in this table. Otherwise it stays `Consulted`, for
-        // which a row that only matches after an undecided change counts too. In a join or MERGE, a row that matches may keep
-        // another from being written or inserted. So `Locked` needs a block with one source, or a certain target: PostgreSQL's
-        // first table, or the only table in a MySQL inner join with derived tables or functions.
+        // Decide which undecided changes matter. A search is `Locked` if the statement locks each row that it finds in this
+        // table. It then notices a change that has made a row match, and can miss only a row that no longer matches. Otherwise
+        // the search stays `Consulted`, and both kinds of change matter.
+        //
+        // In a join or MERGE, a row that matches may keep another from being written or inserted. So `Locked` needs a block with
+        // one source, or a table that is certainly the one written. That is PostgreSQL's first table, or the only table in a
+        // MySQL inner join with derived tables or functions.
         let is_only_table = block.sources.iter().all(|other| {
             other.join == Join::Inner && (other.table().is_none() || std::ptr::eq(other, source))
         });
@@ -413,22 +420,23 @@ impl Code {
         self.writes.extend((block.verb == Verb::Replace).then(|| write(Event::Delete, None)));
         self.writes.extend((!block.assignments.is_empty()).then(|| write(Event::Update, None)));
 
-        // An INSERT that skips a duplicate depends on the existing row. InnoDB locks that row, so the check of the transaction's
-        // locks finds it. PostgreSQL does not lock it, and needs a search. `skips` is set for `DO NOTHING` and for `DO UPDATE …
-        // WHERE`, and `locks_duplicates` is true on MySQL.
+        // An INSERT that skips a duplicate depends on the existing row. InnoDB locks that row, so the proxy finds it when it
+        // checks the rows that the transaction has locked. PostgreSQL does not lock it, and needs a search. `skips` is set for
+        // `DO NOTHING` and for `DO UPDATE … WHERE`, and `locks_duplicates` is true on MySQL.
         let skips =
             insert.on_conflict.as_ref().filter(|conflict| !conflict.updates || conflict.is_conditional);
         if scope.outline.cursor().dialect().locks_duplicates() {
-            // A table may have two unique keys. An upsert that meets a row by one key does not lock a row which had its value of
-            // the other key until an undecided change.
+            // MySQL's upsert still needs a search if the table has several unique keys (`needs_several_keys`). When it meets a
+            // row by one key, it does not lock a row that conflicted by another key until an undecided change. The search covers
+            // the rows that conflict with the listed `values`, and the empty `target` stands for any unique key.
             if !block.assignments.is_empty() {
                 search.conflict =
                     values.map(|values| Conflict { values, target: BTreeSet::new(), has_condition: false });
                 self.searches.push(Search { row_use: RowUse::Locked, needs_several_keys: true, ..search });
             }
         } else if skips.is_some() || duplicates == Duplicates::MayBeHandled {
-            // Only the key after ON CONFLICT counts. With an exception handler, or without a plain column list, every unique key
-            // does.
+            // `target` has the columns after ON CONFLICT, and only that key counts. With an exception handler, or without a plain
+            // column list, it is empty and every unique key counts. `has_condition` means `DO UPDATE … WHERE`.
             let columns = skips
                 .filter(|_| duplicates == Duplicates::Fail)
                 .and_then(|one| scope.outline.part(&one.target).tuple());
@@ -511,7 +519,7 @@ fn is_target(outline: &Outline<'_>, block: &Block, source: &Source) -> bool {
 }
 
 /// The plain names that the search's condition takes for variables, although a column of the same name would win. That is so only
-/// on PostgreSQL. `Search::on` checks them against the table.
+/// on PostgreSQL. Once the table's columns are known, `Search::on` drops the condition if one of them has such a name.
 fn shadowed_variables(scope: Scope<'_>, search: &Search) -> BTreeSet<String> {
     let columns_win = scope.outline.cursor().dialect().may_prefer_columns();
     let names = search.restriction.predicate.variables().into_iter();

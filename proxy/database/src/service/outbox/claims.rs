@@ -1,10 +1,18 @@
 //! The statements that find, claim and postpone messages. Each reads a bounded range of an index.
 //!
+//! A *message* is a row that an application has committed to the *outbox*, the table `atone.outbox`. It must be delivered to its
+//! *target*, a service or a broker. Its `state` is `waiting` until its global transaction is decided, `ready` for delivery, or
+//! `gave_up` until an operator retries it.
+//!
 //! Several proxies may deliver from one outbox. A proxy *claims* a message by moving its `next_at` into the future, so that the
 //! others do not find it due. If the proxy dies, the claim expires by itself.
 //!
 //! A message is *due* if it is `ready` and its `next_at` has passed. A *lane* is the messages of one target that have the same
 //! key, which must be delivered in order. All times are the server's, in microseconds.
+//!
+//! The dialect's `Syntax` supplies parts of the SQL. `now` is the server's time. `outbox_by("due")` is the table, to be searched
+//! by the index of that name, and `by_index` starts a statement that must use indexes. `for_each_key` repeats a query with each
+//! `{key}` and `{limit}`.
 
 use super::Syntax;
 use crate::{BackendError, service::Backend};
@@ -69,7 +77,8 @@ fn is_true(value: &str) -> bool {
 }
 
 impl Backend {
-    /// A target's ready messages that were created at `from` or later, oldest first.
+    /// A target's ready messages that were created at `from` or later, oldest first. A delayed message has a `created_at` in the
+    /// future, and is left out until then.
     pub async fn ready_messages(
         &self,
         target: &str,
@@ -123,7 +132,8 @@ impl Backend {
     }
 
     /// The query for the first messages of each lane. Its columns are `created_at`, the id, the key, whether the message is due,
-    /// whether its payload is small, that payload, the trace, the failed attempts, whether it is a retry, and the current time.
+    /// whether its payload is small, that payload, the W3C `traceparent` of the application's trace, the failed attempts, whether
+    /// it is a retry, and the current time.
     fn lanes_query(&self, target: &str, lanes: &[(Lane, usize)]) -> String {
         let Syntax { now, by_index, outbox_by, for_each_key, .. } = self.syntax();
         let (mut keys, mut ids, mut parts) = (Vec::new(), Vec::new(), Vec::new());
@@ -185,8 +195,9 @@ impl Backend {
         Ok(self.select(&sql).await?.0.into_iter().flat_map(|row: [_; 1]| row).collect())
     }
 
-    /// Records setbacks, except for messages that another proxy has claimed meanwhile.
+    /// Records the failed calls in their messages' rows, except for messages that another proxy has claimed meanwhile.
     pub async fn postpone_messages(&self, setbacks: &[&Setback]) -> Result<u64, BackendError> {
+        // One UPDATE serves all messages. `case` builds the expression that gives each its own value of a column.
         let case = |value: &(dyn Fn(&Setback) -> String + Sync)| {
             let arms =
                 setbacks.iter().map(|one| format!(" WHEN {} THEN {}", self.literal(&one.id), value(one)));

@@ -110,9 +110,11 @@ pub struct Tracker {
     out_params: bool,
     /// Rows so far.
     pub rows: u64,
-    /// The offset of the last frame that began a payload, in the bytes of the last call of `advance`.
+    /// The offset of the last frame that began a payload, in the bytes of the last call of `advance`. After `Progress::End`, the
+    /// caller can use it to hold back the final packet.
     pub last: usize,
-    /// The offsets of status flags, in the bytes of the last call.
+    /// The offsets of status flags, in the bytes of the last call. With them the caller can change the flags before it forwards
+    /// the bytes, for example to hide a transaction that the proxy has begun.
     pub statuses: Vec<usize>,
     /// What is known so far.
     pub outcome: Outcome,
@@ -193,7 +195,8 @@ impl Tracker {
         }
     }
 
-    /// Counts the rows from this offset on that have arrived whole, and that cannot be taken for an EOF or ERR. Returns their end.
+    /// Counts the rows from this offset on that have arrived whole, and that cannot be taken for an EOF or ERR because their
+    /// first byte is below 0xfe. Returns their end. This is only a fast path: `advance` handles any other row.
     fn count_whole_rows(&mut self, bytes: &[u8], mut at: usize) -> usize {
         while let Some((length @ 1..MAX_PAYLOAD, _)) = header(&bytes[at..])
             && let Some([..0xfe, ..]) = bytes.get(at + HEADER..at + HEADER + length)

@@ -1,12 +1,16 @@
 //! Cheap scans of a statement's text, for sessions outside a global transaction. Nothing is parsed.
+//!
+//! `mentions` and `places` search for a substring without regard to case, even within words, strings and comments. A *version
+//! comment*, such as `/*!80000 … */`, has SQL that the server executes.
 
 use crate::wire::text::{mentions, places};
 
-/// Whether a text that has the word `atone` may name the proxy's own schema. The caller asks this if the word may be live even
-/// inside a string: the server may execute that string as SQL, or may find its end at another byte than the lexer does.
+/// Whether a text that has the word `atone` may name the proxy's own schema, which is reserved. The caller asks this when it
+/// cannot be sure that the text's strings are only data. The server may execute such a string as SQL, or may find its end at
+/// another byte than the lexer does.
 ///
-/// The word counts if it is a whole token, bare or in backticks or double quotes. Inside a string it counts only together with
-/// the undo table, or in dynamic SQL, so `SET @a = 'atone'` passes.
+/// The word counts if it is a whole token, bare or in backticks or double quotes. Inside a string it counts only if the text also
+/// has `undo_log`, or starts with PREPARE or EXECUTE. So `SET @a = 'atone'` passes.
 pub fn names_schema(text: &[u8]) -> bool {
     use atone_sql::{
         mysql::sql::{SqlMode, stream},
@@ -24,13 +28,15 @@ pub fn names_schema(text: &[u8]) -> bool {
     })
 }
 
-/// What a statement may do to the session besides reading and writing rows.
+/// What a statement may do to the session besides reading and writing rows. The proxy remembers a session's settings, and this
+/// tells it which of them it can no longer rely on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
     None,
     /// Settings such as character sets may change.
     Settings,
-    /// The default schema or sql_mode may change, and with them the meaning of prepared statements.
+    /// The default schema or sql_mode may change. The server may then read the same text differently, which changes the meaning
+    /// of prepared statements.
     Reading,
     /// Settings may change, and temporary tables may be created.
     TemporaryTables,
@@ -114,7 +120,7 @@ fn wraps_quiet_statement(text: &[u8]) -> bool {
     settings.iter().all(is_plain) && is_quiet(first_word(inner))
 }
 
-/// Whether there is a semicolon that may be outside quotes. Only plain single quotes are followed. If the text may have an
+/// Whether there is a semicolon that may be outside quotes. This understands only plain single quotes. If the text may have an
 /// escape, another kind of quote or a comment, every semicolon counts.
 fn holds_semicolon(text: &[u8]) -> bool {
     if !text.contains(&b';') {
@@ -185,7 +191,7 @@ pub fn same_in_any_mode(text: &[u8]) -> bool {
     memchr::memchr2(b'\\', b'"', text).is_none()
 }
 
-/// Whether this statement preserves FOUND_ROWS() when it succeeds. On MySQL an UPDATE changes it.
+/// Whether this statement leaves the value of FOUND_ROWS() as it is when it succeeds. On MySQL an UPDATE changes it.
 pub fn keeps_found(text: &[u8], mariadb: bool) -> bool {
     const ENDS: [&str; 8] = ["BEGIN", "START", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "SET", "USE"];
     let is = |words: &[&str]| starts_with(text, words);

@@ -1,7 +1,8 @@
-//! What needs an operator's attention, besides blocked rollbacks and deliveries.
+//! The leader's list of problems that need an operator's attention. Blocked rollbacks and undelivered messages are reported
+//! elsewhere. A `resource` is the name of a database.
 //!
 //! A *loss* is a failover or restore in which a database has lost commits. A committed transaction that has lost a branch in it
-//! is *half-done*.
+//! is *half-done*. A loss is *open* until an operator acknowledges it.
 
 use crate::leader::{Leader, proxies::ranking::Unhealthy};
 use atone_protocol::{BranchId, TaskKind, Xid};
@@ -22,7 +23,8 @@ const LOST_COMMITS: &str = "lost_commits";
 pub(in crate::leader) type Logged = BTreeSet<(String, Option<String>, Option<String>)>;
 
 impl Leader {
-    /// All current problems. A table has *two writers* if both Seata's client and a proxy write it.
+    /// All current problems. A table has *two writers* if a proxy writes it, and so does an application that uses the client
+    /// library of Seata, another transaction coordinator.
     pub fn problems(&self) -> Vec<Problem> {
         self.losses()
             .into_iter()
@@ -61,6 +63,8 @@ impl Leader {
         }
     }
 
+    /// One problem for each open loss. `returned` has the rolled-back transactions whose undo was lost. `is_incomplete` means
+    /// that some commits of that period are no longer retained, so more may be lost than are listed.
     fn losses(&self) -> Vec<Problem> {
         self.node.read(|state| {
             let problems = state.open_losses().map(|(number, loss)| Problem {
@@ -85,10 +89,11 @@ impl Leader {
 
     /// One problem for each transaction whose commit or rollback has waited for `STALLED_AFTER`, oldest first.
     fn stalled(&self) -> Vec<Problem> {
-        // Collect the old tasks of phase two, and the branches that are still in their local commit.
+        // Collect the old *jobs*, which are the unfinished tasks of phase two, and the branches that are still in their local
+        // commit.
         let (jobs, committing): (Vec<_>, Vec<_>) = {
             let memory = self.memory();
-            // Nobody waits for the deletion of an undo record.
+            // Nobody waits for `Forget`, the deletion of an undo record.
             let jobs = memory.jobs.table.iter().filter(|(_, job)| job.kind != TaskKind::Forget);
             let jobs =
                 jobs.map(|(key, job)| (*key, job.created.elapsed())).filter(|(_, age)| *age >= STALLED_AFTER);
@@ -164,6 +169,7 @@ impl Leader {
         self.memory().proxies.unhealthy().into_iter().map(problem).collect()
     }
 
+    /// The problem that this host's wall clock differs from the *cluster's clock*, which is the time that `Leader::now` gives.
     fn clock_problem(&self) -> Option<Problem> {
         let skew = Some(self.clock_skew()).filter(|skew| *skew != 0)?;
         let message = format!(

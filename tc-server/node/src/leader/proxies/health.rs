@@ -1,11 +1,13 @@
-//! The leader's one notion of a healthy proxy. Leases, tasks and the list of problems all use it.
+//! The leader's one notion of a healthy proxy. The leader consults it to grant leases, to assign the tasks of phase two, and to
+//! list problems for operators.
 //!
-//! The leader pings each proxy over its stream, so the round trip includes the network, the stream's queue and the proxy's CPU.
-//! The reply names the databases that do not answer the proxy. Health is only a preference: the leader avoids a proxy for a
-//! database while a healthier one serves it. Correctness never depends on the choice.
+//! The leader pings each proxy over its *stream*, which is the proxy's connection to the leader. So the round trip includes the
+//! network, the stream's queue and the proxy's CPU. The reply names the databases that do not answer the proxy. Health is only a
+//! preference: the leader avoids a proxy for a database while a healthier one serves it. Correctness never depends on the choice.
 //!
 //! Each check of a proxy, `Health::judge`, notes its present `Symptom`s. An `Episode` joins the symptoms that follow each other
-//! closely, and its age gives the `Fitness`. A proxy's *peers* are the other proxies with which its delay is compared.
+//! closely, and its age gives the `Fitness`. A proxy's *peers* are the other proxies that share a database with it, and its delay
+//! is compared with theirs. A `resource` is the name of a database.
 
 use atone_protocol::messages::Pong;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -105,7 +107,8 @@ impl Episode {
         }
     }
 
-    /// The symptom to show to operators, if it has lasted long enough and the proxy has not recovered.
+    /// The symptom to show to operators, if it has lasted long enough and the proxy has not recovered. Silence is shown at once,
+    /// since it takes several unanswered pings to begin with.
     fn cause(&self, judged_at: Instant) -> Option<Symptom> {
         let is_lasting = self.symptom == Symptom::Silent || self.last_seen - self.first_seen >= SHOWN_AFTER;
         (is_lasting && self.fitness(judged_at) != Fitness::Healthy).then_some(self.symptom)
@@ -116,7 +119,7 @@ impl Episode {
 #[derive(Default)]
 struct Measurements {
     pings: u64,
-    /// The oldest pings without a reply, each with the time at which it was sent.
+    /// The oldest `SAMPLES` pings without a reply, each with its number and the time at which it was sent.
     unanswered: VecDeque<(u64, Instant)>,
     /// The latest round trips, newest first.
     round_trips: VecDeque<Duration>,
@@ -153,7 +156,7 @@ impl Health {
         self.judged_at
     }
 
-    /// Returns the number of the next ping.
+    /// Notes that a ping is sent, and returns its number.
     pub(crate) fn ping(&mut self, now: Instant) -> u64 {
         let measured = &mut self.measured;
         measured.pings += 1;
@@ -163,7 +166,8 @@ impl Health {
         measured.pings
     }
 
-    /// For a proxy without peers, which is never passed over. Returns the number of a ping, if one is due.
+    /// For a proxy without peers. No other could take over its work, so this clears its episodes and it counts as healthy.
+    /// Returns the number of a ping, if one is due.
     pub(crate) fn ping_alone(&mut self, now: Instant) -> Option<u64> {
         (self.of_stream, self.of_databases) = (None, BTreeMap::new());
         (now - self.judged_at >= LONE_PING_INTERVAL).then(|| {

@@ -1,13 +1,19 @@
-//! Calls the targets of TCC branches and saga steps, and delivers messages for the proxies.
+//! Makes the leader's calls to other services: for TCC branches, for saga steps, and for the proxies' messages.
+//!
+//! A *TCC* branch (try, confirm, cancel) is a reservation at a service, which the leader confirms or cancels after the decision.
+//! A *saga* is a list of steps. Each has an *action*, and usually a *compensation* that reverses it if the saga rolls back. A
+//! *message* waits in its database's *outbox* table until a proxy asks the leader to deliver it.
 //!
 //! What is due follows from the state alone ([`Transaction::steps`]). Only the count of attempts is in memory, so a
 //! new leader starts it again.
 //!
-//! A *target* is a service or a broker from the coordinator's configuration. A *callback* is a branch's pair of paths there: the
-//! forward one (confirm or action), and the backward one (cancel or compensate).
+//! A *target* is a service or a broker from the coordinator's configuration. It is looked up by name for a *tenant*, which is a
+//! group of databases whose transactions are kept apart from others. Each call takes one *slot* of the target's concurrency
+//! limit. A *callback* is a branch's pair of paths there: the forward one (confirm or action), and the backward one (cancel or
+//! compensate).
 //!
 //! A `Step` is one thing that the leader must do for a transaction: call a target, commit a saga whose actions have all
-//! succeeded, or have a Seata client finish a branch.
+//! succeeded, or have a branch finished by an application that uses the client library of Seata, another coordinator.
 //!
 //! A saga's *pivot* is the first of its last steps that have no compensation. In "reserve, charge, ship", where only "reserve"
 //! has one, that is "charge". Once the saga has reached its pivot, it is *forward-only*: only a refusal of the pivot rolls it
@@ -65,7 +71,9 @@ impl Leader {
         if callback.backward.is_empty() { Ok(()) } else { check_path(&callback.backward) }
     }
 
-    /// Answers a tenant's request that concerns a target.
+    /// Answers a proxy's request for a target's policy or for a delivery, or registers a branch that has no undo record: a TCC
+    /// branch, the messages of a transaction, or an XA branch. A `resource` is the name of a database, and its `lineage` is the
+    /// id that it keeps across failovers.
     pub(in crate::leader) async fn answer_target(&self, tenant: &str, request: TargetRequest) -> Answer {
         let entry = match request {
             TargetRequest::Policy(name) => {
@@ -97,7 +105,8 @@ impl Leader {
                 Entry::AddBranch { xid, branch, resource, lineage: None, kind: Kind::Tcc(Box::new(callback)) }
             }
             TargetRequest::Messages { xid, resource, lineage } => {
-                // One branch for all messages of the transaction in this database.
+                // The id is a hash of the database's name, so that all messages of the transaction in this database share one
+                // branch.
                 let branch = BranchId::new(u64::from_le_bytes(digest(&resource)));
                 Entry::AddBranch { xid, branch, resource, lineage, kind: Kind::Messages }
             }
@@ -121,7 +130,8 @@ impl Leader {
         Message { id, target, key, payload, traceparent, is_retry }: Message,
     ) -> Result<(), Failure> {
         check_payload(payload.len())?;
-        // A client can write to the outbox table directly.
+        // A client can write to the outbox table directly, so check the row. `atone_publish` gives each message an id in the form
+        // of an xid.
         if key.len() > MAX_KEY || id.parse::<Xid>().is_err() {
             return Err("the message was not written by atone_publish".to_owned().into());
         }
@@ -131,7 +141,8 @@ impl Leader {
         let unknown =
             |why| Failure { why, kind: FailureKind::InProgress, retry_after: Some(UNKNOWN_TARGET_PAUSE) };
         let target = self.target(tenant, &target).map_err(unknown)?;
-        // The wait for a slot is limited, because the proxy's claim on the message must outlast both the wait and the call.
+        // The proxy has claimed the message for a limited time, after which another proxy may deliver it. That claim must outlast
+        // both the wait for a slot and the call, so the wait is limited.
         let slot = tokio::time::timeout(MAX_QUEUE_WAIT, target.capacity.for_message(is_retry)).await;
         let _slot =
             slot.map_err(|_| Failure::new(FailureKind::Busy, "the target is at its max_concurrency"))?;
@@ -160,7 +171,8 @@ impl Leader {
         let mut running = BTreeSet::new();
         let mut steps = FuturesUnordered::new();
         loop {
-            // Start the due steps of each transaction that has changed. `running` keeps a step from being started twice.
+            // Start the due steps of each transaction that has changed. The leader adds such transactions to `calling`, and then
+            // signals `self.due`. `running` keeps a step from being started twice.
             changed.append(&mut self.memory().calling);
             for xid in std::mem::take(&mut changed) {
                 for step in self.steps_of(xid).into_iter().filter(|step| running.insert((xid, *step))) {
@@ -213,6 +225,10 @@ impl Leader {
             } else {
                 forward
             };
+
+            // Send the client's headers, and a W3C `traceparent` that links the call to the application's trace. An *origin*
+            // describes a session that has run a branch. The `token` is the same in each attempt, so that the service can ignore
+            // a duplicate.
             let mut headers = state.headers(xid, branch).cloned().unwrap_or_default();
             origins.of(xid).origins(tx).for_each(|origin| headers.add_trace(&origin.traceparent));
             let payload = Some(payload.into());
@@ -272,7 +288,7 @@ impl Leader {
             // allows no further attempt. A saga action that is either of those rolls its saga back.
             //
             // If the saga is forward-only, a declined action is logged as such: it rolls the saga back if it is the pivot, and
-            // otherwise blocks its step. Any other exhausted call blocks its branch.
+            // otherwise blocks its step. Any other exhausted call *blocks* its branch, which then waits for an operator.
             let why = &failure.why;
             let declined = failure.kind == FailureKind::Declined;
             let exhausted = policy.gives_up(&failure, attempts);

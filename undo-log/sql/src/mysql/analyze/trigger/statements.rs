@@ -63,7 +63,8 @@ struct Walk<'a> {
 /// What a list of statements does: its assignments and writes (its *form*), and the details of each write. `None` if the tokens
 /// are not exactly one such list.
 ///
-/// `is_conditional` says that the list does not run for every row, for a reason that it does not show.
+/// `is_conditional` says that the list does not run for every row, for a reason that it does not show, such as MariaDB's `UPDATE
+/// OF column` in the trigger's head.
 pub(super) fn form_of(statements: Cursor<'_>, is_conditional: bool) -> Option<(TriggerForm, Vec<RowChange>)> {
     let mut walk = Walk {
         rest: statements,
@@ -79,7 +80,7 @@ pub(super) fn form_of(statements: Cursor<'_>, is_conditional: bool) -> Option<(T
     }
 
     // The tests do not say when a statement runs, so give each one the description that promises least. A write may do something
-    // else in a second run. An assignment may depend on anything, including the column's own value.
+    // else in a second run (`is_variable`). An assignment may depend on anything, including the column's own value.
     if walk.has_jumps {
         walk.row_changes.iter_mut().for_each(|change| change.is_variable = true);
         for assignment in &mut walk.form.assignments {
@@ -105,7 +106,7 @@ impl<'a> Walk<'a> {
         is_next
     }
 
-    /// Passes and returns the expression before this keyword.
+    /// Passes and returns the expression before this keyword. The keyword does not count within parentheses or a CASE expression.
     fn until(&mut self, word: &str) -> Option<Cursor<'a>> {
         let end = find(self.rest, word)?;
         Some(self.advance(end))
@@ -194,13 +195,15 @@ impl<'a> Walk<'a> {
         Some(())
     }
 
-    /// Notes what a statement without inner statements does.
+    /// Notes what a statement without inner statements does. MariaDB's `SET STATEMENT … FOR` is no assignment, but runs another
+    /// statement.
     fn simple(&mut self, statement: Cursor<'a>) -> Option<()> {
         if statement.is(0, "DECLARE") {
             self.variables
                 .extend(statement.skip(1).items().into_iter().filter_map(|item| item.lower_name(0)));
         } else if statement.is(0, "SET") && !statement.is(1, "STATEMENT") {
             for item in statement.skip(1).items() {
+                // Only an assignment that starts with `NEW.column` counts. Others set variables.
                 if let Some(column) = column_of(item, "new", 0) {
                     // The value follows the tokens `NEW . column =`, or `NEW . column : =`.
                     let value = item.skip(if item.is_punct(3, b':') { 5 } else { 4 });
@@ -211,6 +214,7 @@ impl<'a> Walk<'a> {
             self.has_jumps |= statement.is(0, "LEAVE ITERATE");
 
             // Find the tables that it writes. That fails for a CALL, for DDL, and for a write that names several tables.
+            // `RowChange::read` gets each expression of the tests around the write, with whether its test holds.
             let effects = effects(statement).ok()?;
             let tests = Vec::from_iter(
                 self.tests.iter().flat_map(|test| [(test.operand, test.holds), (test.condition, test.holds)]),
@@ -235,13 +239,13 @@ impl<'a> Walk<'a> {
         // The conditions that are known to hold here. The value after WHEN in `CASE operand` is no condition by itself.
         let known_true = || self.tests.iter().filter(|test| test.holds && test.operand.is_empty());
 
-        // Take the first effect that fits. Examples, in order:
-        // `SET NEW.c = NOW()` outside any IF;
-        // `SET NEW.c = OLD.c + 1` outside any IF;
-        // `SET NEW.c = IFNULL(NEW.c, …)`, or any value under `IF NEW.c IS NULL`;
-        // any value under `IF NEW.c IS NULL OR NEW.c = ''` and no other test;
-        // `SET NEW.c = UPPER(NEW.c)`;
-        // `SET NEW.c = NEW.a + NEW.b`.
+        // Take the first effect that fits. For example:
+        // * `Stamps`: `SET NEW.c = NOW()` outside any IF.
+        // * `Increments`: `SET NEW.c = OLD.c + 1` outside any IF.
+        // * `FillsNull`: `SET NEW.c = IFNULL(NEW.c, …)`, or any value under `IF NEW.c IS NULL`.
+        // * `FillsEmpty`: any value under `IF NEW.c IS NULL OR NEW.c = ''` and no other test.
+        // * `Transforms`: `SET NEW.c = UPPER(NEW.c)`.
+        // * `Overwrites`: `SET NEW.c = NEW.a + NEW.b`.
         let effect = if self.tests.is_empty() && inputs == Inputs::Environment && is_current_time(value) {
             AssignmentEffect::Stamps
         } else if self.tests.is_empty() && is_increment_of(value, &column) {
@@ -285,6 +289,8 @@ fn write_kind(write: &Outline<'_>) -> TriggerWriteKind {
     }
 }
 
+/// Where a value of an INSERT comes from. NULL, DEFAULT and 0 count as omitted, because an AUTO_INCREMENT column takes its next
+/// number for each of them.
 fn inserted_value(value: Cursor<'_>) -> InsertedValue {
     if value.len() == 1 && (value.is(0, "NULL DEFAULT") || value.text() == "0") {
         InsertedValue::Omitted
