@@ -20,10 +20,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const CROWDS: [u64; 4] = [1, 8, 64, CLIENTS];
 /// The duration of each round.
 const WORK: Duration = Duration::from_secs(3);
-/// The minimum throughput of 64 clients, relative to one.
+/// The minimum throughput of 64 clients, relative to one. If each needed its own fsync, they would be no faster than one.
 const TOGETHER: f64 = 4.0;
+/// The number of concurrent clients in the second check.
 const CLIENTS: u64 = 512;
-/// The long run is measured after each of this many equal parts.
+/// The second check is measured after each of this many equal parts.
 const STEPS: u64 = 10;
 /// The limits for memory and disk, in MiB. The coordinator retains the latest finished transactions in full,
 /// and 15 minutes of outcomes.
@@ -55,6 +56,8 @@ async fn transact(client: &Client, n: u64) -> Result<(), Box<dyn Error + Send + 
     client.begin_pipelined(xid, "endurance", Duration::from_secs(60)).await?;
     let value = n.to_be_bytes().to_vec();
     let key = LockKey::new("shop.orders", "PRIMARY", &value, &n.to_string());
+
+    // A lineage is the random id that tells databases with one name apart. This one is the same as in `main`.
     let (resource, lineage) = ("orders".into(), Lineage::new(7));
     let (keys, shared) = (vec![key], Vec::new());
     client
@@ -79,6 +82,8 @@ async fn transact(client: &Client, n: u64) -> Result<(), Box<dyn Error + Send + 
 async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     let words: Vec<String> = std::env::args().collect();
     let given = words.iter().position(|word| word == "--transactions").and_then(|at| words.get(at + 1));
+
+    // `-- --test` shortens the second check.
     let short = words.iter().any(|word| word == "--test");
     let all: u64 = match given {
         Some(number) => number.parse()?,
@@ -114,7 +119,8 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
         }
     });
 
-    // First check: the throughput must grow with the number of clients.
+    // First check: the throughput must grow with the number of clients. `next` is the key of the next transaction, and so also
+    // counts them. It starts far above the keys of the second check.
     let next = Arc::new(AtomicU64::new(u64::MAX / 2));
     println!("{:>12} {:>24}", "clients", "transactions, one has 1.0");
     let mut baseline = None;
@@ -169,6 +175,8 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
         for worker in workers {
             slowest = slowest.max(worker.await??.as_millis());
         }
+
+        // Each worker has drawn one number beyond the end, and has not used it.
         next.store(end, Relaxed);
         let rate = (all / STEPS) as f64 / begun.elapsed().as_secs_f64();
         let (memory, disk) = (memory(), disk(directory.path()));

@@ -30,7 +30,8 @@ pub fn check(file: &Path) -> Vec<Finding> {
     found
 }
 
-/// Checks a coordinator's settings. For an embedded one, messages use the key names of the proxy's file.
+/// Checks a coordinator's settings. An *embedded* coordinator runs inside a proxy, and has its keys in the proxy's file.
+/// `config.prefix()` is then `coordinator_`, so that the messages name the keys as that file does.
 pub fn diagnose_config(config: &Config) -> Vec<Finding> {
     // A locked data directory means that the coordinator is running, so its ports may be in use.
     let used = Directory::is_used(&config.data_dir);
@@ -39,6 +40,7 @@ pub fn diagnose_config(config: &Config) -> Vec<Finding> {
     let http = port(&format!("{}http", config.prefix()), &config.http, in_use);
     let mut found = Vec::new();
     if let (Ok((grpc, _)), Ok((http, _))) = (&grpc, &http) {
+        // This loads the certificates and tokens, and refuses an unprotected port beyond loopback unless `insecure` is set.
         let guarded = Security::new(config, *grpc, *http);
         found.push(
             guarded.map(|_| "security settings are valid".to_owned()).map_err(|error| error.to_string()),
@@ -46,6 +48,9 @@ pub fn diagnose_config(config: &Config) -> Vec<Finding> {
     }
     // The gRPC address of an embedded coordinator is not configurable.
     found.extend((!config.embedded).then(|| grpc.map(|(_, text)| text)));
+
+    // `[otlp]` is the export of traces. `[seata]` is the listener for applications that use the client library of Seata, another
+    // coordinator.
     if let Some(Err(why)) = config.otlp.as_ref().map(Exporter::new) {
         found.push(Err(format!("[{}otlp] {why}", config.prefix())));
     }
@@ -81,7 +86,8 @@ pub fn missing_tokens(config: &Config) -> Option<String> {
     ))
 }
 
-/// Tries to reach each target. One that is down is no fault of the configuration: it may start later.
+/// Tries to reach each *target*, which is an HTTP service or a message broker that the coordinator may call. One that is down is
+/// no fault of the configuration: it may start later.
 #[dyn_future]
 pub async fn probe_targets(config: &Config) -> Vec<Finding> {
     crate::configured_targets::open(&config.targets).unwrap_or_default().probe().await
@@ -97,6 +103,9 @@ pub async fn probe_nacos(config: &Config) -> Vec<Finding> {
     let is_running = matches!(Directory::is_used(&config.data_dir), Ok(true));
     let identity = Directory::read_identity(&config.data_dir).ok().flatten();
     let cluster_id = identity.map(|me| me.cluster.to_string());
+
+    // Which of the listed coordinators count as others depends on this node's cluster. A `Founder` will create a new cluster. A
+    // `Joining` node may join the one that Nacos lists.
     let node = match &cluster_id {
         Some(cluster_id) => nacos::Node::Member { cluster_id, is_running },
         None if !config.join && config.members.is_empty() => nacos::Node::Founder,
@@ -136,8 +145,8 @@ fn count_blocked(mut http: SocketAddr, tls: bool) -> Option<u64> {
         .map(|count| count as u64)
 }
 
-/// Checks that an address is free, or in use by the running coordinator. `in_use` says that one runs. Returns the resolved
-/// address, and the message of the passed check.
+/// Checks that an address is free, or in use by the running coordinator. `in_use` says that one runs. `key` is the setting's
+/// name, for the messages. Returns the resolved address, and the message of the passed check.
 fn port(key: &str, address: &str, in_use: bool) -> Result<(SocketAddr, String), String> {
     let wrong = |error: &dyn std::fmt::Display| {
         format!("{key} = \"{address}\": {error}; choose a free address of this machine")

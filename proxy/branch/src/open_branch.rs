@@ -1,10 +1,11 @@
 //! Reports a local transaction that writes under an xid, so that a global commit waits for its end.
 //!
-//! The request travels beside the first write, and the client's reply waits for the answer. So does the reply to a rollback:
-//! a commit that the client requests next must not find the branch open.
+//! Such a local transaction is an *open branch*. The proxy tells the coordinator of it while the database runs its first write. A
+//! *gate* on the client's socket holds that write's reply back until the coordinator has answered. The reply to a rollback is
+//! held back too, because a global commit that the client requests next must not find the branch open.
 //!
-//! Such a local transaction is an *open branch*. A *gate* on the client's socket holds the reply back until the coordinator has
-//! answered.
+//! An open branch ends in one of three ways. It is *completed* if it has committed or has written nothing. It is *rolled back* if
+//! its client is told so. It is *lost* if its session has ended, and the global transaction can then no longer commit.
 
 use crate::resource::Resource;
 use crate::{ClientError, CommitError, CommitOutcome, ErrorKind, WriteLog};
@@ -34,13 +35,17 @@ enum End {
 /// A session's open branch, if it has one. Dropping it reports the session as lost.
 pub struct OpenBranch {
     resource: Arc<Resource>,
+    /// The database's id of the session's connection.
     session: u64,
+    /// Reports the session's failed and committed writes, so that an application cannot ignore an error of Atone and still
+    /// commit.
     write_log: Arc<WriteLog>,
     /// `None` while no branch is open.
     end: Option<End>,
     /// The local transaction has written, or has run a statement whose writes are not known before its commit.
     pub has_written: bool,
-    /// The local transaction has published a message.
+    /// The local transaction has published a message. That is a row in the table `atone.outbox`, which is delivered after the
+    /// global commit.
     pub has_published: bool,
 }
 
@@ -49,7 +54,8 @@ impl OpenBranch {
         Self { resource, session, write_log, end: None, has_written: false, has_published: false }
     }
 
-    /// Opens the branch, unless it is open. If that fails, the client gets an error from `encode`, and the session ends.
+    /// Opens the branch, unless it is open. If that fails, the client gets an error, and the session ends. `encode` puts that
+    /// error into the client's protocol.
     pub fn open(
         &mut self,
         xid: Xid,
@@ -95,11 +101,13 @@ impl OpenBranch {
         });
     }
 
-    /// Follows a statement. `continues`: the local transaction is still open. `writes`: it holds writes, or may.
+    /// Call it after each statement. `continues` says that the local transaction is still open, and `writes` that it has or may
+    /// have writes.
     pub fn after_statement(&mut self, continues: bool, writes: bool, client: &mut Packets) {
         self.has_written |= writes && self.end.is_some();
         if !continues {
-            // A commit has been reported by now.
+            // If the local transaction has committed, the write log has already reported its writes. Any that are left were
+            // rolled back.
             self.write_log.rolled_back();
         }
 
@@ -112,7 +120,8 @@ impl OpenBranch {
         }
     }
 
-    /// Closes the open branch after the attempt to commit it. A commit that is in doubt counts as completed.
+    /// Closes the open branch after the attempt to commit it. A commit is *in doubt* if it is not known whether the database has
+    /// performed it. It counts as completed, because the branch is registered, and the database can tell its outcome later.
     pub fn after_phase_one(&mut self, result: &Result<CommitOutcome, CommitError>, client: &mut Packets) {
         match result {
             Ok(_) | Err(CommitError::InDoubt) => self.complete(),

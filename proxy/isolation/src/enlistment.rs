@@ -1,11 +1,12 @@
-//! The proxy's lease on a database's enlisted tables. While it lasts, a local write that reaches none of them needs no
-//! lock check, and is relayed. Without it, every write is checked.
+//! The proxy's lease on a database's enlisted tables. A *local write* is one outside any global transaction. While the lease
+//! lasts, a local write that reaches no enlisted table needs no lock check, and is relayed. Without the lease, every write is
+//! checked.
 //!
 //! A table is *enlisted* at the coordinator before a global transaction locks rows in it, so no other table can have global
-//! locks. It *retires* from that list after an hour without one. The *lease* is the coordinator's promise that this proxy's list
-//! of those tables is complete for a short time. A write that is *admitted* under the lease runs *unchecked*. A write *reaches*
-//! its own table and those that foreign keys connect it with (`Neighborhood`). The list has each table's name in lower case and
-//! without its schema (`enlisted_name`).
+//! locks. It *retires* from that list after an hour without such a lock. The *lease* is the coordinator's promise that this
+//! proxy's list of those tables is complete for a short time. A write that is *admitted* under the lease runs *unchecked*. A
+//! write *reaches* its own table and those that foreign keys connect it with (`Neighborhood`). The list has each table's name in
+//! lower case and without its schema (`enlisted_name`).
 //!
 //! A table may be enlisted while an unchecked write on it still runs. That table is *busy*, and each renewal of the lease reports
 //! the busy tables. The first global write to a table waits until it is no longer busy.
@@ -139,8 +140,9 @@ impl Enlistment {
         }
     }
 
-    /// Enlists the tables that triggers and routines may write for a statement with these `names`. `reach` finds those tables. It
-    /// runs only if the same names have not been followed lately.
+    /// Enlists the tables that a statement may write through triggers and routines. `names` are the names in that statement, and
+    /// `reach` finds the tables from them. It runs only if this has not been done for the same names lately. Nothing is enlisted
+    /// if it fails, or finds that any table may be written.
     pub async fn enlist_reach(
         &self,
         coordinator: &Client,
@@ -165,7 +167,9 @@ impl Enlistment {
             }
 
             // Renew the lease until the local writes stop. Each request tells the coordinator which version of the list this
-            // proxy has, and which of its tables are still busy.
+            // proxy has, and which of its tables are still busy. The loop needs no pause, because the coordinator holds back the
+            // answer to a renewal for a short time unless the list changes or a table is busy. `written` is when this loop last
+            // noticed a local write.
             let mut holder = rand::random();
             let mut written = Instant::now();
             while written.elapsed() < IDLE {
@@ -189,8 +193,8 @@ impl Enlistment {
                     Err(error) => {
                         tracing::debug!(resource, %error, "cannot renew the lease on the enlisted tables");
 
-                        // `holder` is this proxy's random id for the lease. It is refused while the end of its lease
-                        // is being logged.
+                        // `holder` is this proxy's random id for the lease. The coordinator refuses that id while it logs the end
+                        // of the lease, so the next request has a new one.
                         if matches!(error, atone_proxy_coordinator_client::CallError::Refused(_)) {
                             holder = rand::random();
                         }
@@ -202,6 +206,7 @@ impl Enlistment {
     }
 
     /// Stores a granted lease. Its time counts from when it was `asked` for, so it ends here no later than at the coordinator.
+    /// `tables` is empty if the version has not changed.
     fn install(&self, Lease { version, tables }: Lease, asked: Instant) {
         let mut state = self.state();
         if version != state.version {

@@ -4,10 +4,10 @@
 //! changed since, or an older release may have made it. The undo lets every trigger fire whose changes it can see, and corrects
 //! those changes by an UPDATE. It is blocked if a row then differs from its before image.
 //!
-//! A *step* of the undo goes `from` a row as it is `to` its before image. Without the first it is an INSERT, and without the
-//! second a DELETE. Its `rows` are indexes into the record's rows: one, or two if the row's key has changed. A trigger *advances*
-//! a column if it sets it to the current time or increases it by a constant. Such a column cannot be restored, so it is not
-//! compared.
+//! A *step* of the undo changes one row. Its `from` is the row as it is, and its `to` is the before image. A step without `from`
+//! is an INSERT, and one without `to` is a DELETE. Its `rows` are indexes into the record's rows: one, or two if the row's key
+//! has changed. A trigger *advances* a column if it sets it to the current time or increases it by a constant. Such a column
+//! cannot be restored, so it is not compared.
 //!
 //! An `Entry` is a table's definition in the catalog. `entries` has one for each table of the undo record, in the record's order.
 
@@ -57,8 +57,8 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// For a step that has inserted a row again: the UPDATE that gives it its old values where a trigger has set others.
-/// It cannot wait for the other steps, because the next row might get the same default in a unique column.
+/// For a step that has inserted a row again: the UPDATE that gives it its old values where a trigger has set others. It must run
+/// before the next step, because the trigger might give the next row the same value in a unique column.
 pub(crate) fn correction(entry: &Entry, record: &UndoRecord, step: &Step<'_>) -> Option<Statement<'static>> {
     if step.from.is_some() || entry.analyzed_triggers().is_empty() {
         return None;
@@ -79,8 +79,9 @@ pub(crate) struct Difference<'r> {
 }
 
 impl<'r> Difference<'r> {
-    /// Compares the rows that have keys with their before images, in all columns but those that triggers advance. `now` has each
-    /// row of the record as the undo has left it, in the record's order, and `None` for a row that does not exist.
+    /// Compares the rows with their first before images, in all columns but those that triggers advance. It skips the rows of
+    /// tables without a key. `now` has each row of the record as the undo has left it, in the record's order, and `None` for a
+    /// row that does not exist.
     pub(crate) fn all(record: &'r UndoRecord, entries: &'r [Arc<Entry>], now: &[Option<Row>]) -> Vec<Self> {
         let advanced = Vec::from_iter(entries.iter().map(|entry| entry.columns_advanced_by_triggers()));
         let mut differences = Vec::new();
@@ -118,6 +119,7 @@ impl<'r> Difference<'r> {
 
     /// Why the rollback is blocked.
     pub(crate) fn reason(&self) -> String {
+        // `shown` is the row's key, formatted for display.
         let row = &self.record.rows[self.row];
         let mut reason =
             format!("{} row {} does not match its before image after the undo", self.entry.name, row.shown);

@@ -2,7 +2,8 @@
 //! `atone adopt` need database connections. So this file only parses them, and the proxy's program runs them.
 //!
 //! An *orphan* is a branch in a database that the coordinator does not know. A *lineage* is the random identity of a database,
-//! which its backups inherit. A transaction is *in doubt* if the lost nodes may have decided it.
+//! which its backups inherit. `--force-new-cluster` rebuilds a cluster from one node after the others were lost. A transaction
+//! that is undecided in that node's log is then *in doubt*, because the lost nodes may have decided it.
 
 use super::http::{CallError, Server};
 use super::table::cell;
@@ -113,7 +114,8 @@ impl Confirmation {
         self.yes || self.reason.is_some() || self.who.by.is_some()
     }
 
-    /// Asks the operator if necessary, and records the action in the audit log of `data_dir`.
+    /// Asks the operator unless `--yes` was given, and records the action as begun in the audit log of `data_dir`. `xid` is empty
+    /// if the action concerns no single transaction.
     pub fn obtain(&self, data_dir: &Path, action: &str, xid: &str) -> Result<Audited, String> {
         let mut answer = String::new();
         if !self.yes && std::io::stdin().is_terminal() {
@@ -123,6 +125,8 @@ impl Confirmation {
         if !self.yes && answer.trim() != "yes" {
             return Err("nothing was changed; confirm, or add --yes".into());
         }
+
+        // `FORCED` is the name of the log file for operators' actions.
         let (audit, why) = (Audit::new(data_dir, FORCED), self.reason.clone().unwrap_or_default());
         let event = AuditEvent {
             action: action.into(),
@@ -156,7 +160,9 @@ pub struct Invocation {
     pub command: Recovery,
     /// The output is JSON.
     pub json: bool,
+    /// The value of `--server`: the coordinator's HTTP API.
     server: String,
+    /// The options for the token and the certificates of that API.
     trust: Trust,
 }
 
@@ -177,7 +183,7 @@ impl Invocation {
         Ok(Self { command, json, server, trust })
     }
 
-    /// Its coordinator.
+    /// A client for the coordinator that the command line names.
     pub fn coordinator(&self) -> Result<Coordinator, CallError> {
         Server::new(&self.server, &self.trust).map(Coordinator)
     }
@@ -189,7 +195,7 @@ impl Coordinator {
         Ok(self.0.get::<api::Cluster>("/v1/cluster", &[])?.body.cluster)
     }
 
-    /// `None` if it does not know the transaction.
+    /// Asks the coordinator for a transaction. `None` if it does not know the xid.
     pub fn transaction(&self, xid: Xid) -> Result<Option<Known>, CallError> {
         let details = match self.0.get::<api::TransactionDetails>(&format!("/v1/transactions/{xid}"), &[]) {
             Err(CallError::NotFound(_)) => return Ok(None),
@@ -206,7 +212,7 @@ impl Coordinator {
     }
 }
 
-/// The rows of a branch, as `atone tx show` prints them.
+/// The rows of a branch, as `atone tx show` prints them. An `Inspection` is what the proxy has read of those rows.
 pub fn rows_as_text(xid: Xid, id: BranchId, resource: &str, inspection: Inspection) -> String {
     let branch = api::Branch { branch: id.to_string(), resource: resource.to_owned(), ..Default::default() };
     rows::shown(&branch, &Ok(api::BranchRows::new(xid, id, resource, inspection)))

@@ -4,7 +4,8 @@
 //! rows, and `Operate` may do anything. `None`, for no role, is below all of them.
 //!
 //! With tokens, the token's role decides. Without them, the process's own user and root may do anything, except through a web
-//! page of another site. Any other client is a *stranger*, and gets only health and metrics.
+//! page of another site. Any other client is a *stranger*, and gets only health and metrics. With `insecure = true`, no client is
+//! a stranger.
 
 use super::ApiError;
 use atone_tc_server_management::api;
@@ -24,7 +25,7 @@ use std::sync::Arc;
 pub(super) struct Principal {
     /// Its network address.
     pub peer: SocketAddr,
-    /// The holder of its token, if it sent one.
+    /// The name and role of its token, if it sent one.
     holder: Option<Holder>,
     /// `None` for a client that has sent no token although tokens are configured.
     role: Option<Role>,
@@ -60,14 +61,14 @@ impl<S: Sync> FromRequestParts<S> for Principal {
     }
 }
 
-/// The client's token name and role, so that the console offers only what it may do.
+/// The client's token name and role, so that the web console offers only what it may do.
 pub(super) async fn whoami(principal: Principal) -> axum::Json<api::Whoami> {
     let name = principal.holder.map(|holder| holder.name);
     axum::Json(api::Whoami { name, role: principal.role.map(|role| role.as_str().to_owned()) })
 }
 
 /// The role a request needs, or `None` if anyone may send it. Changing anything, or reading database rows, needs `operate`.
-/// `/v1/resolutions` shows such rows too.
+/// `/v1/resolutions` shows such rows too. The web console's files hold no data, so anyone may fetch them.
 pub(super) fn needed(method: &Method, path: &str) -> Option<Role> {
     match *method {
         Method::GET | Method::HEAD if matches!(path, "/v1/health" | "/v1/health/alive") => None,
@@ -151,6 +152,8 @@ async fn known(tokens: Arc<Tokens>, peer: SocketAddr, headers: &HeaderMap) -> Re
         return Err(unauthorized("the Authorization header must be 'Bearer TOKEN'"));
     };
     let token = token.trim().to_owned();
+
+    // The lookup reads the tokens file, so it runs on a blocking thread.
     let found = tokio::task::spawn_blocking(move || tokens.holder(&token)).await;
     match found {
         Ok(Ok(Some(holder))) => Ok(Principal { peer, role: Some(holder.role), holder: Some(holder) }),

@@ -5,10 +5,11 @@
 //! are returned as text, and the caller validates them.
 //!
 //! A *tag* is an xid in a comment, such as `/*atone_xid='…'*/`. It may also be a member of the `tracestate` or `baggage` that a
-//! tracing library writes there. A *carrier* is any of these places.
+//! tracing library writes there, in the format of *sqlcommenter*: `key='value'` pairs with URL-encoded values. A *carrier* is any
+//! of the places that can hold an xid.
 //!
-//! A statement's *template* is its text with a *marker* in place of each value. A list of words, as in `is(0, "NULL DEFAULT")`,
-//! means any one of those words.
+//! A statement's *template* is its text with a *marker* in place of each value. A `Cursor` is a run of tokens, which its methods
+//! count from 0. A list of words, as in `is(0, "NULL DEFAULT")`, means any one of those words.
 
 use crate::{
     control::Argument,
@@ -37,13 +38,16 @@ const SETTING: &str = "atone.xid";
 pub struct Carried {
     /// The xids in its comments.
     pub tags: SmallVec<[String; 1]>,
-    /// One of them is given as `atone_xid`. The others come with a trace, which background work may inherit.
+    /// One of them is given as `atone_xid`. Any other tag comes with a trace, which background work may inherit from a request.
+    /// If the transaction of such a tag has already committed, the write runs outside it and does not fail.
     pub explicit: bool,
     /// Its assignments that may be to `atone.xid`.
     pub settings: Vec<Setting>,
-    /// `atone` occurs outside comments too.
+    /// The word `atone` occurs outside comments, as in a call of `atone_commit()`, so the statement may concern the proxy itself.
+    /// This is also set for a text that cannot be lexed.
     pub names_atone: bool,
-    /// MySQL: its [`traceparent`], because a prepared statement is kept without its comments.
+    /// MySQL: its [`traceparent`], the W3C id of its trace. It is saved here, because a prepared statement is kept without its
+    /// comments.
     pub traceparent: Option<Vec<u8>>,
 }
 
@@ -170,7 +174,7 @@ fn plain_tag(comment: &[u8]) -> Option<&[u8]> {
     (!xid.is_empty() && xid.iter().all(u8::is_ascii_alphanumeric)).then_some(xid)
 }
 
-/// Reads the comment at the end of a text that the lexer rejects. The server may lex it differently, and then its tag counts.
+/// Reads the comment at the end of a text that the lexer rejects. The server may accept that text, so its tag must not be missed.
 fn read_last_comment(sql: &[u8], carried: &mut Carried) {
     read_pairs(&sql[last_comment(sql)], carried);
 }
@@ -381,7 +385,7 @@ fn places(text: &[u8], word: &[u8]) -> impl Iterator<Item = usize> {
         .filter(move |at| text.get(*at..at + word.len()).is_some_and(|here| here.eq_ignore_ascii_case(word)))
 }
 
-/// The value in the statement `SET LOCAL atone.xid = value`.
+/// The tokens of `value` in the statement `SET LOCAL atone.xid = value`. `None` for any other statement.
 fn value_of_set_local(statement: Cursor<'_>) -> Option<Cursor<'_>> {
     let sign = statement.indexes().find(|at| statement.is_punct(*at, b'=') || statement.is(*at, "TO"))?;
 
@@ -412,7 +416,7 @@ fn set_config(tokens: Cursor<'_>) -> Option<Setting> {
 }
 
 /// The bytes of each string that one PostgreSQL statement certainly assigns to `atone.xid`, with its quotes. The caller masks the
-/// secret part of the xid there.
+/// secret part of the xid there, because whoever knows an xid can decide its transaction.
 pub(crate) fn assigned_literals(sql: &[u8], standard: bool) -> Vec<Range<usize>> {
     // The server rejects a text that cannot be lexed, and nothing is assigned.
     let Ok(list) = postgres::token_list(sql, standard) else { return Vec::new() };

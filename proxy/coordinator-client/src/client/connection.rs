@@ -1,7 +1,7 @@
 //! The stream to the coordinator: connecting, batching messages into frames, matching answers, reconnecting.
 //!
-//! A call stays in `waiting` until it is answered. The next stream sends it again, under the same id and in
-//! the same order. Reports are sent once.
+//! A *call* is a request that expects an answer. It stays in `waiting` until it is answered, and the next stream sends it again,
+//! under the same id and in the same order. A *report* is a message without an answer, and is sent once.
 //!
 //! Each stream starts with a *hello*, which names the proxy and its databases. A follower answers it with a redirect to the
 //! leader. The leader admits the proxy, and sends the position of its Raft log. The proxy *rejects* that log if it belongs to
@@ -11,9 +11,8 @@
 //! `Answer::Accepted`, and makes it an *accepted begin*. The caller then goes on, but the begin stays in `waiting`, so that a new
 //! leader gets it too. The function `accepted` is unrelated: it waits for the reply to a hello.
 //!
-//! A *call* is a request that expects an answer, and a *report* is a message that has none. A *frame* is one gRPC message, which
-//! carries many of either. An *embedded* coordinator runs in this process. Its stream has no frames, and callers use it directly:
-//! see `super::embedded`.
+//! A *frame* is one gRPC message, which carries many calls and reports. An *embedded* coordinator runs in this process. Its
+//! stream has no frames, and callers use it directly: see `super::embedded`.
 
 use super::outgoing::Outgoing;
 use super::pushed::Queues;
@@ -108,6 +107,8 @@ type Calls = Mutex<BTreeMap<u64, Waiting>>;
 
 pub(super) struct Connection {
     options: ClientOptions,
+    /// The state that this task shares with the clients. Its signal `reconnect` asks for a new stream, because the served
+    /// databases have changed, or the log must be verified again.
     shared: Arc<Shared>,
     /// The clients' end of `queue`. It is weak, because the connection ends with the last client.
     sender: mpsc::WeakSender<Outgoing>,
@@ -165,7 +166,8 @@ impl Connection {
         // When each address has last failed.
         let mut failed = BTreeMap::new();
         loop {
-            // Try each address once, and follow redirects. `taken` means that a coordinator has found a database's name in use.
+            // Try each address once, and follow redirects. `learned` adds the cluster's other members, which a leader has named,
+            // to the configured addresses. `taken` means that a coordinator has found a database's name in use.
             let (mut hops, mut taken) = (0, false);
             let mut rest = VecDeque::from(self.shared.learned.addresses(&self.options.coordinators));
             while let Some(address) = rest.pop_front() {
@@ -196,7 +198,8 @@ impl Connection {
                     End::Broken(why) => why,
                 };
                 failed.insert(address.clone(), Instant::now());
-                // Warn once per distinct error. Repeats are logged at debug level.
+                // Keep the error in `trouble`, where clients can read why there is no connection. Warn once per distinct error.
+                // Repeats are logged at debug level.
                 self.shared.trouble().clone_from(&why);
                 if logged.get(&address) == Some(&why) {
                     tracing::debug!(%address, "no coordinator connection: {why}");
@@ -209,9 +212,9 @@ impl Connection {
                 return;
             }
 
-            // A refused name gets a long pause. The name's rightful proxies may lose their streams briefly, and a quick retry
-            // could then take it from them. A proxy that has had a stream before (`known`) is a rightful one, so it does not wait
-            // that long.
+            // Pause for long if a database's name is in use. The proxies of the database that has the name may lose their streams
+            // briefly, and a quick retry could then take the name from them. A proxy that has had a stream before (`known`) is
+            // one of those, so it does not wait that long.
             let pause = match (taken && !self.known, self.rejected) {
                 (true, _) => NAME_IN_USE_PAUSE,
                 (false, true) => REJECTED_PAUSE,
@@ -282,8 +285,8 @@ impl Connection {
                 }
     }
 
-    /// The databases for a hello, with their primaries. The list is current, so the `select!` consumes any pending request for a
-    /// new hello.
+    /// The databases for a hello, with their primaries. The `select!` discards a pending `reconnect` signal without waiting for
+    /// one, because this hello already has the current list.
     async fn current_resources(&self) -> Vec<Resource> {
         tokio::select! {
             biased;
@@ -311,6 +314,8 @@ impl Connection {
         let (metadata, inbound, _) =
             accepted(client.session(ReceiverStream::new(written))).await?.into_parts();
 
+        // The reply's metadata has the position of the leader's log, and the cluster's time. `update` takes the time 0 and the
+        // empty list of members as no news.
         let text = |key| metadata.get(key)?.to_str().ok();
         if let Some(log) = text(LOG).and_then(LogPosition::read) {
             self.verify_log(log).await.map_err(End::Rejected)?;
@@ -402,8 +407,8 @@ impl Drop for OpenGuard<'_> {
         // The lock view gets no more events, so it no longer counts as current.
         shared.view.end_stream();
 
-        // A *maintainer* is the proxy that the leader has chosen for a database's background work. Without a stream, nobody would
-        // tell this proxy of its failure.
+        // A *maintainer* is the proxy that the leader has chosen for a database's background work. Without a stream, this proxy
+        // would not learn that the maintainer has failed.
         shared.primaries.forget_maintainers();
 
         // Calls to an embedded coordinator wait for the next stream.
@@ -438,7 +443,8 @@ fn unanswered_begins(waiting: &Calls) -> Vec<Xid> {
     locked(waiting).values().filter_map(xid_of_begin).collect()
 }
 
-/// The first message of a stream.
+/// The first message of a stream. A *tenant* is a group of proxies that sees only its own global transactions. An empty `tenant`
+/// means none.
 pub(super) fn hello(proxy: &str, resources: Vec<Resource>, tenant: &str) -> wire::ProxyMessage {
     let (proxy, tenant) = (proxy.to_owned(), tenant.to_owned());
     proxy_to_wire(FromProxy::Hello { version: VERSION, proxy, resources, tenant })
@@ -533,7 +539,8 @@ fn admit(outgoing: Outgoing, waiting: &Calls) -> Option<wire::ProxyMessage> {
             let message = wire::ProxyMessage { id, body: Some(body.clone()) };
             let mut waiting = locked(waiting);
 
-            // Calls whose callers have given up stay in the map until they are answered. Drop them when they pile up.
+            // Calls whose callers have given up stay in the map until they are answered. Drop them when they pile up. `CALLS` is
+            // the most calls that callers can be waiting for at once.
             if waiting.len() >= 2 * super::CALLS {
                 waiting.retain(|_, call| call.is_wanted());
             }
@@ -577,6 +584,9 @@ async fn read(
             Ok(None) => return End::Broken("the coordinator closed the stream".to_owned()),
             Err(status) => return End::Broken(tls::reason(&status)),
         };
+
+        // Each frame says how far the leader's log has come, which `verify_log` later compares with the next leader's. It may
+        // also have the cluster's time and members.
         shared.note_applied(frame.applied);
         shared.learned.update(frame.clock_ms, frame.members);
         for message in frame.messages {
@@ -584,7 +594,8 @@ async fn read(
                 Ok(FromCoordinator::Answer(id, answer)) => deliver(waiting, id, answer),
                 Ok(FromCoordinator::Pushed(message)) => {
                     if let Some(reply) = pushed.handle(message, shared) {
-                        // If the reply finds no room, the coordinator repeats its task, or reports this proxy as missing.
+                        // If the reply finds no room, the coordinator repeats its task, or tells the operator who has asked that
+                        // this proxy did not reply.
                         let _ = frames.try_send(wire::FromProxy { messages: vec![proxy_to_wire(reply)] });
                     }
                 }

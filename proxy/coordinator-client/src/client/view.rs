@@ -1,5 +1,6 @@
 //! Keeps the proxy's *lock view* current, and gives sessions access to it. The lock view (`crate::view`) is the proxy's copy of
-//! the global locks, which follows a *feed* of events from the leader.
+//! the global locks, which follows a *feed* of events from the leader. A *stream* is one connection to the leader. Its feed
+//! begins with a *snapshot* of the locks.
 //!
 //! A session can use the view in three ways:
 //!
@@ -8,8 +9,8 @@
 //!   event, so the view has every lock.
 //! * `read_confirmed` first sends the leader a *question* for the position of its newest event.
 //!
-//! A *hold* is a reservation that no other session is known to want, and that the leader need not know at once. See
-//! `super::holds`.
+//! A *reservation* is a session's place in the queue for a global lock. A *hold* is a reservation that no other session is known
+//! to want, and that the leader need not know at once. See `super::holds`.
 //!
 //! A `Moment` is a time on the view's logical clock. A read is checked against the branches that were undecided between a moment
 //! before it and a moment after it, which form its *window*. *Peers* are other proxies that serve the same database.
@@ -72,7 +73,8 @@ pub enum ReadEnd {
 }
 
 impl ReadEnd {
-    /// The moment. Until the leader has answered, it is `Moment::FUTURE`, so that every branch counts as possibly earlier.
+    /// The moment. Until the leader has answered, it is `Moment::FUTURE`, so that every branch counts as one that the read may
+    /// have seen.
     pub fn moment(&self) -> Moment {
         match self {
             Self::At(moment) => *moment,
@@ -92,19 +94,20 @@ pub struct AfterRead {
 #[derive(Default)]
 struct State {
     view: View,
-    /// Decides whether a lease is worth its cost. It saves a question for each check, but delays each registration of another
-    /// proxy.
+    /// Decides whether a lease is worth its cost. A lease saves a question for each check, but delays each registration of
+    /// another proxy. So the policy wants one only if there are enough checks.
     policy: LeasePolicy,
     /// The newest event that the leader wants acknowledged.
     ack: Option<Position>,
     leasing: Leasing,
-    /// For each resource, the question that has not been sent yet. All reads that end meanwhile share it.
+    /// For each resource, the question that has not been sent yet, with the cell for the moment of its answer. All reads that end
+    /// meanwhile share it.
     questions: Vec<(Arc<str>, Arc<OnceLock<Moment>>)>,
 }
 
 impl State {
-    /// Counts one use of the view by a session. A lease saves each such check a question, but delays the registrations of other
-    /// proxies, so `LeasePolicy` wants one only if there are enough checks. Returns whether the view has a lease.
+    /// Counts one *check*, a use of the view by a session, and wakes `keep_lease` if the policy wants a lease. Returns whether
+    /// the view has a lease.
     fn count_check(&mut self, lease_wanted: &Notify) -> bool {
         if self.policy.count_check() {
             lease_wanted.notify_one();
@@ -203,8 +206,9 @@ impl SharedView {
         self.state().view.drop_lease();
     }
 
-    /// Renews the lease, acknowledges events and sends holds, until the future is dropped with its stream. `client` gives the
-    /// client without keeping its connection open.
+    /// Renews the lease, acknowledges events, sends holds and asks the queued questions, until the future is dropped with its
+    /// stream. `client` is a function, because a stored `Client` would keep the connection open. It returns `None` after the last
+    /// other client is gone.
     pub(super) async fn maintain(&self, client: impl Fn() -> Option<Client>) {
         let acknowledge = async {
             loop {
@@ -218,6 +222,8 @@ impl SharedView {
         let send_holds = async {
             loop {
                 self.holds_due.notified().await;
+
+                // Collect holds briefly, so that a short local transaction sends nothing.
                 sleep(SEND_AFTER).await;
                 client().inspect(Client::send_all_holds);
             }
@@ -234,8 +240,8 @@ impl SharedView {
             }
             for (resource, answer) in questions {
                 let Some(client) = client() else { return };
-                // Without an answer, their end stays unknown, and any branch that the view has when they are checked counts as
-                // earlier.
+                // Without an answer, the end of those reads stays unknown. Each branch that the view has when they are checked
+                // then counts as one that they may have seen.
                 if let Ok(newest) =
                     client.ask_feed(FeedRequest::Position(resource.to_string()), TIMEOUT).await
                 {
@@ -308,6 +314,7 @@ impl Client {
 pub struct DatabaseView {
     client: Client,
     resource: Arc<str>,
+    /// The tables that the leader has *closed* for DDL. A global transaction must wait before it starts to use one.
     closed: Arc<ClosedTables>,
 }
 
@@ -351,7 +358,7 @@ impl DatabaseView {
         AfterRead { end: self.ask_in_background(&mut state), may_be_speculative: true }
     }
 
-    /// A moment at which the view has every release up to this call. The leader is asked in the background.
+    /// A moment at which the view shows every release of locks up to this call. The leader is asked in the background.
     pub fn confirm_later(&self) -> ReadEnd {
         self.ask_in_background(&mut self.client.shared.view.state())
     }
@@ -435,7 +442,8 @@ impl DatabaseView {
         self.reserve_despite(request, UnseenRivals::AtNewLeader)
     }
 
-    /// Notes a reservation, and decides whether it must go to the leader's queue.
+    /// Notes a reservation, and decides whether it must go to the leader's queue. `note_hold` also looks for conflicts with this
+    /// proxy's own reservations, and returns the request if it must be queued.
     fn reserve_despite(&self, request: Reserve, unseen: UnseenRivals) -> Reserving {
         let mut state = self.client.shared.view.state();
         let has_peers = state.view.has_peers();

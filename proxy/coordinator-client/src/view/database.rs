@@ -6,9 +6,10 @@
 //! A *gap* is the time between two streams, as during an election. A branch may be registered and end in a gap without the view
 //! ever seeing it. The leader's counts of released branches show whether that has happened.
 //!
-//! A `Moment` is a time on the view's logical clock, and a `Window` is two moments around a statement's snapshot. A *reservation*
-//! is a session's place in the queue for a global lock. In the queries, `xid` is the asking session's own transaction, whose
-//! locks never count.
+//! Each stream begins with the leader's *snapshot*, which lists the undecided branches. A statement's snapshot is something else:
+//! the state of the database that it reads. A `Moment` is a time on the view's logical clock, and a `Window` is the moments
+//! `since` and `until` around a statement's snapshot. A *reservation* is a session's place in the queue for a global lock. In the
+//! queries, `xid` is the asking session's own transaction, whose locks never count.
 
 mod reads;
 
@@ -45,8 +46,8 @@ const MAX_GAPS: usize = 64;
 /// fields about gaps.
 #[derive(Default)]
 pub struct Database {
-    /// The leader's counts of this database's released branches, all and undone, as of the last event. `None` if the leader keeps
-    /// none yet.
+    /// How many branches of this database have released their locks, and how many of those were undone. The leader counts them,
+    /// and these are its counts as of the last event. `None` if the leader keeps none yet.
     releases: Option<Releases>,
     branches: BTreeMap<BranchKey, Branch>,
     /// The branches that hold each key.
@@ -69,7 +70,7 @@ pub struct Database {
     gaps: VecDeque<Moment>,
     /// The end of the newest gap that was dropped from `gaps`, because that was full.
     forgotten_gap: Moment,
-    /// The end of the newest gap in which any branch may have ended unseen, if only by a commit.
+    /// The end of the newest gap in which a branch may have ended unseen. Unlike `gaps`, this counts commits too.
     unseen_end: Moment,
     /// The keys of `tables`, by each name that they may have without their schema, in lower case.
     table_names: HashMap<String, Vec<String>, RandomState>,
@@ -78,6 +79,7 @@ pub struct Database {
 /// The branches that have keys in one table.
 #[derive(Default)]
 struct TableIndex {
+    /// All of them, whether their keys are exclusive or shared.
     holders: BTreeSet<BranchKey>,
     /// The holders that may have overwritten rows, grouped by the changed columns. `None` stands for whole rows. An application
     /// has few different statements, so there are few groups.
@@ -96,6 +98,7 @@ fn first_keys(keys: &[LockKey], tables: Option<&[&str]>, limit: usize) -> (Vec<L
 }
 
 impl TableIndex {
+    /// Adds a branch to the group of those that have changed these columns.
     fn add_changes(&mut self, branch: BranchKey, columns: Option<&Vec<String>>) {
         if let Some((_, group)) = self.by_columns.iter_mut().find(|(known, _)| known.as_ref() == columns) {
             group.insert(branch);
@@ -123,7 +126,7 @@ impl TableIndex {
     }
 }
 
-/// Following the feed.
+/// Applying the leader's events.
 impl Database {
     pub(super) fn apply(&mut self, change: Change, now: Moment) {
         match change {
@@ -185,7 +188,8 @@ impl Database {
                     same.reported_at = same.reported_at.min(branch.reported_at);
                     same.known_since = branch.known_since;
 
-                    // A leader sends 0 for a branch that an earlier leader has registered, so `max` keeps the known id.
+                    // `session` is the database's id of the connection that has written the branch. A leader sends 0 for a branch
+                    // that an earlier leader has registered, so `max` keeps the known id.
                     same.session = same.session.max(branch.session);
                 }
                 None => ended.push(*id),
@@ -359,8 +363,10 @@ impl Database {
         self.undone.has(xid) || self.branches_of(xid).next().is_some_and(|one| one.status != TxStatus::Active)
     }
 
-    /// Whether a check would pass without waiting, because no other transaction has a lock that conflicts with it. `check.tables`
-    /// must have no lock at all. `check.referred` are the *parent tables*, which the caller's rows may reference by foreign keys.
+    /// Whether a `Check`, which asks for global locks without taking any, would pass without waiting. That is so if no other
+    /// transaction has a lock that conflicts with it. `check.tables` must have no lock at all, and with `check.everything`,
+    /// neither must the database. `check.referred` are the *parent tables*, which the caller's rows may reference by foreign
+    /// keys.
     pub fn is_free(&self, check: &Check) -> bool {
         // An *existence* key locks the fact that a parent row exists, such as the customer of an order. Its holder has it
         // exclusively if it has added or removed that row. A rollback could then remove a parent that the caller's rows refer to.
@@ -376,7 +382,8 @@ impl Database {
         !is_held
     }
 
-    /// Whether the leader might make a reservation wait, or refuse it. The proxy's own other reservations are not known here.
+    /// Whether the leader might make a reservation wait, or refuse it. The leader refuses one whose transaction is rolling back.
+    /// The proxy's own other reservations are not known here.
     pub fn is_contended(&self, request: &Reserve) -> bool {
         // `request.parents` are the rows that the database will lock to check the statement's foreign keys. They count as shared.
         let mut wanted = with_modes(&request.keys, &request.shared).chain(with_modes(&[], &request.parents));

@@ -4,8 +4,10 @@
 //!
 //! * `own_row` has the rules for the columns that it sets.
 //! * `other_tables` has those for the tables that it writes, which must be in `exclude_tables`.
-//! * `histories` and `copies` have those for the rows that it appends to such a table, and for a copy or a sum there.
-//! * A trigger that *skips the undo* tests for the undo and then does nothing. Fewer rules apply to it.
+//! * `histories` has those for the rows that it appends to such a table, and `copies` those for the rows that it updates or
+//!   deletes there, such as a sum.
+//! * A trigger *skips the undo* if it tests whether the service account has fired it, and then does nothing. Fewer rules apply to
+//!   it.
 //!
 //! These rules keep rollbacks from being blocked. What keeps them exact is that the undo compares its result with the before images.
 //!
@@ -14,7 +16,8 @@
 //!
 //! An *excluded* table is one in `exclude_tables`, which is never locked or undone. A *copy* is such a table whose rows the
 //! triggers update or delete. A `Firing` lists the events that one write and its undo fire. For example, an INSERT fires the
-//! INSERT triggers, and its undo the DELETE triggers. `Fired::obstacle` applies the rules to one of those triggers.
+//! INSERT triggers, and its undo the DELETE triggers. `Fired::obstacle` applies the rules to one of those triggers. An `Entry` is
+//! the catalog's description of a table, with its triggers. A *local* write is one outside any global transaction.
 
 mod copies;
 mod histories;
@@ -67,8 +70,8 @@ pub struct Firing {
     pub by_write: Vec<Verb>,
     /// The events that the write's undo fires. It is empty for a local write, which has no undo.
     pub by_undo: Vec<Verb>,
-    /// The write's unique values are taken from its text, so a trigger must not change them. That is so for an upsert, a write
-    /// with IGNORE, and a local write.
+    /// The proxy takes the write's unique values from its text, to find the rows that it concerns. So a trigger must not change
+    /// them. That is so for an upsert, a write with IGNORE, and a local write.
     pub relies_on_unique_values: bool,
     /// The write may insert a row without giving its key.
     pub may_omit_key: bool,
@@ -102,7 +105,8 @@ impl Firing {
     }
 }
 
-/// One trigger, as one write fires it. Each obstacle is a text that can follow "it".
+/// One trigger, as one write fires it. Each obstacle lacks its subject, which is the trigger, as in "may refuse the undo by
+/// SIGNAL".
 struct Fired<'a> {
     trigger: &'a Trigger,
     entry: &'a Entry,
@@ -114,9 +118,9 @@ struct Fired<'a> {
 impl Fired<'_> {
     /// What the trigger does that cannot be protected, and the way out.
     fn obstacle(&self) -> Option<String> {
-        // The rules of `obstacle_to_capture` hold for every trigger. If the write has an undo, two cases follow. A trigger that
-        // skips the undo must maintain no copy. Any other trigger must let the undo restore the row, if the undo fires it, and
-        // the undo must restore each of its copies.
+        // The rules of `obstacle_to_capture` hold for every trigger. The others apply only if the write has an undo. A trigger
+        // that skips the undo must maintain no copy. A trigger that the undo fires must let it restore the row. Finally, the undo
+        // must restore each copy of a trigger that does not skip it.
         let is_local = self.firing.by_undo.is_empty();
         if let Some(obstacle) = self.obstacle_to_capture() {
             Some(obstacle)
@@ -138,7 +142,8 @@ impl Fired<'_> {
         self.context.functions.get(&(self.table.schema.clone(), self.trigger.name.clone()))
     }
 
-    /// What forbids the trigger even if the undo does not fire it.
+    /// What forbids the trigger even if the undo does not fire it: it may change rows that are not captured, directly or through
+    /// an excluded table, or it sets a column by which the write's rows are found.
     fn obstacle_to_capture(&self) -> Option<String> {
         if let Some(UsedFunction { name, may_write: true }) = self.used_function() {
             return Some(format!(
@@ -200,7 +205,7 @@ impl Entry {
         })
     }
 
-    /// The triggers that do their work when an undo runs this statement.
+    /// The triggers that fire when an undo runs this kind of statement, and do not skip the undo.
     pub fn fired_by_undo(&self, event: Verb) -> impl Iterator<Item = &Trigger> {
         self.analyzed_triggers().iter().filter(move |trigger| trigger.event == event && !trigger.skips_undo())
     }
@@ -249,7 +254,9 @@ impl Entry {
                 continue;
             }
 
-            // The trigger computes a column from `NEW`, and the undo could not restore a row whose old value differs from that.
+            // The trigger computes a column from `NEW`, as in `SET NEW.total = NEW.price * NEW.qty`. The undo could not restore a
+            // row whose old `total` differs from that. So each write needs a *confirmation* from the server that it has no such
+            // row.
             if self.needs_confirmation(trigger) && !context.rules.excludes(&self.name) {
                 found.push((
                     trigger,
@@ -257,7 +264,8 @@ impl Entry {
                 ));
             }
 
-            // The trigger finds its row of a copy by only `OLD` or `NEW`, so after a change the undo would reach another row.
+            // The trigger finds its row of a copy by a column of only `OLD` or only `NEW`. After a change of that column, the
+            // undo would reach another row than the write did.
             if self.locating_columns().iter().any(|(name, _)| *name == trigger.name)
                 && !context.rules.excludes(&self.name)
             {
@@ -297,11 +305,13 @@ impl Entry {
                 triggers.push((trigger, Conversion::FireAfter));
             }
         }
+
+        // A MariaDB trigger with several events is listed once for each of them.
         triggers.dedup_by_key(|(trigger, _)| &trigger.name);
         triggers
     }
 
-    /// MySQL: whether a write to it changes no other table.
+    /// MySQL: whether a write to this table changes no other table.
     pub fn writes_only_itself(&self) -> bool {
         self.triggers.is_empty() && self.cascades.is_empty() && !self.is_view()
     }

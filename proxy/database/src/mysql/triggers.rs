@@ -23,12 +23,13 @@ use atone_sql::{
 use atone_undo_log::images::mysql::trigger_check::any_row_meets;
 use mysql_async::{Conn, prelude::Queryable};
 
-/// The trigger has just been dropped, or the service account may not read it.
+/// The error codes of `SHOW CREATE TRIGGER` if the service account may not read the trigger, or it has just been dropped.
 const UNREADABLE: [u16; 3] = [1142, 1227, 1360];
 
 /// A trigger as `information_schema` lists it.
 pub(super) struct Definition {
     name: String,
+    /// The statements that fire it, such as `INSERT`. MariaDB may list several.
     events: String,
     /// A text that differs whenever the trigger's effect does. The catalog compares it to notice that a cached entry is outdated.
     fingerprint: String,
@@ -87,6 +88,9 @@ impl Definition {
             // MariaDB has another grammar of statements in this mode. Without a `form`, the body counts as not understood.
             source.form = None;
         }
+
+        // `effects` summarizes what the body may do, and lists its `names`, among which are the functions that it calls. The
+        // `event` below is a placeholder, which each copy replaces.
         let effects = CodeEffects::under(source.as_ref().map_or("", |source| &source.body), settings.mode());
         let trigger = Trigger { name: self.name.clone(), event: Verb::Insert, effects, source, settings };
         let all = [("INSERT", Verb::Insert), ("UPDATE", Verb::Update), ("DELETE", Verb::Delete)];
@@ -157,6 +161,8 @@ impl MySql {
         writer_zone: Option<&str>,
     ) -> Result<Option<&'c RowCheck<'e>>, BackendError> {
         let (mut conn, _) = self.connection().await?;
+
+        // The settings below must not reach the connection's next user, so the pool resets it when it is returned.
         conn.reset_connection(true);
         time_zone::adopt(&mut conn, writer_zone).await.map_err(|e| self.wrap(e))?;
         for check in checks {

@@ -4,9 +4,9 @@
 //! Each takes one round trip. A table's owner does both in one [call of a function](super::as_owner) where it can, because the session
 //! must be cleaned and checked after every call. The first round trip then only locks and examines the tables.
 //!
-//! The *steps* are the reverse statements. A table's *version* is a cheap digest of its definition, which shows whether the
-//! cached entry is still right. A *simple* table has no place for code, apart from defaults and triggers. A table's *neighbors*
-//! are the tables across its foreign keys.
+//! The *steps* are the reverse statements. A table's *entry* is the catalog's cached description of it. Its *version* is a cheap
+//! digest of its definition, which shows whether the entry is still right. A *simple* table has no place for code, apart from
+//! defaults and triggers. A table's *neighbors* are the tables across its foreign keys.
 //!
 //! A table's statements may run code that its owner has chosen. If that owner is *trusted*, they run as the service account, and
 //! otherwise as the owner. The `assert_…` statements abort the transaction if the owner or the authors of that code are no longer
@@ -33,7 +33,8 @@ use atone_undo_log::{images::postgres::images_after, reverse::Statement};
 use std::sync::Arc;
 use tokio_postgres::{Row, types::Type};
 
-/// The types of the columns of [`Reads::sql`].
+/// The types of the columns of [`Reads::sql`]: the table's number, the OID of the row's table or partition, and the row in binary
+/// form.
 const COLUMNS: &[&str] = &["int8", "oid", "bytea"];
 /// Checks the constraints that would otherwise wait for the commit.
 const CHECK_CONSTRAINTS: &str = "SET CONSTRAINTS ALL IMMEDIATE";
@@ -56,7 +57,7 @@ impl Postgres {
     /// `lock_rows` notices.
     pub async fn entry_named(&self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         let oid = match self.catalog.oid_of(schema, table) {
-            // Only other proxies have written the table so far.
+            // Only other proxies have written the table so far. `number` asks the server for its OID.
             None => self.query_connection().await?.0.number(schema, table).await?,
             known => known,
         };
@@ -87,6 +88,9 @@ impl<'k> Reads<'k> {
         for (number, rows) in (first_number..).zip(wanted) {
             // If the undo changes no referenced value, the weaker lock lets others go on adding children to these rows.
             let lock = if rows.keeps_keys { "NO KEY UPDATE" } else { "UPDATE" };
+
+            // This query reads the rows by their keys. Its parameters are numbered after those so far, and it has nothing to do
+            // with after images.
             let images = images_after(params_before + keys.len(), rows.table, rows.keys.len());
             parts.push(format!("r{number} AS ({images} FOR {lock})"));
             reads.push(format!("SELECT {number}::pg_catalog.int8, * FROM r{number}"));
@@ -102,7 +106,7 @@ fn owner_of<'a>(rows: &KeyedRows<'a>) -> Option<&'a String> {
 }
 
 /// Whether a step on this table may run a query on another, for a foreign key or a partition. A simple table with triggers does
-/// not, because suppressing its triggers also suppresses its foreign keys.
+/// not. The undo suppresses its triggers (`SUPPRESS_TRIGGERS`), and that also suppresses its foreign keys.
 fn may_reach_neighbors(entry: &Entry) -> bool {
     let postgres = entry.as_postgres();
     postgres.has_neighbors && !(postgres.has_triggers && postgres.is_simple)
@@ -121,7 +125,8 @@ impl Tx {
             return Ok(Locked::Mismatch);
         }
 
-        // Lock the tables, and read their versions.
+        // Lock the tables, and read their versions: in one query for all simple tables, and in one query for each other table. An
+        // entry's `layout` is its binary row format, which has the table's OID.
         let trusted = self.trusted_owners.clone();
         let names = Vec::from_iter(wanted.iter().map(|rows| qualified(&rows.table.schema, &rows.table.name)));
         let mut requests =
@@ -189,7 +194,8 @@ impl Tx {
         Ok(self.decode_all(&mut read, wanted, 0).await?.map_or(Locked::Mismatch, Locked::Rows))
     }
 
-    /// Runs the steps, checks the deferred constraints, marks the record as undone, and reads the rows again.
+    /// Runs the steps, checks the deferred constraints, marks the record as undone, and reads the rows again. `Taken::before` is
+    /// set only if the steps run as an owner.
     pub(crate) async fn take_all(
         &mut self,
         steps: &[Statement<'_>],
@@ -198,6 +204,8 @@ impl Tx {
     ) -> Result<Taken, BackendError> {
         let xid = xid.to_string();
         let branch = signed(branch);
+
+        // These are the parameters of `MARK_UNDONE`, the part of a WITH clause that updates the undo record.
         let mut params = vec![text(&xid), number(&branch)];
         let mut requests = Vec::new();
         // The transaction began with sequential scans turned off (`BY_KEY`). An earlier call as the owner has reset that setting.
@@ -212,7 +220,8 @@ impl Tx {
             return self.take_as(owner, requests, steps, wanted).await;
         }
 
-        // The service account runs the steps. The server infers the types of their parameters.
+        // The service account runs the steps. The server infers the types of their parameters. `typed` pairs a step's values with
+        // types, and `bound` puts them into the driver's form.
         let values = Vec::from_iter(steps.iter().map(|step| typed(step, std::iter::repeat(Type::UNKNOWN))));
         requests
             .extend(steps.iter().zip(&values).map(|(step, values)| Request::query(&step.sql, bound(values))));
@@ -276,8 +285,12 @@ impl Tx {
         self.switch_to(owner).await?;
 
         // The function gets no `search_path` of its own (`""`), and has the statements' texts in its body if there is room.
+        // `call_between` sends `first` before the call, and nothing (`None`) after it.
         let call = self.session.plan_call(owner, "", statements, Texts::InBody).await?;
         let called = Box::pin(self.session.call_between(first, &call, None)).await;
+
+        // The error may come from something cached: a prepared statement whose parameter's type was dropped, or an owner's
+        // function that was dropped or altered.
         if let Err(error) = &called {
             self.session.forget_statements();
             if may_be_outdated(error) {
@@ -287,7 +300,8 @@ impl Tx {
         called.map(Some)
     }
 
-    /// Takes the rows of each table out of the result of [`Reads`], whose tables are numbered from `first_number` on.
+    /// Takes the rows of each table out of the result of [`Reads`], whose tables are numbered from `first_number` on. The result
+    /// is `None` if a table no longer matches its entry.
     async fn decode_all(
         &mut self,
         read: &mut Vec<Row>,

@@ -7,8 +7,9 @@
 //! arrays and domains) is locked by the server's hash. Any other such column is left out of the lock key, as are columns that an
 //! exclusion constraint does not compare with `=`.
 //!
-//! * A column's *form* is the rule that gives its equal values the same bytes (`super::forms`). `forms` has one for each stored
-//!   column, or `None` where no such rule is known. `described` has all columns, also the generated ones.
+//! * A column's *form* is the rule that gives its equal values the same bytes (`super::forms`). For example, the numerics `1.0`
+//!   and `1.00` get the same *canonical* bytes. `forms` has one form for each *stored* column, which here means one that is not
+//!   generated, or `None` where no such rule is known. `described` has all columns, also the generated ones.
 //! * A *derived* key is an index whose lock key is not simply made of stored columns, such as one on an expression.
 //! * `index_value` makes the name under which the server's result for an expression is looked up (`super::index_values`).
 
@@ -17,10 +18,12 @@ use atone_sql::table::{ColumnKind, Derived, DerivedPart, Key, KeyPart, Locked, T
 use atone_undo_log::images::postgres::{Form, index_value};
 use tokio_postgres::{Error, Row};
 
-/// Every column of every unique index and exclusion constraint, of the table and of single partitions. A
-/// partition's index takes the name of its parent index, so that both routes to a row take the same lock.
+/// Every column of every unique index and exclusion constraint, of the table and of single partitions. A partition's index takes
+/// the name of its parent index, so that a write through the parent and one to the partition take the same lock. `$1` is the
+/// table's OID, and the caller prefixes `tree`, which lists the table with its partitions.
 ///
-/// The planner expects 1,000 rows from a bare `generate_series`, and would scan whole catalogs for them.
+/// `generate_series` is wrapped in an array, because the planner expects 1,000 rows from a bare one, and would scan whole
+/// catalogs for them.
 ///
 /// B-tree support function 4 says whether equal values have equal bytes, and strategy 3 is the equality operator. `typsend = 0`
 /// means that a type has no binary format. The table's own indexes come first, beginning with the primary key.
@@ -58,7 +61,7 @@ pub(super) const QUERY: &str = "SELECT i.indexrelid AS index_oid, coalesce(root.
 ///
 /// * NULL: the predicate of a partial index.
 /// * 0 to 99: the expression at that position of the index.
-/// * 100 and above: the hash of the collated part at that position minus `HASH`.
+/// * 100 and above: the hash of a collated part. For example, 102 is the hash of the part at position 2 (see `HASH`).
 /// * -1: the non-default collation of a column. The first column then names that column, and not an index.
 ///
 /// The fourth column marks expressions that may fail, for rows of child tables or rows that an invalid index has not seen. The
@@ -168,8 +171,9 @@ pub(super) fn deferrable(indexes: &[Index]) -> Vec<String> {
 /// are not locked by their plain values.
 pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> Vec<Derived> {
     let derived = |index: &Index| {
-        // `stored` stays true if the index is an ordinary key, which needs no derived one. `part` turns each part of the index
-        // into a part of the lock key, or leaves it out. `found` is its column, and `column` that column's index if it is stored.
+        // `stored` stays true if the index is an ordinary key of stored columns, which needs no derived one. The closure `part`
+        // turns each part of the index into a part of the lock key, or leaves it out. In it, `found` is the part's column, which
+        // is `None` for an expression, and `column` is that column's position among the stored ones.
         let mut stored = !index.partial && !index.excludes;
         let part = |(at, part): (usize, &Part)| {
             let found = match &part.column {
@@ -203,8 +207,9 @@ pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[De
         };
         let parts = index.parts.iter().enumerate().filter_map(part).collect();
 
-        // A row of a partial index takes the lock only if it meets the predicate. It is not known which columns an expression
-        // reads, so `from` is empty, and `timed` says that the value may change with any UPDATE.
+        // A row of a partial index takes the lock only if it meets the predicate. `Locked::WithRow` locks the value exclusively
+        // whenever its row is locked. `from` would list the columns that the value depends on, but those of an expression are not
+        // known. So it is empty, and `timed` says that the value may change with any UPDATE.
         let condition = index.partial.then(|| index_value(&index.name, None));
         let index = Derived {
             name: index.name.clone(),
@@ -233,8 +238,8 @@ pub(super) fn exact(indexes: &[Index], table: &Table) -> Vec<String> {
 }
 
 /// Whether the columns' forms must be read from the catalog, or the `forms` that are known without a query suffice. The catalog
-/// is needed if an index has a stored column for which `compares` is false. It can help only if that column's `=` is built in or
-/// belongs to its type.
+/// is needed if an index has a stored column whose known form does not give equal values the same bytes (`compares`). It can help
+/// only if that column's `=` is built in or belongs to its type.
 pub(super) fn unclear(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> bool {
     indexes.iter().flat_map(|index| &index.parts).any(|part| {
         let found = described.iter().find(|d| Some(&d.name) == part.column.as_ref());

@@ -10,8 +10,11 @@ use crate::lineage;
 use atone_protocol::Lineage;
 use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
+/// Creates the schema with `atone.undo_log` and `atone.resource`. A large undo record spans `parts` rows. The `status` is
+/// `NORMAL` for a record, `UNDONE` after its undo, and `GUARD` for a guard row.
+///
 /// Applications insert undo records in their own local transactions, and may do nothing else. The proxy generates the ids,
-/// because a sequence would change the application's lastval(). `STORAGE EXTERNAL` turns off the server's compression, because
+/// because a sequence would change the application's `lastval()`. `STORAGE EXTERNAL` turns off the server's compression, because
 /// records are already compressed.
 const CREATE: &str = "CREATE SCHEMA IF NOT EXISTS atone; \
     CREATE TABLE IF NOT EXISTS atone.undo_log ( \
@@ -35,7 +38,7 @@ const CREATE: &str = "CREATE SCHEMA IF NOT EXISTS atone; \
     REVOKE ALL ON atone.undo_log, atone.resource FROM PUBLIC; \
     GRANT INSERT ON atone.undo_log TO PUBLIC;";
 
-/// Created separately, because older installations lack it.
+/// Creates `atone.lineage`. It is separate from `CREATE`, because older installations have the schema without this table.
 const LINEAGE: &str = "CREATE TABLE IF NOT EXISTS atone.lineage ( \
         one int PRIMARY KEY CHECK (one = 1), \
         lineage text COLLATE \"C\" NOT NULL); \
@@ -59,11 +62,11 @@ const COORDINATORS: &str = "CREATE TABLE IF NOT EXISTS atone.coordinators ( \
 const CREATE_LOCK: &str =
     "BEGIN; SET LOCAL lock_timeout = '30s'; SELECT pg_advisory_xact_lock(7091809148316530000)";
 
-/// `name type` of each column, in order.
+/// `name type` of each column of `atone.undo_log`, in order.
 const EXPECTED: &str = "xid text, branch_id bigint, part smallint, parts smallint, status text, record bytea, \
     created_at timestamp with time zone";
 
-/// The privileges that applications must have, and those that they must not.
+/// Returns two values: whether applications have the privileges that they need, and whether they have any that they must not.
 const PRIVILEGES: &str = "SELECT has_schema_privilege('public', 'atone', 'USAGE') \
     AND has_table_privilege('public', 'atone.undo_log', 'INSERT'), \
     has_table_privilege('public', 'atone.undo_log', 'SELECT, UPDATE, DELETE, TRUNCATE') \
@@ -89,7 +92,8 @@ pub(super) async fn prepare(client: &Client, name: &str) -> Result<Lineage, Back
             _ => database(error),
         })?;
     }
-    // Two names for one database would split its lock space.
+    // Record the name, unless the database has one. `check` then refuses a different name. Global locks are kept by name, so two
+    // proxies with different names for one database would not see each other's locks.
     let insert = "INSERT INTO atone.resource (one, name) VALUES (1, $1::text) ON CONFLICT DO NOTHING";
     client.execute_typed(insert, &[(&name, Type::TEXT)]).await.map_err(database)?;
     check(client, name).await?;
@@ -148,7 +152,8 @@ async fn complete(client: &Client, nameless: bool) -> Result<(), Error> {
     client.batch_execute("COMMIT").await
 }
 
-/// Verifies the schema and lineage of a database that replaces the known one.
+/// Verifies the schema and lineage of a database that replaces the known one, as after a failover. `ours` is the known one's
+/// lineage.
 pub(super) async fn check_replacement(
     client: &Client,
     name: &str,

@@ -24,8 +24,9 @@ use atone_sql::{
 use std::collections::HashMap;
 use tokio_postgres::{Error, Row};
 
-/// Further operands for the UNION in the catalog's fingerprint (`super::side_effects`). They give the `xmin` of each catalog row
-/// on which the queries below depend. Those of functions, rules and partitions are part of the fingerprint already.
+/// Further operands for the UNION in the catalog's *fingerprint*, a cheap query whose result shows whether the stored code must
+/// be read again (`super::side_effects`). They give the `xmin` of each catalog row on which the queries below depend. Those of
+/// functions, rules and partitions are part of the fingerprint already.
 macro_rules! stored_code_versions {
     () => {
         "UNION ALL SELECT xmin FROM pg_trigger WHERE EXISTS (SELECT FROM pg_trigger WHERE NOT tgisinternal) \
@@ -64,6 +65,8 @@ const TEXTS: &str = "SELECT oid, CASE WHEN set_config('lock_timeout', '100ms', t
     UNION ALL SELECT oid, 'routine' FROM pg_proc WHERE oid >= 16384 AND prosqlbody IS NOT NULL \
     UNION ALL SELECT oid, 'policy' FROM pg_policy) objects (oid, kind)";
 
+/// The users' functions and procedures. `others_functions!` is `pg_proc` without the temporary functions that the proxies create
+/// for themselves.
 const ROUTINES: &str = concat!(
     "SELECT o.oid, (SELECT nspname::text FROM pg_namespace WHERE oid = pronamespace) AS schema, proname::text AS name, \
      lanname::text AS language, prosrc AS source, \
@@ -127,7 +130,7 @@ pub(super) type Texts = HashMap<u32, String>;
 
 /// What an object uses, by the catalog's records.
 struct Dependencies {
-    /// Each as SQL names it, and without its schema.
+    /// Two names of each table: as SQL must write it, and without its schema.
     tables: Vec<(String, String)>,
     routines: Vec<String>,
 }
@@ -207,10 +210,12 @@ fn routine(row: &Row, texts: &Texts) -> Result<Routine, Error> {
     }
     let mut parameters = parameters(&names, row.try_get("types")?);
 
-    // Keep the parameters up to the first one that is neither IN (`i`) nor INOUT (`b`). `modes` is empty if all are IN.
+    // `Routine` lists only the parameters that match a call's arguments one by one. Those end at the first that is neither IN
+    // (`i`) nor INOUT (`b`). `modes` is empty if all are IN.
     parameters.truncate(modes.iter().position(|mode| !["i", "b"].contains(mode)).unwrap_or(usize::MAX));
 
-    // A routine that is SECURITY DEFINER or sets `search_path` may find other objects by a name than its caller would.
+    // A routine that is SECURITY DEFINER or sets `search_path` may find other objects by a name than its caller would. So may one
+    // whose body changes the role or the path, or creates a temporary table (`may_choose_names`).
     let has_own_path = row.try_get("has_own_path")? || may_choose_names(source);
     Ok(Routine {
         code,

@@ -8,8 +8,9 @@
 //! database, still reaches one. Each proxy keeps setting the column `seen` to the current time. During an *outage*, in which it
 //! has no leader, it writes a time `LEADERLESS_LAG_S` seconds in the past. So a newer time shows that a peer has a leader.
 //!
-//! Each parameter `now` is a `LogPosition`: the cluster's id with the last log index that its leader has applied. `Known` is the
-//! stored row.
+//! Each parameter `now` is a `LogPosition`: the cluster's id, the last log index that its leader has applied (`entry`), and a
+//! random id of that period of leadership (`run`). `Known` is the stored row. The cluster that it names is the database's
+//! *owner*.
 
 use super::{Backend, Side};
 use crate::{
@@ -24,7 +25,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Short, because clients wait for the new leader meanwhile. A slow database is checked again later.
+/// The timeout for the check of a new leader. It is short, because clients wait for that leader meanwhile. A slow database is
+/// checked again later.
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout of a background update, which no client waits for.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
@@ -63,8 +65,8 @@ impl Backend {
             *self.peers.sightings() = Sightings::default();
             return;
         }
-        // Look for a date that only a proxy with a leader can have written. The margin of half a second keeps out the date of a
-        // leaderless update that commits while this query starts.
+        // Look for a time in `seen` that only a proxy with a leader can have written. The margin of half a second keeps out the
+        // time of a proxy without a leader, whose update commits while this query starts.
         let age = LEADERLESS_LAG_S as f64 - 0.5;
         let query = format!(
             "SELECT cluster FROM atone.coordinators WHERE seen > CURRENT_TIMESTAMP(6) - INTERVAL '{age}' SECOND"
@@ -135,7 +137,9 @@ impl Backend {
         for _ in 0..MAX_ATTEMPTS {
             let Some(known) = self.known(now, wait).await? else { return Ok(()) };
 
-            // If this cluster is the owner already, only refresh the row. Otherwise take it over.
+            // If this cluster is the owner already, only refresh the row. Otherwise take it over with `trust`, which changes the
+            // row only if it still has the owner `before`, and was not refreshed meanwhile. Both return whether they have written
+            // the row.
             let before = known.map(|known| known.cluster);
             let noted = async {
                 match (&self.side, &before) {
@@ -185,7 +189,7 @@ impl Backend {
 fn conflict(name: &str, now: &LogPosition, known: &Known) -> Option<String> {
     let Known { cluster, run, entry, alive, open } = known;
 
-    // The same cluster may go on, unless its log has gone back.
+    // The same cluster may go on, unless its log lacks the entry that the row's leader had applied.
     if now.cluster == *cluster {
         return now.lacks(*entry, run).then(|| {
             format!(

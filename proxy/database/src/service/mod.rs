@@ -1,8 +1,8 @@
 //! [`Backend`]: one database as the service account uses it, whatever its dialect.
 //!
 //! A `Backend` checks the schema `atone`, tracks the primary, and passes each operation on to its dialect. A *probe* identifies
-//! the server at the configured address, on a new connection. The submodules add the methods for undos, the outbox, XA and the
-//! background work.
+//! the server at the configured address, on a new connection. The submodules add the methods for undos, XA, the background work
+//! and the *outbox*, the table that holds an application's messages until they are delivered.
 
 pub(crate) mod claim;
 pub(crate) mod coordinators;
@@ -47,7 +47,7 @@ pub struct Backend {
     /// Its name in the configuration, by which the coordinator knows it too.
     name: String,
     account: Reloadable<Account>,
-    /// How a local transaction becomes a branch.
+    /// How a local transaction becomes a branch: with an undo record, or as a prepared XA transaction.
     mode: Mode,
     /// PostgreSQL: its name on the server.
     database: String,
@@ -68,20 +68,22 @@ pub struct Backend {
     upkeep: upkeep::Upkeep,
     /// Whether its pools are closed and its background tasks paused, because nobody uses it.
     dormancy: dormancy::Dormancy,
-    /// The connection that holds the lock which allows only one embedded coordinator for each database.
+    /// An *embedded* coordinator runs inside a proxy, and a database may have only one. This connection holds the lock that
+    /// ensures it.
     claim: tokio::sync::Mutex<Option<claim::Dedicated>>,
     /// Notified when the connection in `claim` has answered a heartbeat.
     claim_answered: tokio::sync::Notify,
     metrics: DatabaseMetrics,
-    /// How many writes were sent inside and outside global transactions, for the coverage report.
+    /// How many writes were sent inside and outside global transactions, for `atone coverage`.
     write_counts: WriteCounts,
     /// The last read of `atone.coordinators` has failed, so it is not known whether this cluster may serve the database.
     unverified: AtomicBool,
     /// Whether the database's other proxies reach a leader, while this one does not.
     peers: coordinators::Peers,
-    /// Set if `atone.resolutions` exists.
+    /// Set if `atone.resolutions` exists. That table records the rollbacks that were finished despite a dirty write.
     has_resolutions: std::sync::OnceLock<()>,
-    /// The settings and the shared state of the outbox and the barrier.
+    /// The settings and the shared state of the outbox and the *barrier*, a table that makes a service's handler safe against
+    /// repeated and reordered calls.
     messaging: Messaging,
     /// The counters and version columns that the configuration declares.
     counters: DeclaredCounters,
@@ -113,6 +115,8 @@ impl Backend {
                 Dialect::Postgres => Side::Postgres(Postgres::open(&config.name, &account).await?.into()),
             })
         };
+
+        // `contain` turns a panic into `None`.
         let opened = tasks::contain("database checks", Box::pin(opening)).await;
         let side = opened.unwrap_or_else(|| Err(BackendError::panicked(&config.name)))?;
         let backend = Self {
@@ -263,7 +267,8 @@ impl Backend {
         &self.database
     }
 
-    /// Whether clients expect their local transaction to survive a lock wait timeout. If it has not, they need another error.
+    /// Whether clients expect their local transaction to survive a lock wait timeout, as on MySQL. If the proxy has rolled that
+    /// transaction back, it must then give them another error than a timeout.
     pub fn lock_timeout_keeps_transaction(&self) -> bool {
         matches!(self.side, Side::MySql(_))
     }
@@ -363,8 +368,9 @@ impl Backend {
         probed
     }
 
-    /// The identity under which the proxy knows the server that gave this answer to [`Self::identity`]. It is the answer itself,
-    /// unless PostgreSQL's statistics were reset. The answer is then the `alias` of the known primary.
+    /// Turns a server's answer to [`Self::identity`] into the identity under which the proxy knows that server. Usually the two
+    /// are equal. But PostgreSQL's answer includes the time of the last reset of its statistics. After a reset, the known primary
+    /// therefore gives a new answer, which a probe records as its `alias`.
     pub async fn name_of_server(&self, answer: &str) -> Arc<str> {
         let knows = |info: &PrimaryInfo| *info.primary == *answer || info.alias.as_deref() == Some(answer);
         let mut info = self.primary_info();
@@ -376,7 +382,8 @@ impl Backend {
     }
 
     /// Whether the server with this identity is the primary. It probes again if a different one is cached, or if probes were
-    /// skipped while the database was unused. It fails if that server is at the address but is refused.
+    /// skipped while the database was unused. It fails if that server is at the address, but the probe has `refused` it, which
+    /// means that it cannot be this database's primary.
     pub async fn is_primary(&self, server: &str) -> Result<bool, BackendError> {
         if self.read_only {
             return Err(self.read_only_error());

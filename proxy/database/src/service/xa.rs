@@ -1,4 +1,4 @@
-//! Prepared transactions, as the service account lists and finishes them.
+//! Lists and finishes the prepared transactions of XA branches, as the service account.
 //!
 //! It also finds out whether a client's statement waits for a lock of a prepared branch, and whose branch that is. Such a lock
 //! lasts until the branch's global transaction is decided. The *lineage* is the database's random identity.
@@ -20,9 +20,9 @@ const WAITS_FRESH: Duration = Duration::from_millis(120);
 
 /// The name of a prepared branch in its database: `atone-BRANCH-XID-TAG`, in 64 characters.
 ///
-/// Every account can list prepared transactions, and whoever has an xid may decide it. So the xid is encrypted with the
-/// lineage, which only the service account can read. The tag tells our names from those of other databases and
-/// applications.
+/// Every account can list prepared transactions, and whoever has an xid may decide it. So the xid is encrypted with the lineage,
+/// which only the service account can read. That encryption is an XOR with a keyed hash of the branch id. `TAG` is a keyed
+/// checksum, which tells our names from those of other databases and applications.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct XaName(String);
 
@@ -65,8 +65,8 @@ pub enum Blocker {
     Other,
 }
 
-/// Each connection that waits for a prepared transaction, with the xids that this may belong to. `None` stands for a
-/// transaction that is not ours.
+/// The id of each connection that waits for a prepared transaction, with the xids of the possible holders of that lock. `None`
+/// stands for a transaction that is not ours.
 type Waits = Vec<(u64, Vec<Option<Xid>>)>;
 
 /// The last result of the query for lock waits, and when that query ran.
@@ -87,7 +87,8 @@ impl Backend {
         }
     }
 
-    /// Our prepared branches, and the primary's identity.
+    /// Our prepared branches, and the *identity* of the primary that has listed them. That is a text which changes with a
+    /// failover.
     #[dyn_future]
     pub async fn prepared(&self) -> Result<(Vec<(Xid, BranchId)>, Arc<str>), BackendError> {
         let (names, primary) = match &self.side {
@@ -111,8 +112,9 @@ impl Backend {
         }
     }
 
-    /// What a connection in the global transaction `xid` waits for, if that is a prepared transaction. A result from
-    /// before its statement `began` is ignored, because it may show the wait of the previous one.
+    /// What a connection in the global transaction `xid` waits for, if that is a prepared transaction. `began` is when the
+    /// connection's statement started. A cached result from before then is ignored, because it may show the wait of the previous
+    /// statement.
     #[dyn_future]
     pub async fn prepared_blocker(
         &self,
@@ -120,7 +122,8 @@ impl Backend {
         xid: Xid,
         began: Instant,
     ) -> Result<Option<Blocker>, BackendError> {
-        // A wait is `Own` only if every possible holder belongs to `xid`. One such wait is enough, since `true` is the maximum.
+        // A wait is `Own` only if every possible holder belongs to `xid`. One such wait is enough: `max` gives `true` if there is
+        // any, and `None` if the connection does not wait.
         let own = |xids: &Vec<Option<Xid>>| !xids.is_empty() && xids.iter().all(|other| *other == Some(xid));
         let own = self.prepared_candidates(connection, began).await?.iter().map(own).max();
         Ok(own.map(|own| if own { Blocker::Own } else { Blocker::Other }))

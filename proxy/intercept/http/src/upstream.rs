@@ -1,4 +1,5 @@
-//! Forwards the requests of the HTTP gateway to the application behind it, which is its *upstream*.
+//! Forwards the requests of the HTTP gateway to the application behind it, which is its *upstream*. The gateway is a reverse
+//! proxy that can run a request in a global transaction, and decide that by the response.
 //!
 //! `address` prepares a request. `relay` then streams the response to the client. `fetch` instead reads all of it first, so that
 //! the gateway can decide the request's global transaction before the client gets the response.
@@ -25,7 +26,8 @@ use hyper_util::{
 use std::{error::Error, net::SocketAddr, time::Duration};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Below the keep-alive time of common servers (gunicorn: 2 s), so that no request meets a closing connection.
+/// How long an idle connection is kept. It is below the keep-alive time of common servers (gunicorn: 2 s), so that no request
+/// meets a closing connection.
 const KEEP_ALIVE: Duration = Duration::from_millis(1500);
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
@@ -68,7 +70,7 @@ pub(crate) struct Complete {
     pub response: Response,
     /// A gRPC call reports its result here, under the HTTP status 200.
     pub grpc_status: Option<HeaderValue>,
-    /// The same bytes as in the response, unless that has trailers.
+    /// A copy of the response's body, in which the gateway looks for a failure. `None` if the response keeps its trailers.
     pub body: Option<Bytes>,
 }
 
@@ -109,7 +111,7 @@ impl Upstream {
         // Remove the headers of the client's connection, and restore those that the application's HTTP version needs.
         let headers = request.headers_mut();
         let host: Option<HeaderValue> = authority.or_else(|| headers.get(HOST).cloned());
-        // An upgrade to HTTP/2 would carry later requests past the gateway.
+        // Only an upgrade to WebSocket is passed on. One to HTTP/2 would carry later requests past the gateway.
         let upgrade =
             headers.get(UPGRADE).filter(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket")).cloned();
         let trailers = headers.get(TE).filter(|te| *te == "trailers").cloned();
@@ -117,6 +119,9 @@ impl Upstream {
         headers.remove(HOST);
         if self.http2 {
             headers.extend(trailers.map(|value| (TE, value)));
+
+            // In HTTP/2 the URI names the host, and that is the application's address. So the client's host goes into
+            // `X-Forwarded-Host`.
             if !headers.contains_key(FORWARDED_HOST) {
                 headers.extend(host.map(|host| (FORWARDED_HOST, host)));
             }
@@ -158,10 +163,12 @@ impl Upstream {
         Ok(response)
     }
 
-    /// Streams a request, and reads all of its response. The application may still write, or fail, after it has
-    /// sent the headers.
+    /// Streams a request, and reads all of its response. The headers alone cannot decide the transaction, because the application
+    /// may still write, or fail, after it has sent them. `limit` is the most bytes of the body.
     pub(crate) async fn fetch(&self, mut request: Request<Body>, limit: usize) -> Result<Complete, Failure> {
         remove_upgrade(request.headers_mut());
+
+        // gRPC-Web has its status in the body, which the gateway can read only if it is not compressed.
         if grpc_web::is_grpc_web(request.headers()) {
             grpc_web::request_uncompressed(request.headers_mut());
         }

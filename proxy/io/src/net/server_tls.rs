@@ -31,6 +31,8 @@ pub fn connector(settings: &ServerTls) -> TlsConnector {
     roots.add_parsable_certificates(settings.roots.iter().cloned());
     let algorithms = crypto::aws_lc_rs::default_provider().signature_verification_algorithms;
     let verifier = Verifier { mode: settings.mode, roots, trusted: settings.roots.clone(), algorithms };
+
+    // `builder` takes the default crypto provider of rustls, and panics if several are linked and none is installed.
     atone_protocol::tls::install_provider();
     let config = ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     TlsConnector::from(Arc::new(match &settings.identity {
@@ -41,7 +43,8 @@ pub fn connector(settings: &ServerTls) -> TlsConnector {
     }))
 }
 
-/// The name that is sent to a database (SNI) and verified. An invalid one matches no certificate.
+/// The name that is sent to a database (SNI) and verified. An invalid host becomes the address `0.0.0.0`, which is meant to match
+/// no certificate.
 pub fn server_name(host: &str) -> ServerName<'static> {
     ServerName::try_from(host.to_owned())
         .unwrap_or(ServerName::IpAddress(std::net::Ipv4Addr::UNSPECIFIED.into()))
@@ -99,7 +102,7 @@ fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>,
 struct Verifier {
     mode: SslMode,
     roots: RootCertStore,
-    /// The certificates in `roots`.
+    /// The certificates in `roots`, in full, so that the server's own can be compared with them.
     trusted: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -150,7 +153,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        // With the bare key, this also works for X.509 version 1, which older OpenSSL issues by default.
+        // The signature is checked with the certificate's bare public key. The usual check would refuse a certificate of X.509
+        // version 1, which older OpenSSL issues by default.
         let key = parse(certificate)?.tbs_certificate.subject_pki.raw.into();
         crypto::verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
     }

@@ -1,4 +1,5 @@
-//! The producer ids and sequence numbers that make a repeated record harmless.
+//! The producer ids and sequence numbers that make a repeated record harmless. Atone sends each *message* that an application has
+//! published as one Kafka record, and repeats the *attempt* until the broker confirms it.
 //!
 //! An attempt that has timed out may still reach the broker, even after its repetition and after later messages of its key. A broker
 //! drops such a late copy if it has seen the same producer id and sequence number before, or a higher epoch of that producer.
@@ -46,10 +47,11 @@ impl Producer {
     }
 }
 
-/// A partition, and a message's key. A message without a key has its token in that place.
+/// A partition, and a message's key. The messages of one lane must stay in order. A message without a key has its token in that
+/// place.
 type Lane = (usize, String);
 
-/// The producers of one target that no attempt is using.
+/// The producers that no attempt is using. Each *target*, which is a Kafka topic in the coordinator's configuration, has its own.
 #[derive(Default)]
 pub(crate) struct Producers {
     /// Those whose last record was answered. Any message may take one.
@@ -87,7 +89,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// Notes that the record is about to be sent by this producer.
+    /// Notes that the record is about to be sent by this producer, and returns the numbers that the record must carry.
     pub(crate) fn send_by(&mut self, producer: Producer) -> Stamp {
         let producer = self.producer.insert(producer);
         producer.unanswered = Some(self.token.to_owned());
@@ -106,7 +108,8 @@ impl Attempt<'_> {
                 *next = next.checked_add(1).unwrap_or(0);
                 Some(producer)
             }
-            // The broker has lost the producer's state, or would refuse any copy of this record.
+            // The broker has lost the producer's state, or would refuse any copy of this record. A new epoch frees the producer,
+            // with new sequence numbers.
             Some(
                 ResponseError::OutOfOrderSequenceNumber
                 | ResponseError::UnknownProducerId
@@ -115,7 +118,7 @@ impl Attempt<'_> {
                 | ResponseError::RecordListTooLarge
                 | ResponseError::InvalidRecord,
             ) => producer.next_epoch(),
-            // The record may be stored, as after NOT_ENOUGH_REPLICAS_AFTER_APPEND.
+            // The record may be stored, as after NOT_ENOUGH_REPLICAS_AFTER_APPEND. So it still counts as unanswered.
             Some(_) => Some(producer),
         };
     }

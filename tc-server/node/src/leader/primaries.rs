@@ -9,8 +9,8 @@
 //! The *progress* is a time that proxies write into `atone.progress`. If it goes back, the database has been restored.
 //!
 //! `Succession` is the leader's record of one database. Its `primary` is what the leader has decided, `logged` is what the log
-//! has, and `views` has the server that each proxy has found. A *copy* is another server with the same data, such as a replica or
-//! a restored backup.
+//! has, and `views` has the server that each proxy has found, by the `SessionId` of the proxy's connection. These are unrelated
+//! to the views of the global locks. A *copy* is another server with the same data, such as a replica or a restored backup.
 //!
 //! A database is *settled* if no round is running, its primary is logged, and no restore is being checked. `admits` says that a
 //! proxy's address leads to the primary, as far as is known.
@@ -32,7 +32,8 @@ const DECIDE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a request waits for a round.
 const ROUND_WAIT: Duration = ROUND.saturating_add(Duration::from_secs(1));
 
-/// The entries that bring the log up to date. A new primary, the *successor*, is logged only together with its contents.
+/// The Raft entries that bring the log up to date with the leader's record of a database. A new primary, the *successor*, is
+/// logged only together with its contents.
 fn changes_to_log(state: &State, database: &mut Succession) -> Vec<Entry> {
     let mut entries = Vec::new();
     let old = &database.logged.server;
@@ -50,11 +51,12 @@ fn changes_to_log(state: &State, database: &mut Succession) -> Vec<Entry> {
     } else if database.progress.check == RestoreCheck::AwaitsContents
         && let Some(kept) = database.contents()
     {
-        // The server is the same, but its progress has gone back.
+        // The server is the same, but its progress has gone back, so it was restored. Its contents show what that has lost.
         entries.push(Entry::Restore(database.lineage, kept.clone()));
     }
 
-    // The contents are about to be logged, so the time among them replaces the known progress.
+    // The contents are about to be logged. `propose_comparison` resets the known progress, so that the time in the contents
+    // replaces it even if that is older.
     if !entries.is_empty() {
         database.progress.propose_comparison();
     }
@@ -150,10 +152,13 @@ impl Leader {
                         entries.push(Entry::Progress { resource: key.0, lineage: key.1, time });
                     }
                 }
+
+                // A verdict also says whether the database has lost commits that no operator has acknowledged.
                 let has_lost =
                     |resource: &str| state.open_losses().any(|(_, loss)| loss.resource == resource);
 
-                // A verdict must not get ahead of the log, so none is sent while a change of a primary is still to be logged.
+                // A verdict must not get ahead of the log, so none is sent while a change of a primary is still to be logged. If
+                // a verdict has changed, wake the requests that wait for a transaction, and the task that hands out phase two.
                 let only_progress = entries.iter().all(|entry| matches!(entry, Entry::Progress { .. }));
                 if only_progress && memory.proxies.send_verdicts(has_lost) {
                     memory.notify_all();
@@ -161,6 +166,8 @@ impl Leader {
                 }
                 entries
             });
+
+            // This is signalled in every pass, whether or not a round has ended. `await_round` then checks its condition again.
             self.round_ended.send_replace(());
             if entries.is_empty() || self.proposer.propose_all(entries).await.is_err() {
                 // Sleep until a proxy reports. Entries that could not be logged are proposed again afterwards.
@@ -182,8 +189,8 @@ impl Leader {
     }
 
     /// Whether this proxy's server is the primary, and the check of a restore waits for its contents. A restore from a dump runs
-    /// DDL, and the contents can be read only after its last statement. So that DDL must be able to raise its fences without
-    /// waiting for the check.
+    /// DDL, and the contents can be read only after its last statement. So that DDL must be able to take its *fences*, the global
+    /// locks on whole tables, without waiting for the check.
     pub(super) fn awaits_end_of_restore(&self, id: SessionId, resource: &str) -> bool {
         let is_restored = |database: &Succession| {
             database.progress.check == RestoreCheck::AwaitsContents && database.admits(id)
@@ -197,8 +204,9 @@ impl Leader {
             let memory = self.memory();
             let database = memory.proxies.databases.get(resource);
 
-            // The usual case: no round is running, and the proxy is at the primary. Otherwise its standing decides, and `None`
-            // waits for the round.
+            // The usual case: no round is running, and the proxy is at the primary. A database without a record passes too.
+            // Otherwise the *standing* of the proxy's server decides, which is what a verdict would say. `None` waits for the
+            // round.
             let Some(database) = database.filter(|db| !db.is_settled() || !db.admits(id)) else {
                 return Some(Ok(()));
             };
@@ -214,7 +222,7 @@ impl Leader {
         }
     }
 
-    /// Makes the server with this identity or address the primary, and returns its identity.
+    /// Makes the server with this identity or address the primary at an operator's request, and returns its identity.
     #[dyn_future]
     pub async fn set_primary(&self, resource: &str, wanted: &str) -> Result<String, String> {
         let server = match self.memory().proxies.databases.get_mut(resource) {

@@ -85,15 +85,16 @@ impl Leader {
             return self.answer_feed(stream, request).await;
         }
 
-        // Classify the request. `branch` describes any registration, and `fed` is set if the views must have it. A registration without
-        // an undo record and without any row's lock is a fence.
+        // Classify the request. `branch` is set for any registration. `fed` is the branch's id if the feed must bring it to the
+        // views. `is_fence` means a registration without an undo record that locks no row.
         let fed = fed_branch(&request);
         let branch = registration(&request);
         let is_fence =
             matches!(&request, Request::Register(register) if register.undo_key.is_none() && fed.is_none());
 
-        // A branch may register only on the primary. After a restore, the leader accepts the server only when it has seen its contents,
-        // which can be read only after the restore's own DDL. That DDL needs fences, so those do not wait.
+        // A branch may register only on the primary. After a restore, the leader accepts the server only when a proxy has read
+        // which undo records it has kept. That is possible only after the restore's own DDL, which needs fences. So fences skip
+        // this check during a restore.
         if let Some(Registration { resource, .. }) = &branch
             && !(is_fence && self.awaits_end_of_restore(stream, resource))
             && let Err(refusal) = self.require_primary(stream, resource).await
@@ -124,8 +125,8 @@ impl Leader {
             self.report_unconfirmed(xid, branch);
         }
 
-        // Otherwise mark the session's open branch as registered, and wait until the views have it. The session 0 stands for
-        // none.
+        // If it has succeeded, mark the session's open branch as registered, and wait until the views have it. `announce_branch`
+        // takes 0 for no session.
         if let (Answer::Registered(_), Some(Registration { xid, resource, session })) = (&answer, branch) {
             if let Some(session) = session {
                 self.memory().open.set_registered(xid, &resource, session);
@@ -148,8 +149,8 @@ struct Registration {
     session: Option<u64>,
 }
 
-/// The branch that this request registers, if any. It may be an ordinary branch, an XA branch, or the branch that stands for a
-/// transaction's outbox messages.
+/// The branch that this request registers, if any. It may be an ordinary branch, an XA branch, or the branch that stands for the
+/// messages which a transaction has published. The last two come in a `Request::Target`.
 fn registration(request: &Request) -> Option<Registration> {
     if let Request::Register(register) = request {
         // Only a branch with an undo record has an `undo_key`. Any other only takes locks, so no session commits it.

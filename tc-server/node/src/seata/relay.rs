@@ -1,14 +1,15 @@
 //! Relays between the nodes: requests to the leader, and phase two to a node that has a client.
 //!
-//! An application that uses Seata's client library connects to any node of the coordinator, but only the leader decides. So the
-//! node passes each request on to the leader. Phase two goes the other way: the client itself commits or undoes a branch, so the
-//! leader must find a node to which a suitable client is connected.
+//! Seata is another coordinator, whose client library can use Atone instead. An application with that library connects to any
+//! node of the coordinator, but only the leader decides. So the node passes each request on to the leader. Phase two goes the
+//! other way: the client itself commits or undoes a branch, so the leader must find a node to which a suitable client is
+//! connected.
 //!
 //! In Seata's terms, the *transaction manager* is the part of a client that begins and ends global transactions. The *resource
 //! manager* is the part that registers branches and runs their phase two.
 //!
 //! A branch has one of Seata's modes. An *AT* branch keeps undo records in its database, so any client of that database can
-//! finish it. A *TCC* or *XA* branch is finished only by the application that registered it.
+//! finish it. A *TCC* branch (try, confirm, cancel) or an *XA* branch is finished only by the application that registered it.
 
 use super::clients::{Clients, Reach, TASK_TIMEOUT};
 use crate::cluster::Cluster;
@@ -33,6 +34,7 @@ const RETRY_FOR: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The limit for all attempts. A transaction manager gives up after 30 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(28);
+/// How long another node may take for a short request. Phase two gets `TASK_TIMEOUT` on top.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node may lack a leader before it counts as unable to serve. An election takes less.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -60,7 +62,8 @@ pub(crate) type CallResult = Result<Option<TxStatus>, CallError>;
 /// A request to another node. Encoded with postcard, so the order of the variants must not change.
 #[derive(Serialize, Deserialize)]
 enum Relayed {
-    /// A client's request for the leader, with the client's tenant.
+    /// A client's request for the leader, with the client's tenant. A tenant is a group of clients that sees only its own
+    /// transactions.
     Call(String, SeataCall),
     /// Runs phase two on one of the receiver's clients. The reply is `None` if it has no suitable client.
     Finish(SeataTask, Reach),
@@ -70,9 +73,10 @@ enum Relayed {
     Purge(i16),
 }
 
-/// This node's part in serving Seata's clients. A node without a listener has it too, because it may lead.
+/// This node's part in serving Seata's clients. A node without a listener for those clients has it too, because it may lead.
 pub struct Seata {
     cluster: Arc<Cluster>,
+    /// The clients that are connected to this node.
     pub(super) clients: Clients,
     pub(super) refused_connections: Counter,
     requests: [Counter; OUTCOMES.len()],
@@ -189,7 +193,8 @@ impl Seata {
         }
     }
 
-    /// Answers a request on this node. It fails as unavailable unless this node leads.
+    /// Answers a request on this node. It fails as unavailable unless this node leads, since `cluster.leader()` is `None` on any
+    /// other.
     async fn call_here(&self, tenant: &str, call: SeataCall) -> CallResult {
         let no_leader = || CallError::Unavailable("the cluster has no leader; try again".to_owned());
         let leader = self.cluster.leader().ok_or_else(no_leader)?;
@@ -214,6 +219,7 @@ impl Seata {
     /// host, the same application anywhere, and any client that serves the resource. Only an AT branch may go to another
     /// application. Each step tries this node's clients first, and then those of the other nodes.
     async fn finish(&self, task: SeataTask) -> SeataOutcome {
+        // `first` is the client that has registered the branch.
         let (first, mut unreachable) = (&task.branch.client, Vec::new());
         let any = (task.branch.mode == SeataMode::At).then_some(Reach::Any);
         for reach in [Reach::Connection, Reach::Host, Reach::Application].into_iter().chain(any) {

@@ -1,7 +1,8 @@
 //! Translates a client's request for the leader, and the answer into the codes that the client's release acts on.
 //!
-//! The client is an application with Seata's client library. A `release` is the major and minor number of that library, such as
-//! `(1, 6)`. Releases differ in the codes that they know, and in the statuses for which they throw an exception.
+//! Seata is another coordinator. The client is an application with Seata's client library, which uses Atone in its place. A
+//! `release` is the major and minor number of that library, such as `(1, 6)`. Releases differ in the codes that they know, and in
+//! the statuses for which they throw an exception.
 
 use super::clients::Client;
 use super::codec::{Branch, Failure, Request, Response, kind};
@@ -43,7 +44,8 @@ mod code {
 const PHASE_ONE_FAILED: u8 = 3;
 const READ_ONLY: u8 = 13;
 
-/// Seata's state machine starts the names of its transactions with this.
+/// A *saga* is a series of steps that are reversed by further calls. Seata runs sagas in a *state machine*, which starts the
+/// names of their transactions with this.
 const SAGA_NAME_PREFIX: &str = "$Saga_";
 const NO_SAGAS: &str =
     "Atone does not serve Seata's saga modes; keep this service on seata-server, or use POST /v1/sagas";
@@ -56,6 +58,7 @@ impl From<String> for CallError {
 
 fn parse_xid(text: &str) -> Result<Xid, String> {
     text.parse().map_err(|_| {
+        // `label` shortens a client's text, and removes its control characters.
         let xid = names::label(text);
         format!("'{xid}' is not an xid of Atone; all services of a transaction must use one coordinator")
     })
@@ -71,6 +74,8 @@ impl Handler<'_> {
     pub(crate) async fn answer(&self, request: Request) -> Response {
         let release = self.client.release;
         let fail = |error| failure(release, error);
+
+        // `by` names the client as the one that has decided the transaction.
         let by = || format!("{} at {}", self.client.identity.application, self.client.identity.host);
         match request {
             Request::Begin { timeout_ms, name } => {
@@ -107,15 +112,16 @@ impl Handler<'_> {
 
     /// Begins a global transaction, and returns its xid.
     async fn begin(&self, timeout_ms: i32, name: &str) -> Result<String, CallError> {
-        // Seata's sagas run in a *state machine*. By default it registers no branch, and its report comes only after its writes.
-        // So it must be refused here, by its name, before it has written.
+        // By default, Seata's state machine registers no branch, and its report comes only after its writes. So it must be
+        // refused here, by its name, before it has written.
         if name.starts_with(SAGA_NAME_PREFIX) {
             return Err(NO_SAGAS.to_owned().into());
         }
         let timeout =
             u64::try_from(timeout_ms).map_err(|_| format!("the timeout of {timeout_ms} ms is negative"))?;
 
-        // The xid leaves the option `strict` open, so each proxy applies its own default.
+        // An xid says whether its transaction is *strict*: unable to commit after Atone has failed one of its writes. This one
+        // leaves that open, so each proxy applies its own default.
         let xid = Xid::new(self.seata.now(), rand::random()).with_strict_option(None);
         self.call(SeataCall::Begin {
             xid,
@@ -136,6 +142,9 @@ impl Handler<'_> {
             2 | 4 => return Err(NO_SAGAS.to_owned().into()),
             other => return Err(format!("unknown branch type {other}").into()),
         };
+
+        // `data` is the client's own, and returns to it in phase two. `abandoned` is set later, if `report` learns that the
+        // branch has nothing to commit.
         check_payload(data.len())?;
         let branch = SeataBranch {
             mode,
@@ -202,8 +211,9 @@ fn failure(release: (u32, u32), error: CallError) -> Failure {
     (code, refusal.to_string())
 }
 
-/// The response to a commit. `@GlobalTransactional` ignores a commit's error, and throws only for a few statuses. Where none
-/// fits, a response of the wrong type makes the client retry and then throw.
+/// The response to a commit. After a failed commit, the application must get an exception. But Seata's annotation
+/// `@GlobalTransactional` ignores the response's error, and throws only for a few statuses. Where none of those fits, the
+/// response has the wrong type, which makes the client retry and then throw.
 fn commit_response(release: (u32, u32), result: CallResult) -> Response {
     let error = match result {
         Ok(Some(TxStatus::Committed)) => return Response::Status(kind::COMMIT, status::COMMITTED, None),

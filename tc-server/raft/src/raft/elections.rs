@@ -20,21 +20,22 @@ use std::time::Duration;
 
 /// After a message from a leader, a node refuses other candidates for this long.
 pub(super) const LEASE: Duration = Duration::from_millis(700);
-/// Time is counted in steps rather than read from a clock, so a node that was frozen first handles the
-/// messages it missed.
+/// One pass of the timer. The timer counts these steps and does not read a clock. A node that was frozen therefore handles the
+/// messages that it has missed before it can start an election.
 const STEP: Duration = Duration::from_millis(50);
 /// The lease, in steps.
 const LEASE_STEPS: u64 = LEASE.as_millis() as u64 / STEP.as_millis() as u64;
 /// The steps of silence before an election. The other nodes' leases must have expired, and one heartbeat may be lost.
 const ELECTION_TIMEOUT: RangeInclusive<u64> = LEASE_STEPS + 4..=LEASE_STEPS + 11;
-/// Steps after an election without a winner. Doubled each time, because disks may be slower than this.
+/// The steps before the next election, after one without a winner. They are doubled each time, because the nodes' disks may need
+/// longer than this to store a vote.
 const RETRY_TIMEOUT: RangeInclusive<u64> = 4..=8;
 /// Replaces `RETRY_TIMEOUT` for a node that rejected a candidate with a shorter log. To win, it needs a later term than that
 /// candidate, and it learns that term only by losing once.
 const QUICK_RETRY_TIMEOUT: RangeInclusive<u64> = 1..=2;
 /// How often the retry timeout is doubled at most.
 const MAX_DOUBLINGS: u32 = 3;
-/// Unapplied entries that do not count as lag, because they may just be in flight.
+/// A node *lags* if its log has more than this many entries that it has not applied. Fewer may just be in flight.
 const MAX_IN_FLIGHT: u64 = 64;
 /// Extra steps for a lagging node, so that every other node starts an election first.
 const LAG_PENALTY: u64 = 8;
@@ -51,7 +52,7 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    /// Records this node's reply to a vote request.
+    /// Records this node's reply to a vote request. A granted vote resets the timer, and a refusal is recorded as for a pre-vote.
     fn record_vote(&self, candidate: &VoteRequest, reply: &VoteReply) {
         if reply.vote_granted {
             self.leader.store(true, Ordering::Relaxed);
@@ -183,7 +184,7 @@ impl Node {
         }
     }
 
-    /// Whether this node takes its leader for dead. It goes on naming that leader until a majority agrees to an election.
+    /// Whether this node takes its leader for dead. openraft still reports that leader, until a majority agrees to an election.
     pub(super) fn is_seeking_votes(&self) -> bool {
         self.signals.is_seeking_votes.load(Ordering::Relaxed)
     }

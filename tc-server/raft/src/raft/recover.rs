@@ -73,7 +73,7 @@ pub struct Recovered {
     pub entries: BTreeMap<u64, LogEntry>,
 }
 
-/// A closed segment.
+/// A segment that is no longer written. `recover` describes every existing segment in this way, also the newest.
 #[derive(Debug)]
 pub(super) struct Old {
     pub path: PathBuf,
@@ -152,6 +152,7 @@ pub(super) fn recover(
         let version = bytes.first().copied().filter(|version| (1..=VERSION).contains(version));
         let read = version.is_some_and(|version| bytes.get(..HEAD) == Some(&head_of(version, *first)[..]));
         if !read {
+            // `end` is the offset after the last intact frame, so it is 0 if there is none.
             let body = bytes.get(HEAD..).unwrap_or_default();
             match bytes.first() {
                 // The newest segment has neither a header nor a frame. The crash happened while it was created, so nothing in it
@@ -168,7 +169,8 @@ pub(super) fn recover(
             }
         }
 
-        // Read the frames. Only the newest segment may end in a torn one.
+        // Read the frames. Only the newest segment may end in a torn one. `frames.last` and `frames.end` are the start and the
+        // end of the last intact frame, counted from the end of the header.
         let frames = frame::read(&bytes[HEAD..], *first).map_err(|damage| match damage {
             Damage::Middle(at) => damaged((HEAD + at) as u64, "a corrupt frame is followed by intact ones"),
             Damage::Unreadable(at) => damaged((HEAD + at) as u64, "unknown record type"),

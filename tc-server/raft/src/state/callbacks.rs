@@ -72,7 +72,7 @@ pub struct Callback {
 /// The id that a client gave its saga.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SagaId {
-    /// Unique within a tenant.
+    /// Unique within a tenant, which is a group of clients that sees only its own transactions.
     pub id: String,
     /// A hash of the steps, which tells a repeated request from a reused id.
     pub digest: [u8; 16],
@@ -98,14 +98,14 @@ pub struct NewSaga {
 /// What sagas and TCC branches need besides their transactions.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct CallbackData {
-    /// The headers that clients have given for the calls of unfinished transactions: by TCC branch, and under `None` for all
+    /// The HTTP headers that clients have given for the calls of unfinished transactions: by TCC branch, and under `None` for all
     /// steps of a saga.
     pub(super) headers: BTreeMap<Xid, BTreeMap<Option<BranchId>, Arc<Headers>>>,
     /// The ids and outcomes of sagas that are no longer retained in full, so that a repeated request still finds them.
     pub(super) ended_sagas: EndedSagas,
 }
 
-/// What the leader does next for a transaction's callbacks.
+/// What the leader does next for a transaction's callbacks. This is one task of the leader, and not a step of a saga.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
     /// Calls the target of a branch.
@@ -213,8 +213,9 @@ impl Transaction {
         }
     }
 
-    /// Finishes the saga steps that need no call after the decision. On rollback, the first step without a
-    /// successful action is still compensated, because its action may have run.
+    /// Finishes the saga steps that need no call after the decision. On rollback, the first step without a successful action is
+    /// still compensated, because its action may have run. Of three steps of which only the first has succeeded, the third is
+    /// finished here, and the other two stay open for their compensations.
     pub(super) fn close_steps(&mut self) {
         // `started` says whether the step's action may have been called, which is so once the step before it has succeeded.
         let (committed, mut started) = (self.decision == Some(Decision::Commit), true);
@@ -248,14 +249,15 @@ impl State {
         Some(if ended.committed { TxStatus::Committed } else { TxStatus::RolledBack })
     }
 
-    /// Moves the id of a finished saga to the compact list of ended ones.
+    /// Moves the id of a finished saga from `sagas`, the index of those that are retained in full, to the compact list of ended
+    /// ones.
     pub(super) fn forget_saga(&mut self, xid: Xid, tx: &Transaction) {
         let Some(saga) = &tx.saga else { return };
         self.sagas.remove(&(tx.tenant.clone(), saga.id.clone()));
         self.callback_data.ended_sagas.insert(xid, tx);
     }
 
-    /// The headers that a client gave for the calls of a branch.
+    /// The HTTP headers that a client gave for the calls of a branch.
     pub fn headers(&self, xid: Xid, branch: BranchId) -> Option<&Headers> {
         let is_tcc = matches!(self.transaction(xid)?.branch(branch)?.kind, Kind::Tcc(_));
         Some(self.callback_data.headers.get(&xid)?.get(&is_tcc.then_some(branch))?)
@@ -297,7 +299,7 @@ impl State {
         reply
     }
 
-    /// Begins a saga with all its steps. Nothing is done if its id is taken.
+    /// Begins a saga with all its steps. Nothing is done if its xid or its id is taken, as by a repeated request.
     pub(super) fn begin_saga(
         &mut self,
         NewSaga { xid, name, timeout_ms, tenant, id, steps }: NewSaga,

@@ -2,6 +2,10 @@
 //!
 //! A branch *fails* if it will never commit locally. Its transaction then usually becomes *rollback-only*: it stays undecided,
 //! but takes no more branches, and a commit rolls it back. A branch is *open* until it has failed or its phase two is done.
+//!
+//! A *saga* is a transaction whose steps are calls that the coordinator makes to services. It can *only go forward* once none of
+//! its remaining steps can be reversed. `Kind::At` is the ordinary branch, a local transaction with an undo record. `effects`
+//! collects what the leader must react to: the freed keys, and in `moved` the transactions whose branches have changed.
 
 use super::apply::{finished, invalid};
 use super::{
@@ -52,12 +56,12 @@ impl State {
             return Reply::Refused(refusal);
         }
 
-        // The transaction was undecided when the cluster was rebuilt, so its decision may have been lost.
+        // The transaction was undecided when the cluster was rebuilt from one surviving node. The lost nodes may have decided it.
         if tx.is_in_doubt() {
             return invalid(super::IN_DOUBT);
         }
 
-        // Only a saga can have so late a deadline. The branch could keep its locks until then.
+        // Only a saga can have so late a deadline. A branch is refused then, because it could keep its locks until that deadline.
         if tx.deadline_at > self.clock.saturating_add(super::MAX_TIMEOUT_MS) {
             return invalid("a saga with a timeout over 10 minutes takes no further branches");
         }
@@ -89,8 +93,9 @@ impl State {
             });
         }
 
-        // A table cannot be locked before the proxies that skip checks on it have learnt that it is in use (see `enlistment`).
-        // `require` marks the branch's tables as in use, and returns those for which that is still outstanding.
+        // Proxies skip the lock check for local writes to a table that is not enlisted. So the table cannot be locked before they
+        // have acknowledged its enlistment. `require` enlists the branch's tables, and returns those that are not acknowledged
+        // yet.
         let pending =
             self.enlistments.get_mut(&resource).map(|set| set.require([&keys, &shared], self.clock));
         if let Some(tables) = pending.filter(|tables| !tables.is_empty()) {
@@ -141,7 +146,8 @@ impl State {
     /// Records that a branch will never commit locally, and releases its locks.
     ///
     /// The transaction becomes rollback-only, with two exceptions. With `tracked`, the caller itself records the branch's
-    /// statements as failed writes, which the application may still repeat. And a saga that can only go forward never rolls back.
+    /// statements as failed writes. Those forbid the commit only until the application has repeated them. And a saga that can
+    /// only go forward never rolls back.
     pub(super) fn failed(
         &mut self,
         xid: Xid,
@@ -200,8 +206,8 @@ impl State {
     }
 }
 
-/// Releases the keys of `branch` that no other open branch of its transaction needs, and forgets its undo key
-/// and payload.
+/// Releases the keys of `branch` that no other open branch of its transaction needs, and forgets its undo key and its *payload*,
+/// the data that its phase two would send to a service or client.
 pub(super) fn release(
     locks: &mut super::Locks,
     xid: Xid,
@@ -211,6 +217,8 @@ pub(super) fn release(
 ) {
     let Some(gone) = tx.branches.get_mut(&branch) else { return };
     let is_undone = matches!(tx.decision, Some(Decision::Rollback(_)));
+
+    // Proxies compare these counts to find out whether they have missed the end of a branch.
     locks.count_release(gone, if is_undone { Outcome::Undone } else { Outcome::Failed });
     gone.undo_key = None;
     gone.kind.drop_payload();

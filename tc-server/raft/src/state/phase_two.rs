@@ -7,6 +7,11 @@
 //! whether it has committed. Several refusals concern *dependencies*: a transaction depends on another if it has read that one's
 //! undecided change. A *rollback-only* transaction is undecided, but can no longer commit, for example because a branch has
 //! failed.
+//!
+//! Besides local transactions, a branch can be a call that the coordinator makes to a service: a *TCC* branch (try, confirm,
+//! cancel) or a step of a *saga*. Each step has an action, and usually a *compensation* that reverses it. A saga can *only go
+//! forward* once none of its remaining steps has a compensation. A *Seata* branch belongs to an application with Seata's client
+//! library, which finishes the branch itself.
 
 use super::apply::{finished, invalid};
 use super::phase_one::release;
@@ -26,7 +31,7 @@ impl State {
         by: &str,
         effects: &mut Effects,
     ) -> Reply {
-        // The commit is repeated for a transaction that is no longer retained in full.
+        // The request repeats the commit of a transaction that is archived, or of which only the outcome is left.
         if self.past_outcome(xid) == Some(true) {
             return self.status_reply(xid);
         }
@@ -56,7 +61,7 @@ impl State {
             return Reply::Refused(Refusal::RollbackOnly { reason });
         }
 
-        // A *saga* is a transaction whose branches are steps: calls that the coordinator makes to services.
+        // A saga cannot commit before the actions of all its steps have succeeded.
         if tx.branches.values().any(|b| b.kind.needs_action()) {
             return invalid("the saga has steps left; it commits by itself after the last one");
         }
@@ -77,19 +82,24 @@ impl State {
         // `close_steps` finishes the steps of a saga that need no further call.
         tx.close_steps();
         tx.record_event(self.clock, EventKind::Commit, None, &decided_by("", by));
+
+        // Drop what only an undecided transaction needs: its timeout, its dependencies, and its *creator*, the only account that
+        // may commit it.
         self.deadlines.remove(&(tx.deadline_at, xid));
         self.totals.committed += 1;
         self.dependencies.remove(&xid);
         self.firm_dependencies.remove(&xid);
         self.creators.remove(&xid);
 
-        // Keep the first keys of each branch, which tell an operator what a lost commit had written.
+        // Keep the first keys of each branch, which tell an operator what was written if a failover of the database loses this
+        // commit.
         self.retention.keep_rows(xid, tx);
         // Locks are released in the same entry as the decision.
         for branch in tx.branches.values_mut() {
             self.locks.count_release(branch, Outcome::Committed);
 
-            // `keys` are the branch's exclusive keys.
+            // `keys` are the branch's exclusive keys. `effects.free` tells the leader of the freed ones, for those who wait for
+            // them.
             let keys = std::mem::take(&mut branch.keys).into_iter();
             let keys = keys.chain(std::mem::take(&mut branch.shared));
             let freed = keys.filter(|key| self.locks.free(&branch.resource, key, xid)).collect();
@@ -219,7 +229,8 @@ impl State {
         self.deadlines.remove(&(tx.deadline_at, xid));
         self.creators.remove(&xid);
 
-        // Of the failed writes and dependencies, keep only what tells whether a new attempt may succeed.
+        // The application may still ask whether a new attempt of the transaction could succeed. Of the failed writes and the
+        // dependencies, keep only what answers that.
         self.shrink_failed_writes(xid);
         self.keep_failed_dependency(xid);
         self.totals.rolled_back += 1;
@@ -244,7 +255,7 @@ impl State {
     }
 }
 
-/// The timeline text of a decision.
+/// The text of a decision in the transaction's timeline, the list of events that operators see.
 fn decided_by(reason: &str, by: &str) -> String {
     match (reason, by) {
         (_, "") => reason.to_owned(),

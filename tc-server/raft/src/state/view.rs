@@ -4,7 +4,8 @@
 //! it, which means that the branch has it among its locks.
 //!
 //! A transaction is *retained* while the state has it in full, which includes some time after its end. Later only its outcome is
-//! kept.
+//! kept. `deadlines` has exactly the undecided transactions, ordered by their timeout. A `hold` is the set of transactions that
+//! have one lock.
 
 use super::needs::{Need, Needs};
 use super::{Decision, Key, Lock, Millis, State};
@@ -71,7 +72,8 @@ impl State {
         Some((if committed { TxStatus::Committed } else { TxStatus::RolledBack }, String::new()))
     }
 
-    /// Whether a `Tick` entry at `now` would have work: a timeout, or old transactions or saga ids to drop.
+    /// Whether a `Tick`, the log entry that only advances the time, would have work at `now`. That is a timeout, or old
+    /// transactions or ids of sagas to drop. A *saga* is a transaction whose steps are calls to services.
     pub fn due(&self, now: Millis) -> bool {
         self.deadlines.first().is_some_and(|(at, _)| *at <= now)
             || self.is_retention_due(now)
@@ -83,7 +85,9 @@ impl State {
         self.unfinished.iter().filter_map(|xid| Some((*xid, self.transaction(*xid)?)))
     }
 
-    /// The blocked rollbacks, and the commits with a blocked confirm, oldest first. Then the sagas with a blocked action.
+    /// All transactions that wait for an operator, and not only rollbacks. First come the decided ones, oldest first: blocked
+    /// rollbacks, and commits in which the confirming call to a service is blocked. Then come the sagas whose next call is
+    /// blocked.
     pub fn blocked_rollbacks(&self) -> impl Iterator<Item = (Xid, &super::Transaction)> {
         self.unfinished().chain(self.active()).filter(|(_, tx)| tx.is_blocked())
     }
@@ -105,8 +109,8 @@ impl State {
         let holders =
             locks.flat_map(|(resource, key, hold)| hold.holders().map(move |xid| (resource, key, hold, xid)));
 
-        // A lock names only its transaction. To find the branch, each holder gets a cursor over its keys, which ascend as the
-        // locks do.
+        // A lock names only its transaction. To find the branch, each holder gets a `Needs` as a cursor over its keys. The locks
+        // come in the same order, so `seek` only moves forward.
         let mut needs = BTreeMap::new();
         holders.filter_map(move |(resource, key, hold, xid)| {
             let tx = self.transaction(xid)?;

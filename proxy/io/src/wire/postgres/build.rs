@@ -1,4 +1,4 @@
-//! Encoders for the messages that the relay writes.
+//! Encoders for the messages of PostgreSQL's wire protocol that the proxy writes, to the server or to the client.
 //!
 //! The crate `postgres_protocol` does not serve here. It has no backend messages. It takes names and SQL as UTF-8, and a client's
 //! may be in any encoding. It also writes only to a `BytesMut`, where each field costs two function calls.
@@ -6,7 +6,7 @@
 use super::message::Bind;
 use bytes::BufMut;
 
-/// Appends a message.
+/// Appends a message: its tag, its length, and what `body` writes.
 fn message(out: &mut Vec<u8>, tag: u8, body: impl FnOnce(&mut Vec<u8>)) {
     out.put_u8(tag);
     let at = out.len();
@@ -21,7 +21,7 @@ fn text(out: &mut Vec<u8>, text: &[u8]) {
     out.put_u8(0);
 }
 
-/// A list of these numbers and then some `zeros`.
+/// A count, followed by these 16-bit numbers and then by `zeros` further ones that are 0. In a list of formats, 0 means text.
 fn shorts(out: &mut Vec<u8>, numbers: &[u16], zeros: usize) {
     out.put_u16((numbers.len() + zeros) as u16);
     numbers.iter().for_each(|n| out.put_u16(*n));
@@ -53,7 +53,8 @@ pub fn bind(out: &mut Vec<u8>, bind: &Bind) {
     bind_as(out, &bind.portal, &bind.statement, bind, 0);
 }
 
-/// A Bind with the values of `bind` and other names. The statement has `added_columns` more columns of type text.
+/// A Bind with the values of `bind`, for another portal and statement. That statement returns `added_columns` more columns than
+/// the client's, all of type text.
 pub fn bind_as(out: &mut Vec<u8>, portal: &[u8], statement: &[u8], bind: &Bind, added_columns: usize) {
     message(out, b'B', |out| {
         text(out, portal);
@@ -62,8 +63,9 @@ pub fn bind_as(out: &mut Vec<u8>, portal: &[u8], statement: &[u8], bind: &Bind, 
         out.put_u16(bind.values.len() as u16);
         bind.values.iter().for_each(|v| value(out, v.as_deref()));
 
-        // If the client has listed a format for each column, the added ones get the text format. A single format applies to all
-        // columns, which does no harm: a value of type text is the same in both formats.
+        // `results` has the formats of the result's columns. If the client has listed one for each column, the added columns get
+        // the text format. A single format applies to all columns, which does no harm: a value of type text is the same in both
+        // formats.
         shorts(out, &bind.results, if bind.results.len() > 1 { added_columns } else { 0 });
     });
 }
@@ -104,7 +106,8 @@ pub fn empty_query(out: &mut Vec<u8>) {
     message(out, b'Q', |out| text(out, b""));
 }
 
-/// ErrorResponse.
+/// An ErrorResponse. `state` is the SQLSTATE, and `sentence` the message. Each field loses its NUL bytes, which would end it, and
+/// is cut to 4,096 bytes.
 pub fn error(out: &mut Vec<u8>, severity: &str, state: &str, sentence: &str) {
     message(out, b'E', |out| {
         for (field, content) in [(b'S', severity), (b'V', severity), (b'C', state), (b'M', sentence)] {

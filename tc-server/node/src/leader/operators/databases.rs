@@ -1,4 +1,4 @@
-//! Which databases the cluster should serve, whether it does, and whether their proxies agree.
+//! Tells operators which databases the cluster should serve, whether it does, and whether their proxies have the same settings.
 //!
 //! A database is expected from the first report of its primary until an operator retires it. The log has the primary's addresses, so a
 //! new leader expects it too.
@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The expected databases and their primaries, by name.
 fn expected<'a>(state: &'a State, proxies: &'a Proxies) -> BTreeMap<&'a str, &'a Primary> {
-    // A retired database keeps its logged primary, but without addresses. What the leader has in memory overrides the log.
+    // A retired database keeps its logged primary, but without addresses. `announced` are the databases in the leader's memory,
+    // which come last and so override the log.
     let logged = state.topology().primaries.iter().map(|((name, _), primary)| (name.as_str(), primary));
     let announced = proxies
         .databases
@@ -35,7 +36,8 @@ fn outage(proxies: &Proxies, name: &str) -> Option<String> {
     let obstacle =
         |proxy: &Session| Some(format!("proxy {}: {}", proxy.name, proxy.health.obstacle(name)?.describe()));
 
-    // One proxy at the primary without an obstacle is enough, and ends this with `None`.
+    // A proxy has an *obstacle* if it does not answer the leader's pings, or reports that it cannot reach the database. One proxy
+    // at the primary without an obstacle is enough, and ends this with `None`.
     let obstacles: Vec<String> = at_primary(proxies, name).map(obstacle).collect::<Option<_>>()?;
     let has_proxy = proxies.databases.get(name).is_some_and(|database| !database.views.is_empty());
     Some(if !obstacles.is_empty() {
@@ -47,9 +49,10 @@ fn outage(proxies: &Proxies, name: &str) -> Option<String> {
     })
 }
 
-/// One message for each safety setting in which the proxies of a database differ. Those are the settings in which all proxies
-/// should agree, which each proxy sends when it connects.
+/// One message for each safety setting in which the proxies of a database differ. The *safety settings* are those in which they
+/// should all agree. Each proxy sends them when it connects.
 fn differences(proxies: &Proxies, name: &str) -> Vec<String> {
+    // For each setting, this has each value with the names of the proxies that use it.
     let mut by_key = BTreeMap::<&str, BTreeMap<&str, BTreeSet<&str>>>::new();
     for proxy in at_primary(proxies, name) {
         for (key, value) in proxy.resources.get(name).into_iter().flat_map(|served| &served.settings) {
@@ -71,7 +74,8 @@ impl Leader {
         self.with(|state, memory| {
             let proxies = &memory.proxies;
             let describe = |(name, primary): (&str, &Primary)| {
-                // A *loss* lists the commits that the database lacks after a failover or restore.
+                // A *loss* lists the commits that the database lacks after a failover or restore. It is *open* until an operator
+                // acknowledges it.
                 let losses = state.open_losses().filter(|(_, loss)| loss.resource == name);
 
                 // A database is *settled* if its primary is decided and logged, and no restore is being checked.
@@ -137,7 +141,8 @@ impl Leader {
                 return Err(format!("{xid} is not finished on '{resource}'; see: atone tx show {xid}"));
             }
 
-            // The primary's identity stays, so that a copy cannot take its place later.
+            // The log keeps the primary's identity, and loses only its addresses. So a replica or a restored backup cannot take
+            // its place later.
             memory.proxies.databases.remove(resource);
             let logged = state.topology().primaries.iter().filter(|((name, _), _)| name == resource);
             let changes = logged.map(|((name, lineage), primary)| {

@@ -25,7 +25,8 @@ const ENLIST_WAIT: Duration = Duration::from_millis(2_500);
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// How often idle tables are looked for.
 const RETIRE_INTERVAL: Duration = Duration::from_secs(60);
-/// Limits on names that come from statements, whose tables may not exist.
+/// The most tables in a database's set, and the most bytes in a name. The names come from clients' statements, and need not be
+/// those of existing tables.
 const MAX_TABLES: usize = 100_000;
 const MAX_NAME: usize = 256;
 
@@ -37,6 +38,7 @@ impl Leader {
         }
     }
 
+    /// Adds tables to a database's set, and answers when they can be locked.
     async fn enlist_tables(&self, resource: String, tables: Vec<String>) -> Answer {
         let known =
             self.node.read(|state| state.enlistments().get(&resource).map_or(0, |set| set.tables.len()));
@@ -63,6 +65,7 @@ impl Leader {
                         return Answer::Unavailable(why);
                     }
                 }
+                // `plain` turns the state's reply into the answer for the proxy.
                 reply => return reply.map_or_else(unavailable, plain),
             }
         }
@@ -70,7 +73,8 @@ impl Leader {
 
     /// Waits until all holders have acknowledged these tables.
     async fn await_enlisted(&self, resource: &str, tables: &[String]) -> Result<(), String> {
-        // Wake the renewals that wait, so that their holders learn of the new tables at once.
+        // Wake the renewals that wait, so that their holders learn of the new tables at once. `changed` is signalled when the
+        // sweep has logged something, such as an acknowledgement.
         self.leases.announce();
         let mut changed = self.leases.changes();
         let deadline = Instant::now() + ENLIST_WAIT;
@@ -97,7 +101,8 @@ impl Leader {
         let mut changed = self.leases.changes();
         let waits = busy.is_empty();
 
-        // Extend the lease in memory. `current` is the set's version, if the log has this holder.
+        // Extend the lease in memory. `renew` also stores `seen` and `busy`, from which the sweep derives the acknowledgements.
+        // `current` is the set's version, if the log has this holder.
         let current = self.node.read(|state| {
             if !self.leases.renew((resource.clone(), holder), seen, busy) {
                 return Err("the lease has run out; take a new one");
@@ -123,7 +128,8 @@ impl Leader {
                     // Without a change, the lease is renewed as it is.
                     let _ = timeout(RENEWAL_WAIT, changed.changed()).await;
                 }
-                // A deposed leader must not renew a lease that its successor is about to end.
+                // A deposed leader must not renew a lease that its successor is about to end. `linearize` confirms with a
+                // majority that this node still leads.
                 if let Err(why) = self.node.linearize().await {
                     return Answer::Unavailable(why);
                 }
@@ -152,7 +158,8 @@ impl Leader {
             let mut leased = false;
             let now = self.now();
             self.node.read(|state| {
-                // The ends that the last round proposed are logged by now.
+                // Forget the holders whose end the last sweep has logged. `due` then gives the changes to log: the ends of
+                // expired leases, and the tables that all holders have acknowledged.
                 self.leases.drop_ended(state);
                 for (resource, set) in state.enlistments() {
                     leased |= !set.holders.is_empty();
@@ -168,6 +175,8 @@ impl Leader {
                 if let Err(error) = self.proposer.propose_all(entries).await {
                     tracing::debug!("cannot log changes to the enlisted tables: {error}");
                 }
+
+                // This wakes the requests that wait for a change of a set.
                 self.leases.logged();
             }
             // Sleep until a sweep is requested or due.

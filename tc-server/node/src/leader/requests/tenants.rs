@@ -1,8 +1,8 @@
-//! Tenant isolation. A transaction is visible only to the tenant that began it. For any other tenant, it is
-//! unknown.
+//! Tenant isolation. A *tenant* is a group of proxies or databases that share a coordinator with other groups. A transaction is
+//! visible only to the tenant that began it. For any other tenant it is *foreign*, and requests treat it as unknown.
 //!
-//! This file also checks who may commit, and adds advice to lock conflicts. The empty string is the tenant of those that have
-//! none.
+//! This file also checks who may commit, and adds advice to lock conflicts. A proxy without a tenant has the empty string in its
+//! place.
 
 use crate::leader::{Leader, accepted::Initiator};
 use atone_protocol::dyn_future;
@@ -11,11 +11,12 @@ use atone_protocol::{Refusal, TxStatus, Xid};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A holder that has done nothing for this long is called idle.
+/// A lock's holder that has done nothing for this long is called idle.
 const IDLE: Duration = Duration::from_secs(1);
 
 impl Leader {
-    /// Answers a tenant's request.
+    /// Answers a tenant's request. This handles the requests whose answer depends on the tenant or the account, and `answer` the
+    /// rest.
     pub async fn answer_for(self: &Arc<Self>, tenant: &str, request: Request) -> Answer {
         match request {
             request if self.is_foreign(tenant, xid_of_request(&request)) => Answer::Refused(Refusal::Unknown),
@@ -34,7 +35,9 @@ impl Leader {
             Request::Commit { xid, by, only_own } if !self.may_commit(xid, &by, only_own) => {
                 Answer::Refused(Refusal::NotCreator)
             }
+            // These concern the branches without an undo record, such as calls to services, and the delivery of messages.
             Request::Target(request) => self.answer_target(tenant, request).await,
+            // This request has only a prefix of the xid, so the tenant is checked on the transaction that was found.
             request @ Request::FindActive { .. } => match self.answer(request).await {
                 Answer::Active(xid) if self.is_foreign(tenant, xid) => Answer::Active(None),
                 answer => answer,
@@ -53,7 +56,7 @@ impl Leader {
         }
     }
 
-    /// Whether an application's account may commit. A transaction's *creator* is the account that was recorded when it began. A
+    /// Whether an application's account may commit. A transaction's *creator* is the account that its begin names, if any. A
     /// transaction with a creator admits only that account. One without admits any, unless the request has `only_own`. Operators
     /// use the HTTP API, which does not come this way.
     fn may_commit(&self, xid: Xid, account: &str, only_own: bool) -> bool {
@@ -104,6 +107,7 @@ impl Leader {
     /// gets none. The first waiter that times out frees one, which lets the holder go on. The other waiters then find it active
     /// again, and would not learn the cause.
     fn idle_time(&self, xid: Xid) -> Option<Duration> {
+        // The `timeline` is the transaction's events, oldest first. A pause is the time between two of them.
         let (last, last_pause) = self.node.read(|state| {
             let timeline = &state.transaction(xid)?.timeline;
             let pauses = timeline.windows(2).map(|pair| pair[1].at.saturating_sub(pair[0].at));
@@ -125,19 +129,20 @@ impl Leader {
         self.is_foreign(tenant, xid_of_message(message))
     }
 
-    /// Whether a transaction belongs to another tenant. A local read is enough: a transaction's tenant never changes, and the
-    /// leader knows every begun transaction.
+    /// Whether a transaction belongs to another tenant. This reads the node's own state without confirming its leadership, which
+    /// is enough: a transaction's tenant never changes, and the leader knows every begun transaction.
     pub(in crate::leader) fn is_foreign(&self, tenant: &str, xid: Option<Xid>) -> bool {
         let Some(xid) = xid else { return false };
         self.node.read(|state| match state.retained(xid) {
             Some(tx) => tx.tenant != tenant,
-            // Only the outcome is retained, without the tenant.
+            // Only the outcome is retained, without the tenant. It is then hidden from all who have a tenant.
             None if state.status(xid).is_some() => !tenant.is_empty(),
             None => self.accepted.tenant_of(xid).is_some_and(|owner| owner != tenant),
         })
     }
 }
 
+/// The transaction whose tenant a request's sender must have.
 fn xid_of_request(request: &Request) -> Option<Xid> {
     match request {
         Request::Register(register) => Some(register.xid),
@@ -149,7 +154,8 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
         Request::Depend(dependencies) | Request::DependFirmly(dependencies, _) => Some(dependencies.xid),
         Request::AwaitDecisions(request) => request.xid,
         Request::Enlistment(_) | Request::Feed(_) | Request::FindActive { .. } => None,
-        // An open branch counts only in a transaction of its proxy's tenant.
+        // These announce and end an *open branch*, a running local transaction that a global commit waits for. They need no
+        // check, because an open branch counts only in a transaction of its proxy's tenant.
         Request::Open(_) | Request::Close { .. } => None,
         Request::Begin { xid, .. }
         | Request::PipelinedBegin { xid, .. }

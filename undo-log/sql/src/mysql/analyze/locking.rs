@@ -7,6 +7,10 @@
 //!
 //! For `SELECT name FROM job WHERE state = 'new' LIMIT 1 FOR UPDATE`, the key query may find the id 7, and the second run then asks
 //! only for that row. This module says whether that scheme works for a read, and where in its text the parts for both queries are.
+//!
+//! An `Outline` is the structure of the statement. A `Block` is one SELECT in it, and a `Source` is one item of a block's FROM
+//! clause. Their *spans* count tokens: `outline.part` gives a span's tokens, and `outline.bytes` its byte range. A *match* is one
+//! row of a join, made of one row of each table.
 
 mod nested;
 mod order;
@@ -56,8 +60,9 @@ pub struct Locking {
     pub single: bool,
     /// It has an outer join.
     pub outer: bool,
-    /// A join whose rows can be found again only by the keys of all tables together. It locks all of them.
-    /// For example, `a JOIN b … LIMIT 2 OFFSET 1` may return the pairs (1, 2) and (2, 1), whose keys also match the pair (1, 1).
+    /// It is a join whose matches can be found again only by the keys of all tables together, and it locks all those tables. For
+    /// example, `a JOIN b … LIMIT 2 OFFSET 1` may return the pairs (1, 2) and (2, 1). Separate lists of keys for `a` and `b`
+    /// would also admit the pair (1, 1).
     pub by_matches: bool,
     /// The offset of FROM.
     pub from: usize,
@@ -76,7 +81,7 @@ pub struct Locking {
     /// Each position in an ORDER BY before a LIMIT, with the column of the select list that it stands for. In `SELECT a, b …
     /// ORDER BY 2 LIMIT 1`, that is the `2` with the `b`. The key query has another select list, so it cannot use the position.
     pub positions: Vec<(Range<usize>, Range<usize>)>,
-    /// Set if all this describes a derived table of a larger read.
+    /// The enclosing read, if the other fields describe a subquery in its FROM clause (a derived table).
     pub nested: Option<Box<Nested>>,
 }
 
@@ -106,7 +111,8 @@ pub struct Locked {
 pub struct KnownFunctions<'a> {
     /// The deterministic functions that this server, MySQL or MariaDB, has built in besides the common ones.
     pub builtins: Builtins,
-    /// Further names in lower case, of which the catalog shows that they write and lock nothing. They may give another result each time.
+    /// The names of further functions, in lower case. The catalog shows that they write and lock nothing. They may give another
+    /// result each time.
     pub others: &'a [String],
 }
 
@@ -146,6 +152,8 @@ pub fn locks_with(sql: &[u8], mode: SqlMode, builtins: Builtins) -> Locks {
 /// The block of a statement that is one SELECT and nothing else, so that queries can be made from parts of its text.
 fn plain_statement<'o>(outline: &'o Outline<'_>) -> Option<&'o Block> {
     let all = outline.cursor();
+
+    // The text up to the last token must be UTF-8, and must have no version comment (`/*!…*/`).
     let is_copyable =
         !outline.has_version_comment() && std::str::from_utf8(&all.sql()[..all.bytes().end]).is_ok();
     let block = outline.sole_block()?;
@@ -162,8 +170,8 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
     if !ends_select || !returns_found_rows(outline, block) {
         return None;
     }
-    // A subquery locks nothing. It is allowed only in WHERE, where it adds no columns. The first block in the span is the SELECT
-    // itself.
+    // The locking clause does not extend to a subquery. A subquery is allowed only in WHERE, where it adds no columns. The first
+    // block in the span is the SELECT itself.
     let subqueries = &outline.blocks_in(&block.span).ok()?[1..];
     if !subqueries.iter().all(|query| filter.is_some_and(|filter| filter.span.contains(&query.span.start))) {
         return None;
@@ -257,8 +265,8 @@ fn has_aggregate(expression: Cursor<'_>) -> bool {
     expression.indexes().any(|at| calls(expression, at, AGGREGATES))
 }
 
-/// Sorts a read by the functions that it calls. `Some(false)`: all are built in and deterministic. `Some(true)`: it calls one of
-/// [`KnownFunctions::others`], which is harmless, but whose result is unknown.
+/// Classifies a read by the functions that it calls. `Some(false)`: all are built in and deterministic. `Some(true)`: it calls
+/// one of [`KnownFunctions::others`], which is harmless, but whose result is unknown.
 ///
 /// `None` if it calls any other function, or if two runs may find different rows because of a variable or a function such as `RAND()`.
 fn calls_unknown_function(read: Cursor<'_>, known: KnownFunctions<'_>) -> Option<bool> {
@@ -267,9 +275,11 @@ fn calls_unknown_function(read: Cursor<'_>, known: KnownFunctions<'_>) -> Option
     }
     let mut is_unknown = false;
 
-    // The parenthesis in a hint such as `FORCE INDEX (a)` is no call.
+    // `unknown_calls` leaves out the functions that all servers have built in, and here also the word `INDEX`, because the hint
+    // `FORCE INDEX (a)` is no call.
     for at in unknown_calls(read, "INDEX") {
-        // After a schema or in quotes, the name of a built-in function may mean a stored one.
+        // `is` matches only a bare word, because in quotes the name of a built-in function may mean a stored one. The same holds
+        // after a schema. Any other name must be in `others`, or the result is `None`.
         if !read.is(at, known.builtins.names()) {
             read.lower_name(at).filter(|name| known.others.contains(name))?;
             is_unknown = true;
@@ -278,7 +288,8 @@ fn calls_unknown_function(read: Cursor<'_>, known: KnownFunctions<'_>) -> Option
     Some(is_unknown)
 }
 
-/// One item of the FROM clause, as a table that can be locked. `None` unless it is a whole table.
+/// One item of the FROM clause, as a table that can be locked. `None` unless it is a whole table, without a PARTITION clause
+/// (`is_partial`).
 fn locked(outline: &Outline<'_>, block: &Block, source: &Source) -> Option<Locked> {
     let name = TableName::of(outline.part(source.table().filter(|_| !source.is_partial)?))?;
     let on = match &source.condition {
@@ -287,6 +298,8 @@ fn locked(outline: &Outline<'_>, block: &Block, source: &Source) -> Option<Locke
         }
         _ => None,
     };
+
+    // `hint` begins at the end of the token before the hints, so it includes the space between them.
     let unhinted = outline.cursor().before(source.hints.start).bytes().end;
     let hint = unhinted..outline.bytes(&source.hints).end;
     Some(Locked { name, reference: outline.bytes(&source.full_reference()?), hint, on })
