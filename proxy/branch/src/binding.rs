@@ -4,8 +4,9 @@
 //! in a statement's comment. It binds only its local transaction, from the first statement that may write or lock. Until then the
 //! tag is only *recorded*. *Joined* means bound or recorded.
 //!
-//! An xid is *inherited* if it came only with a trace (`tracestate` or `baggage`). Background work may carry such an xid after
-//! the commit. Its writes are then *late writes*, which run as local writes. See `crate::tag`.
+//! An xid is *inherited* if it came only with a *trace*, the context that a tracing library passes between services in
+//! `tracestate` or `baggage`. Background work may carry such an xid after the commit. Its writes are then *late writes*, which
+//! run as local writes. See `crate::tag`.
 
 use crate::announced_owners::AnnouncedOwners;
 use crate::resource::Resource;
@@ -36,6 +37,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// the tag, and `unbind` clears both. `inherited` and `is_presumed_active` describe the current binding, and `bind` resets them.
 /// `committed` and `tag_history` outlast bindings.
 pub struct Binding {
+    /// What all sessions of this database share.
     resource: Arc<Resource>,
     /// The database's id of the session's connection.
     connection: u64,
@@ -130,8 +132,8 @@ impl Binding {
         }
     }
 
-    /// Shows operators what the session does next. Once the session is idle outside a transaction, this also tells the outbox
-    /// task about the messages that it has published.
+    /// Shows operators what the session does next. Once the session is idle outside a transaction (`Phase::idle(false)`), this
+    /// also tells the outbox task about the messages that it has published.
     pub fn show(&self, phase: Phase) {
         let mut published = self.published.lock().unwrap_or_else(PoisonError::into_inner);
         if !published.is_empty() && phase == Phase::idle(false) {
@@ -169,8 +171,8 @@ impl Binding {
         self.tag.is_some() || self.bound.as_ref().is_some_and(|bound| bound.scope == Scope::LocalTransaction)
     }
 
-    /// Whether the joined transaction may have prepared XA branches in this database. Their writes are invisible until the
-    /// decision, even to this session. Unlike `prepared_writes`, this sends no request.
+    /// Whether the joined transaction may have XA branches in this database. The database keeps those prepared, so their writes
+    /// are invisible until the decision, even to this session. Unlike `prepared_writes`, this sends no request.
     pub fn may_miss_own_writes(&self) -> bool {
         self.joined().is_some_and(|xid| self.may_miss_writes_of(xid))
     }
@@ -210,7 +212,8 @@ impl Binding {
         self.tag
     }
 
-    /// Whether a transaction is known to have committed.
+    /// Whether a transaction has committed. It asks the coordinator unless an earlier answer has said so, and is false if that
+    /// fails.
     pub(crate) async fn has_committed(&mut self, xid: Xid) -> bool {
         if self.committed != Some(xid)
             && matches!(
@@ -265,7 +268,8 @@ impl Binding {
         self.bound = Some(Bound { xid, scope, rollback, _registration });
     }
 
-    /// Unbinds the session. The global transaction continues.
+    /// Unbinds the session, and returns the xid that it had joined. The global transaction continues. A local transaction whose
+    /// end has not been reported to the coordinator is reported as rolled back.
     pub fn unbind(&mut self) -> Option<Xid> {
         self.open_branch.finish(BranchEnd::RolledBack, None);
         self.bound.take().map(|bound| bound.xid).or(self.tag.take().map(|tag| tag.xid))

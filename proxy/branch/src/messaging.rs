@@ -1,4 +1,4 @@
-//! `atone_tcc`, `atone_barrier` and `atone_publish`, for both protocols.
+//! The SQL functions `atone_tcc`, `atone_barrier` and `atone_publish`, which the proxy answers itself on MySQL and PostgreSQL.
 //!
 //! * `atone_tcc` registers a TCC (try, confirm, cancel) branch. The coordinator calls its confirm or cancel after the decision.
 //! * `atone_barrier` makes a service's handler safe against repeated and reordered calls. It inserts the call's token into
@@ -9,6 +9,9 @@
 //! A *target* is the HTTP service or broker that receives the calls or messages. A *token* names one call of a handler, such as
 //! the try of one branch. `session.insert` runs an INSERT in the session's local transaction, and returns whether it has added a
 //! row.
+//!
+//! `binding.joined()` is the xid of the global transaction that the session is in. The *outbox task* is the proxy's background
+//! task that delivers the messages in `atone.outbox`.
 
 use crate::{
     ClientError, ErrorKind,
@@ -96,8 +99,9 @@ pub(crate) async fn barrier<S: ControlSession>(
         return Err(ClientError::misuse(why).into());
     }
 
-    // The token of a cancel or a compensation first inserts that of the try or action which it reverses. If that insert succeeds,
-    // the try or action has not run. Then there is nothing to reverse, and a try that arrives later is skipped.
+    // A TCC cancel reverses a try, and a saga's compensation reverses an action. A call of either first inserts the token of what
+    // it reverses. If that insert succeeds, the try or action has not run. Then there is nothing to reverse, and a try that
+    // arrives later is skipped.
     let nothing_to_reverse = match reversed_token(token) {
         Some(reversed) => session.insert("atone.barrier", &backend.barrier_insert(&reversed)).await?,
         None => false,
@@ -141,6 +145,8 @@ pub(crate) async fn publish<S: ControlSession>(
         let why = "cannot delay a message until atone.outbox is migrated; see the proxy's log";
         return Err(ClientError::new(ErrorKind::Unavailable, why).into());
     }
+
+    // Get the target's limits and rules. The coordinator refuses an unknown target.
     let policy =
         backend.messaging().policy(coordinator, target).await.map_err(|error| failed(xid, &error))?;
     if is_null && !policy.takes_null {
@@ -151,13 +157,13 @@ pub(crate) async fn publish<S: ControlSession>(
     let xid = crate::tag::unless_late(session.binding()).await;
     if let Some(xid) = xid {
         if session.in_local_transaction() {
-            // Like any write, it makes the local transaction an open branch. `None` says that the call brings no tag of its own,
-            // and `false` that no `require_xid` rule applies.
+            // Like any write, it makes the local transaction an *open branch*, for which a global commit waits. `None` says that
+            // the call brings no tag of its own, and `false` that no `require_xid` rule applies.
             crate::tag::follow(session, None, crate::tag::Access::Enters, false).await?;
         }
 
         // Register a branch for the messages. It makes the coordinator keep the transaction's outcome until the outbox has
-        // learned it.
+        // learned it. The `lineage` is the database's identity, which only its replicas and backups share.
         let branch = TargetRequest::Messages {
             xid,
             resource: backend.name().to_owned(),

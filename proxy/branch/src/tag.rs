@@ -8,13 +8,14 @@
 //! * The session is *bound*, so its writes belong to the global transaction. To *enter* is to become bound, which happens at the
 //!   first statement that may write or lock.
 //!
-//! A finished xid is refused later by *Register*, the request by which a branch takes its global locks at the local commit.
+//! Entering does not prove that the global transaction is still active. At the local commit, the branch takes its global locks
+//! with the request *Register*, and the coordinator refuses that for a finished transaction.
 //!
 //! A *trace* is the context that a tracing library, such as OpenTelemetry, passes between services and writes into SQL comments.
 //! A tag is *inherited* if it came only within a trace, and *explicit* otherwise. Background work may inherit the trace of a
 //! request, and outlast the request's transaction. The coordinator is therefore asked about an inherited xid. If it has
-//! committed, a write under it is a *late write*, and runs as a local one. A write that can run again unnoticed leaves that
-//! question to its Register.
+//! committed, a write under it is a *late write*, and runs as a local one. An autocommit write that the proxy can repeat skips
+//! that question. If its Register is then refused because of the commit, the proxy runs it again as a local write.
 //!
 //! `Carried` is what the lexer has found in one SQL text: its xids, its assignments to `atone.xid`, and its trace.
 
@@ -60,7 +61,8 @@ impl Comments {
     }
 }
 
-/// The tag of a statement. `assigned`: its values for `atone.xid`.
+/// The tag of a statement. `assigned` has the values that the statement assigns to PostgreSQL's setting `atone.xid`. Each of them
+/// counts as an explicit tag.
 pub fn read(carried: &Carried, assigned: &[String]) -> Result<Option<Tag>, ClientError> {
     let inherited = !carried.explicit && assigned.is_empty();
     Ok(resolve(carried.tags.iter().chain(assigned))?.map(|xid| Tag { xid, inherited }))

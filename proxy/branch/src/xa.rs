@@ -7,6 +7,10 @@
 //! 2. Register the branch, and wait until the coordinator has applied that.
 //! 3. Insert a row into the undo table, and prepare the local transaction.
 //! 4. Report the branch to the coordinator.
+//!
+//! A write is *captured* if the proxy records images of its rows. A branch becomes an XA branch when it has a write that is not,
+//! and may have captured writes from before that. `self.local` is the client's local transaction, and `branch.specific` is what
+//! only its dialect knows of the branch. A `Failure` says whether the coordinator may have registered the branch.
 
 use crate::DialectBranch;
 use crate::locks::locks_of;
@@ -65,17 +69,19 @@ impl<L: Local> PhaseOne<'_, L> {
     /// Checks the global locks, and registers the branch. The check comes first, so that a lock conflict leaves the global
     /// transaction usable.
     async fn register_xa(&mut self, branch: &mut Branch<L::Specific>, by_key: bool) -> Result<(), Failure> {
+        // The service account must be able to commit or roll back the transaction once it is prepared.
         self.local.check_finishable().await.map_err(Failure::unregistered)?;
         let xid = self.xid;
         let resource = self.backend.name();
 
-        // Describe the writes for later reads of the same global transaction. Tables with captured writes count as wholly
-        // written.
+        // Describe the writes for later statements of the same global transaction, which cannot see them while the branch is
+        // prepared. Tables with captured writes count as wholly written.
         let mut written = std::mem::take(&mut branch.written_rows);
         let captured = branch.tables.iter().map(|entry| &entry.name);
         captured.chain(branch.specific.written_tables()).for_each(|table| written.add_table(table));
 
-        // Check the global locks. The coordinator is asked unless a current lock view shows them to be free.
+        // Check the global locks. The coordinator is asked unless the proxy's copy of the locks is under a lease and shows them
+        // to be free. With `wait_unless_brief`, a client's cancel request ends that wait, except in its first moments.
         let check = self.wanted(branch, by_key).await.map_err(Failure::unregistered)?.into_request(
             self.backend,
             Some(xid),
@@ -91,6 +97,8 @@ impl<L: Local> PhaseOne<'_, L> {
         // Register the branch.
         failpoint::reach("proxy.before_register").await;
         let begun = Instant::now();
+
+        // The lineage is the database's identity, which only its replicas and backups share.
         let lineage = Some(self.backend.lineage());
         let request = TargetRequest::Xa {
             xid,
@@ -121,12 +129,15 @@ impl<L: Local> PhaseOne<'_, L> {
         if by_key {
             match self.local.images(branch).await {
                 Ok(after) => return Ok(LockRequest { locks: locks_of(branch, Some(&after)), ..wanted }),
-                // Uncaptured writes may contradict the captured ones.
+                // Uncaptured writes may have changed the captured rows, so that the images do not fit together.
                 Err(CommitError::Malformed(_)) => {}
                 Err(error) if error.is_uncapturable() => {}
                 Err(error) => return Err(error),
             }
         }
+
+        // The keys are not known, so whole tables are checked. `referred` has the parent tables that the written rows may
+        // reference by foreign keys.
         branch.tables.iter().for_each(|entry| wanted.tables.whole(entry));
         wanted.tables.written.extend(branch.specific.written_tables().cloned());
         wanted.tables.referred.extend(branch.specific.referred_tables().cloned());

@@ -10,15 +10,15 @@
 //! * A session waits in the coordinator's queue behind a local transaction or an undo. Their statements are not tracked
 //!   here, so the coordinator asks for all waits in the database.
 //!
-//! Sessions that wait in that queue behind a global transaction cause no query, however long they wait.
-//!
-//! The coordinator asks only once a local transaction, DDL or an undo has been in a session's way for over 100 ms.
+//! In the second case, the coordinator asks only once a local transaction, DDL or an undo has been in a session's way for over
+//! 100 ms. Sessions that wait in that queue behind a global transaction cause no query, however long they wait.
 //!
 //! A session is *bound* while it works for a global transaction. A *reservation* is its place in the coordinator's queue for a
 //! global lock. A statement's *gate* (`interrupt`) makes sure that an interrupt hits no other statement.
 //!
 //! The database knows only connections, so the coordinator also asks for *bindings*: the global transaction of a connection that
-//! blocks others. A prepared XA branch has no connection. A made-up number stands for it in the place of a connection id.
+//! blocks others. An XA branch stays prepared in the database until the decision. It keeps its row locks, but has no connection.
+//! A made-up number stands for it in the place of a connection id.
 //!
 //! In `watch`, the statements that have run for `WAIT_THRESHOLD` are the *long* ones, and a wait is a pair of the waiting
 //! connection and its blocker.
@@ -59,6 +59,7 @@ const MAX_INTERRUPTS: usize = 16;
 
 /// Tracks the running statements of one database.
 pub struct DeadlockMonitor {
+    /// The database's name.
     resource: String,
     coordinator: Client,
     state: Mutex<State>,
@@ -299,7 +300,8 @@ impl DeadlockMonitor {
             if since.elapsed() < PREPARED_THRESHOLD || waits.iter().any(is_explained) {
                 continue;
             }
-            // Only an account for XA must be able to list prepared transactions. A cycle that stays hidden ends by a timeout.
+            // The service account needs the right to list prepared transactions only where XA is used, so an error is ignored. A
+            // cycle that then stays hidden ends by a timeout.
             let Ok(holders) = backend.prepared_holders(connection, xid, since).await else { break };
             for holder in holders {
                 let number = RowLockWait::prepared_branches_of(holder);
@@ -374,7 +376,8 @@ impl DeadlockMonitor {
     }
 
     /// Interrupts the victim, if the same statement is still running and still waits as the coordinator believes. The request's
-    /// `chain` has the victim's connection, the one that it waits for, and so on.
+    /// `chain` has the victim's connection, the one that it waits for, and so on. Its `cycle` describes the deadlock for
+    /// messages.
     async fn interrupt_if_waiting(&self, reported: Interrupt, backend: &Backend) {
         let Interrupt { xid, chain, cycle, .. } = reported;
         let Some(connection) = chain.first().copied() else { return };
@@ -438,6 +441,7 @@ pub async fn serve_requests(
                 }
             }
             DeadlockRequest::Interrupt(reported) => {
+                // Look up the database's monitor and backend. The interrupt queries the database, so it gets a task of its own.
                 let report_bindings = databases.borrow().get(&reported.resource).cloned();
                 if let Some((statements, backend)) = report_bindings
                     && interruptions.len() < MAX_INTERRUPTS

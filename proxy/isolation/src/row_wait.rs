@@ -18,9 +18,11 @@
 //! keys that `missed_rows` must check after the statement.
 //!
 //! To *reserve* a key is to take a place in the leader's queue for it (`reservations`). The *view* is the proxy's copy of the
-//! global locks. A statement's *given* keys are those whose values its text has, as in `WHERE id = 7`.
+//! global locks. A statement's *given* keys are those whose values its text has, as in `WHERE id = 7`. A statement reserves at
+//! most `MAX_KEYS` keys. A `Moment` is a point in the view's history, and `mark` gives the current one.
 //!
 //! A *counter update* only adds to declared counter columns. Several transactions may hold its lock at once, and it hides no row.
+//! Such a *counter lock* is taken in place of the row's exclusive lock.
 //!
 //! A statement has a *limit* if it takes only the first rows in some order, as `… ORDER BY id LIMIT 1 FOR UPDATE` does. A wait
 //! may then give it entirely other rows, so it gets more rounds.
@@ -174,7 +176,8 @@ impl RowWait<'_> {
         // An earlier branch of the same global transaction may have the counter lock, which the coordinator lists as shared.
         let Some(xid) = self.xid else { return false };
         let tables = Scope::Tables(self.given.tables().into_iter().map(str::to_owned).collect());
-        // Without a list it asks for the exclusive lock, which is always safe.
+        // With `None`, the list leaves out no transaction. If listing fails, the statement asks for the exclusive lock, which is
+        // always safe.
         let listed = Box::pin(self.undecided.list(None, tables, MAX_COUNTER_KEYS)).await;
         let mut own = listed.iter().flatten().filter(|branch| branch.xid == xid);
         own.any(|branch| branch.shared.iter().any(|key| keys.contains(key)))
@@ -205,10 +208,12 @@ impl RowWait<'_> {
             && self.undecided.was_undone_before_grant(self.xid, &row_keys(reserved), since).await
     }
 
-    /// Waits until the statement's rows are reserved, and none is hidden. Returns what must be checked once it has run.
+    /// Waits until the statement's rows are reserved, and none is hidden. Returns what must be checked once it has run, or `None`
+    /// for an INSERT.
     pub async fn run<W: Waiter>(self, waiter: &mut W) -> Result<Option<MissCheck>, W::Stop> {
         let has_limit = self.conditions.has_limit();
         if has_limit {
+            // The workers of a job queue all choose the same first rows at once, so these keys must count as contended.
             waiter.reservations().expect_first_rows();
         }
         let mut progress = Progress::new(waiter.reservations().position(), has_limit);
@@ -217,7 +222,8 @@ impl RowWait<'_> {
             let since = self.undecided.mark();
             let locks = self.read_keys(waiter, &mut progress).await?;
 
-            // A large local write, such as a backfill, first keeps new global transactions out of its tables.
+            // A large local write, such as a backfill, first keeps new global transactions out of its tables. Otherwise it would
+            // meet undecided rows while it has their row locks, and fail if one is undone.
             if round == 1 && self.xid.is_none() && !self.is_nowait && self.is_large(&locks).await {
                 waiter.reservations().close_tables(locks.tables()).await;
             }
@@ -314,7 +320,8 @@ impl RowWait<'_> {
         // An undo during this round may have brought back a row that step 1 has not seen.
         let was_undone =
             !hidden.undone.is_empty() || self.conditions.was_undone(self.undecided, since) == Some(true);
-        // The view may learn of these undos only after the statement has begun, although they are complete.
+        // These undos are complete, but the view may learn of them only after the statement has begun. The check after the
+        // statement must not take them for undos that ran beside it, so they are noted as harmless.
         progress.harmless.extend(hidden.undone);
         if hidden.keys.is_empty() && !was_undone {
             return Ok(Next::Proceed);
@@ -327,7 +334,8 @@ impl RowWait<'_> {
             waiter.check(locks).await?;
             false
         } else {
-            // A cascade or trigger may have hidden a row that the statement has reserved already.
+            // A cascade or trigger may have hidden a row that the statement has reserved already. So `request_again` makes the
+            // next request wait for the global locks of such keys too.
             waiter.reservations().request_again(&locks);
             let has_waited = waiter.reserve(locks, Wait::Hidden).await?;
             waiter.before_next_round(&hidden.holders).await?;
@@ -373,7 +381,8 @@ struct Progress {
     reserved: Locks,
     /// The last round could read the keys of all matching rows.
     has_all_keys: bool,
-    /// The branches that the last round has found harmless, or undone. The check after the statement skips them.
+    /// The branches that the last round has found undone, or *harmless*, which means that they hide no row from the statement.
+    /// The check after the statement skips them.
     harmless: BTreeSet<BranchId>,
     /// How often it may still wait for hidden rows. Under steady traffic there may always be another, so waiting for
     /// all would starve.

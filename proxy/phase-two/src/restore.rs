@@ -8,12 +8,14 @@
 //! 4. Mark the record as undone, and commit.
 //!
 //! The *lasting record* is the table `atone.resolutions`. It keeps an account of each branch whose rows others had changed.
+//! `records_resolutions` says whether the database has that table.
 //!
 //! An `Order` says what to do: a plain undo, or a *remedy* that an operator has chosen for a blocked one. It may have a *digest*
 //! of the rows that the operator has previewed. A `Signer` names the branch, and has the key of its record's signature.
 //!
-//! Only a limited number of tasks run at a time, and each of them has a *place*. The others wait in a queue. A slow undo *gives
-//! way* to them: it ends without a change, and is tried again later.
+//! A *task* is a branch that the leader has given to this proxy to finish. Only a limited number of tasks run at a time, and each
+//! of them has a *place*. The others wait in a queue. A slow undo *gives way* to them: it ends without a change, and is tried
+//! again later.
 
 use super::{
     batched,
@@ -174,8 +176,8 @@ async fn undo_without_commit(
     let resolution = if order.remedy == Remedy::KeepCurrent {
         Some((order.summary(String::new()), Box::pin(kept_rows(backend, signer, order)).await?))
     } else {
-        // Step 2: read the record within the memory budget. The size of a record in several parts is known only once it is read,
-        // so its undo runs alone.
+        // Step 2: read the record within the memory budget. A large record is stored in several rows, its *parts*. Its size is
+        // known only once it is read, so it is taken to be the largest possible, and `undo_turn` lets this undo run alone.
         let size = tx.record_size().unwrap_or(usize::MAX);
         let Ok(_turn) = tokio::time::timeout(MEMORY_WAIT, undo_turn(size)).await else {
             return Ok(Attempted::NeedsMemory);
@@ -183,7 +185,8 @@ async fn undo_without_commit(
         let parts = tx.parts(xid, branch).await?;
 
         // Count the images against the memory budget before they are decoded, by the size that the record's first part claims.
-        // `_turn`, `_images` and `_keys` each hold a share of that budget until they are dropped.
+        // `_keys` counts what each row needs besides its images. `_turn`, `_images` and `_keys` each hold a share of that budget
+        // until they are dropped.
         let _images =
             undo_charge(parts.first().and_then(|(_, first)| claimed_size(first)).unwrap_or(0)).await;
         let (record, environment) = signer.decode_with_environment(parts).map_err(Stop::Blocked)?;
@@ -216,13 +219,15 @@ async fn undo_without_commit(
 async fn kept_rows(backend: &Backend, signer: Signer<'_>, order: &Order) -> Result<Inspection, Stop> {
     let mut tx = backend.begin_reading().await?;
     let read = async {
+        // Read the record and the current rows. With `Dropped::Refuse`, a recorded column that the table has lost is not skipped.
         let mut found = match Found::read(&mut tx, signer, Dropped::Refuse).await? {
             Ok(found) => found,
             Err(without_rows) => return Ok((String::new(), without_rows)),
         };
         let digest = found.digest(backend);
 
-        // What other transactions have added to a declared counter is no dirty write, so it is added to the images too.
+        // What other transactions have added to a declared counter is no dirty write, so it is added to the images too. The
+        // argument `Some(&found.current)` says that this remedy leaves the rows as they are.
         found.rebase(backend);
         Ok((digest, found.shown(&mut tx, Some(&found.current), Selection::ALL).await?))
     };
@@ -235,8 +240,9 @@ async fn kept_rows(backend: &Backend, signer: Signer<'_>, order: &Order) -> Resu
     order.check_digest(|| digest).map(|()| rows)
 }
 
-/// Commits the undo. On PostgreSQL, deferred code of a table's owner can still block it here. A plain undo has a `summary` only
-/// if it has kept others' changes of further columns, and the result then reports those.
+/// Commits the undo. On PostgreSQL, code that a table's owner has deferred to the commit, such as a constraint trigger, can still
+/// block it here. `OwnerCode` means that such code cannot be run safely, or has misbehaved. A plain undo has a `summary` only if
+/// it has kept others' changes of further columns, and the result then reports those.
 async fn commit(tx: Tx, summary: Option<Summary>) -> Result<Restored, BackendError> {
     failpoint::reach("proxy.phase_two_before_commit").await;
     match tx.commit().await {

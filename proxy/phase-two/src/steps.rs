@@ -9,14 +9,15 @@
 //! *quiet* step runs with the server's foreign key checks off, which on PostgreSQL also suppresses triggers. An *orphan* is a row
 //! whose parent was missing already when the branch wrote it.
 //!
-//! Some names recur. `entries` and `tables` are the current definitions of the record's tables, and `at` is an index into them. A
-//! `Reference` is a foreign key as its parent sees it, and `entry.cascades` has those with an action such as ON DELETE CASCADE. A
-//! table has `suppressible_foreign_keys` if a step on it can be quiet. A row's *first image* is its state before the branch. A
-//! *copy* is a row of a table without a key.
+//! Some names recur. `entries` and `tables` are the current definitions of the undo record's tables, and `at` is an index into
+//! them. `entry.table` is an error if the table's rows cannot be captured. A `Reference` is a foreign key as its parent sees it,
+//! and `entry.cascades` has those with an action such as ON DELETE CASCADE. A table has `suppressible_foreign_keys` if a step on
+//! it can be quiet. A row's *first image* is its state before the branch. A *copy* is a row of a table without a key.
 //!
-//! `step.rows` are indexes into `record.rows`. Such a row has its key as `canonical` bytes for comparisons, and as `shown` for
-//! messages. To *take* a step is to run its statement. `self.unchecked` collects the tables whose foreign keys the server has not
-//! checked, so that `check_references` can check them at the end.
+//! `step.rows` are indexes into `record.rows`. A step has two of them if the branch has changed its row's key, and finds the row
+//! at the last. A row of the record has its key as `canonical` bytes for comparisons, and as `shown` for messages. To *take* a
+//! step is to run its statement. `self.unchecked` collects the tables whose foreign keys the server has not checked, so that
+//! `check_references` can check them at the end.
 
 use super::triggers;
 use super::{stepwise::Undo, stop::Stop};
@@ -61,8 +62,9 @@ impl Undo<'_> {
         steps: &[Step<'_>],
     ) -> Result<(), Stop> {
         let mut pending: Vec<Cow<'_, Step<'_>>> = steps.iter().map(Cow::Borrowed).collect();
-        // A DELETE in a table without a key may scan it, so these steps are brought together to be merged. They can run first,
-        // because the record has only the copies that the branch has left, and no row references them.
+        // A DELETE in a table without a key may scan it, so these steps are brought together to be merged. They can run first for
+        // two reasons. The record lists only the copies that still existed when the branch ended, so no other step must create
+        // them. And no foreign key references the table.
         pending.sort_by_key(|step| {
             let (at, _) = entry_of(record, entries, step);
             if deletes_copy(&tables[at], step) && tables[at].referenced.is_empty() {
@@ -200,6 +202,8 @@ impl Undo<'_> {
         tables: &[Table],
         steps: &mut [Cow<'_, Step<'_>>],
     ) -> Result<bool, Stop> {
+        // `waiting` has the rows of the steps before the current one. `recreated` splits a step that changes unique values into a
+        // DELETE and an INSERT, and gives `None` for any other step.
         let mut waiting = BTreeSet::new();
         for step in steps {
             let (at, entry) = entry_of(record, entries, step);
@@ -307,7 +311,8 @@ impl Undo<'_> {
                 continue;
             }
 
-            // An UPDATE may cascade if all the children are rows of the record, since those are restored afterwards.
+            // An UPDATE may cascade if all the children are rows of the record, since those are restored afterwards. `children`
+            // gives `None` if it cannot list them, as on MySQL.
             if let (true, Some(at)) =
                 (how != Strategy::Plain && step.to.is_some(), child_of(entries, reference))
             {
@@ -343,7 +348,7 @@ impl Undo<'_> {
         let rows = record.rows.iter().zip(record.first_images()).enumerate();
         let new = rows.filter(|(at, (_, first))| first.is_none() || deleted_next.contains(at));
         let new = BTreeSet::from_iter(new.map(|(_, (row, _))| (row.table as usize, &*row.canonical)));
-        // A cascade fires the child's triggers, unless the step suppresses them.
+        // A cascade fires the child's triggers, unless the step is quiet. `undo_defers_foreign_keys` is true only on PostgreSQL.
         let is_quiet = how == Strategy::Unchecked && entries[table].undo_defers_foreign_keys();
 
         // Follow the cascades. Each row that they reach must be a new one.
@@ -394,6 +399,9 @@ impl Undo<'_> {
                 continue;
             }
             let row = format!("{} row {}", table.full_name(), row_entry.shown);
+
+            // `values` gives a row's values in some columns, and `parents` those in its own foreign keys. `keys.parents` are
+            // those foreign keys, and `keys.children` are the ones that reference the table.
             let values = |row: &Row, columns: &mut dyn Iterator<Item = &String>| -> Vec<_> {
                 columns.map(|column| table.column(column).and_then(|at| row.0.get(at).cloned())).collect()
             };
@@ -467,7 +475,8 @@ fn deletes_copy(table: &Table, step: &Step<'_>) -> bool {
     table.is_keyless() && step.to.is_none()
 }
 
-/// Whether the step would cascade through this foreign key, if rows reference its row.
+/// Whether the step would cascade through this foreign key, if rows reference its row. Each of `reference.columns` is a pair of
+/// the child's column and this table's.
 fn fires(table: &Table, reference: &Reference, step: &Step<'_>) -> bool {
     match (step.from.as_deref(), step.to.as_deref()) {
         (None, _) => false,

@@ -44,7 +44,8 @@ use tokio_util::sync::CancellationToken;
 /// What the proxy currently serves.
 #[derive(Clone, Default)]
 pub(crate) struct Status {
-    /// One client per tenant.
+    /// The connections to the coordinator. There is one for each *tenant*, a group of databases that sees only its own
+    /// transactions.
     pub coordinators: Vec<Client>,
     /// The databases and their listening addresses.
     pub backends: Vec<(Arc<Backend>, SocketAddr)>,
@@ -55,6 +56,7 @@ pub(crate) struct Status {
 #[derive(Clone)]
 pub(crate) struct HttpState {
     pub status_view: watch::Receiver<Status>,
+    /// Counts the client sessions. Each database and gateway has its own further metrics.
     pub metrics: Arc<SessionCounter>,
     /// The certificate for clients.
     pub client_tls: Option<Arc<ClientTls>>,
@@ -90,7 +92,8 @@ impl Status {
         self.backends.iter().any(|(backend, _)| backend.has_no_peer_with_leader())
     }
 
-    /// Whether it has databases, and all are down.
+    /// Whether it has databases, and all are down. A database is down if it is `waiting`, or if the service account's last
+    /// attempt to log in could not reach the server.
     fn reaches_no_database(&self) -> bool {
         let is_down = |backend: &Backend| backend.probe_failure().is_some_and(|error| error.is_unreachable());
         self.backends.len() + self.waiting.len() > 0
@@ -100,7 +103,7 @@ impl Status {
 
 const NO_DATABASE: &str = "no database is reachable";
 
-/// Serves the health pages and the metrics.
+/// Serves the health pages and the metrics. The server is started again after a panic.
 pub(crate) async fn serve(listener: std::net::TcpListener, page: HttpState) {
     let run = async || match listener.try_clone().and_then(TcpListener::from_std) {
         Ok(listener) => route(listener, page.clone()).await,
@@ -215,6 +218,8 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         listening.insert(database.config.name.clone(), database.address);
         waiting.insert(database.config.name.clone(), database.reason());
     }
+
+    // A panic makes the proxy unhealthy only if a task that must keep running has recently had to be restarted (`is_failing`).
     let panics = tasks::panics();
     let status = if page.shutdown.is_cancelled() {
         "ending"

@@ -2,8 +2,9 @@
 //!
 //! A *probe* is a new login of the service account, which shows which server the address leads to. The *maintainer* is the proxy
 //! that the leader has chosen for a database's background work, so the others can probe less often. An unused database is
-//! *dormant*: its background tasks pause, and only a rare *heartbeat* checks it. The leader asks all proxies for a probe by
-//! starting a new *round*. A database's *standing* is the leader's answer to whether its server is the primary.
+//! *dormant*: its background tasks pause, and only a rare *heartbeat*, which is one statement, checks whether those tasks would
+//! have work. The leader asks all proxies for a probe by starting a new *round*. A database's *standing* is the leader's answer
+//! to whether its server is the primary.
 //!
 //! Each `watch…` function is one background task of a database. `watch` itself checks the database once a second. A check is a probe if
 //! there is any doubt, and otherwise a query on a pooled connection.
@@ -57,8 +58,8 @@ pub(crate) async fn watch_progress(backend: Arc<Backend>, coordinator: Client) {
 
         // Wait while the database is dormant, or its background work is left to another proxy.
         backend.await_upkeep().await;
-        // A failed check is harmless: the next pass repeats it, and each deletion of undo records makes its own.
-        // `on_this_primary` gives up if the primary changes, since the old server may never reply.
+        // A failed check is harmless: the next pass repeats it, and the proxy also makes this check whenever it deletes undo
+        // records. `on_this_primary` gives up if the primary changes, since the old server may never reply.
         let check = tokio::time::timeout(AFTER_PROBE_TIMEOUT, backend.check_progress(&coordinator));
         if let Some(Ok(Err(error))) = Box::pin(backend.on_this_primary(check)).await {
             tracing::debug!(resource = backend.name(), %error, "cannot check atone.progress");
@@ -157,15 +158,18 @@ pub(crate) async fn watch(
             backend.note_use();
         }
 
-        // There is a reason to probe if one was requested, if this proxy has become the maintainer or another maintainer was
-        // replaced, if the leader has not decided whether this server is the primary, or if the last probe has failed.
+        // There is a reason to probe if one was requested, if this proxy has become the maintainer or one other proxy has
+        // replaced another (`calls_for_probe`), if the leader has not decided whether this server is the primary, or if the last
+        // probe has failed. A maintainer may have been replaced because it could not log in, so each proxy must find out whether
+        // it can.
         let has_reason = is_requested
             || maintainer.calls_for_probe(before)
             || matches!(coordinator.standing(name), Some(Standing::Undecided(_)))
             || backend.probe_failure().is_some();
 
-        // The database is *in order* if nothing calls for a probe, and a query on a pooled connection succeeds. Unless another
-        // proxy is the maintainer, no global transaction of any proxy may be using the database either.
+        // The database is *in order* if nothing calls for a probe, and a query on a pooled connection succeeds.
+        // `rely_on_maintainer` and `skip_probe` each make that query. Unless another proxy is the maintainer, no global
+        // transaction of any proxy may be using the database either.
         let is_in_order = !has_reason
             && match maintainer {
                 Maintainer::Other(_) => backend.rely_on_maintainer().await,

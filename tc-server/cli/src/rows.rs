@@ -1,6 +1,9 @@
 //! Fetches and formats the rows of a transaction's branches.
 //!
 //! A row is *dirty* if a write has changed it without the proxy, so that it matches neither of the branch's images.
+//!
+//! A dirty row *blocks* the branch's rollback, until an operator chooses a *resolution* with `atone tx resolve`. `cell` formats a
+//! value for the terminal, and `segment` escapes one for a URL's path.
 
 use super::http::{CallError, Reply, Server, segment};
 use super::table::{cell, lines};
@@ -67,6 +70,9 @@ pub(super) fn shown(branch: &api::Branch, rows: &Result<api::BranchRows, CallErr
 /// Formats the rows of a branch.
 pub(super) fn listed(rows: &api::BranchRows) -> String {
     let mut text = String::new();
+
+    // `record` is the state of the branch's undo record. With `guard`, a rollback has taken its place before the branch could
+    // commit.
     match rows.record.as_str() {
         "normal" => text.push_str(&format!("  {}\n", counted(rows))),
         "undone" => text.push_str("  already undone\n"),
@@ -85,6 +91,7 @@ pub(super) fn listed(rows: &api::BranchRows) -> String {
     text
 }
 
+/// How many rows are in each state, such as `1 row with a dirty write, 2 rows as the branch left them`.
 fn counted(rows: &api::BranchRows) -> String {
     let count = |count: u64, what: &str| {
         (count > 0).then(|| format!("{count} {} {what}", if count == 1 { "row" } else { "rows" }))

@@ -42,7 +42,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Addresses {
     /// The gRPC address, for nodes and proxies.
     pub grpc: String,
-    /// `grpc` comes from `advertise`, not from the listen address.
+    /// `grpc` comes from the setting `advertise`, not from the listen address.
     pub advertised: bool,
     /// The HTTP address, prefixed with `https://` if TLS is on.
     pub http: String,
@@ -123,12 +123,14 @@ impl Cluster {
         self.inbox.export_to(queue);
     }
 
-    /// Sets or replaces the targets: the HTTP services and brokers that receive TCC calls, saga steps and messages.
+    /// Sets or replaces the targets, which are the HTTP services and brokers that the leader may call. They receive messages, the
+    /// steps of sagas, and the confirms and cancels of TCC (try, confirm, cancel) branches.
     pub fn set_targets(&self, targets: Targets) {
         self.inbox.set_targets(targets);
     }
 
-    /// Sets the transport by which the leader sends requests to clients that speak Seata's protocol. It is set only once.
+    /// Sets the transport by which the leader sends requests to clients of Seata, another coordinator whose protocol Atone also
+    /// speaks. It is set only once.
     pub(crate) fn set_seata_transport(&self, transport: SeataTransport) {
         self.inbox.set_seata_transport(transport);
     }
@@ -185,6 +187,9 @@ impl Cluster {
             snapshot_after: self.snapshot_after,
             environment: Arc::clone(&self.environment),
         };
+
+        // Start Raft. It passes the effects of each applied entry to `absorb`. `batcher` is its task that proposes queued
+        // commands.
         let absorbing = Arc::clone(&self.inbox);
         let absorb = Box::new(move |effects| absorbing.absorb(effects));
         let (node, batcher) = Node::start(loaded, &self.directory, options, absorb).await?;
@@ -217,7 +222,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Spawns the heartbeats on the runtime of the peer connections.
+    /// Spawns the heartbeats on the runtime of the peer connections. That has its own threads, so a busy node is not taken for a
+    /// dead one.
     fn spawn_heartbeats(&self, node: Arc<Node>, spawner: &Spawner) {
         let network = self.environment.peers.runtime();
         let _entered = network.enter();
@@ -241,7 +247,8 @@ impl Cluster {
 
             // Create the leader. A single node has no peers that could notice a restore of its disk. So it lists each period of
             // leadership, with the log index at its start, in the file `runs`, before any proxy can see that period. `former` has
-            // the earlier periods.
+            // the earlier periods. `leadership` is a channel that closes when `leading` is dropped, and so signals the end of
+            // this period.
             let (leading, leadership) = watch::channel(());
             let part = (Arc::clone(&node), node.proposer(term, leadership.clone()));
             let (path, single_node) = (self.directory.path(), node.members().len() == 1);
@@ -256,7 +263,19 @@ impl Cluster {
                 return self.end(format!("data_dir {}: {error}; fix the disk and restart", path.display()));
             }
 
-            // Start its background tasks, which end when `leading` is dropped.
+            // Start its background tasks, which end when `leading` is dropped:
+            //
+            // * `drive` handles the effects of applied entries, and assigns phase-two tasks to proxies.
+            // * `conclude` logs the proxies' reports on those tasks.
+            // * `tick` logs an entry when a timeout or the end of a finished transaction's retention is due.
+            // * `enlistments` logs the changes to enlisted tables, such as the retirement of idle ones.
+            // * `open branches` fails the transactions that had local transactions open on a lost proxy.
+            // * `liveness` watches the proxies, and the application processes that own transactions.
+            // * `view leases` logs the ends of the proxies' leases.
+            // * `primaries` decides which server is each database's primary.
+            // * `targets` makes the calls to targets as they become due.
+            // * `observe` gathers what operators see.
+            // * `upgrade` upgrades the data format once all nodes run this release, and then logs `retention_mib`.
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "drive", &leader, async move { driven.drive().await });
             let driven = Arc::clone(&leader);

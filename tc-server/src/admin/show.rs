@@ -1,6 +1,11 @@
 //! Converts transactions, locks and waits to the types of the operators' HTTP API.
 //!
-//! A `Record` has what only the leader's memory knows of a transaction, such as its sessions, its past waits and its calls.
+//! A `Record` has what only the leader's memory knows of a transaction, such as its past waits and its *origins*, which are the
+//! sessions that have run it.
+//!
+//! For two kinds of branch, the coordinator calls an HTTP service, and the record's `calls` counts the attempts. A TCC (try,
+//! confirm, cancel) branch has a confirm and a cancel. A step of a saga has an action and a compensation. The state calls the
+//! first of each pair `forward`, and the second `backward`.
 
 use atone_protocol::activity::Origin;
 use atone_protocol::dependencies::Dependency;
@@ -93,6 +98,7 @@ pub(super) fn details(
         waits: waits.collect(),
         begun_by: record.begun_by.as_deref().map(origin),
         owner: tx.owner().map(str::to_owned),
+        // The caller fills this in from the leader's memory.
         open_branches: None,
         dependencies: dependencies(state, xid),
     }
@@ -140,6 +146,7 @@ fn branch(id: BranchId, branch: &Branch, record: &Record, now: Now) -> api::Bran
         Kind::Saga { callback, acted } => api::Branch {
             action: Some(callback.forward.clone()),
             compensate: Some(callback.backward.clone()),
+            // Whether the step's action has succeeded.
             acted: Some(*acted),
             ..common
         },
@@ -191,7 +198,8 @@ pub(super) fn wait(wait: &Wait) -> api::Wait {
 /// Adds the reason why a branch's phase two is delayed. It comes from the leader's memory, not from the
 /// replicated state.
 pub(super) fn add_delay_reasons(branches: &mut [api::Branch], leader: &LeaderRef, xid: Xid) {
-    // These are the statuses of a branch whose phase two is still to be done.
+    // These are the statuses of a branch whose phase two is still to be done. With the last two, an operator has chosen to
+    // restore the before images or to keep the current rows.
     let pending = ["registered", "restoring", "keeping"];
     for branch in branches.iter_mut().filter(|branch| pending.contains(&branch.status.as_str())) {
         if let Some(why) = branch.branch.parse().ok().and_then(|id| leader.delay_reason(xid, id)) {

@@ -1,9 +1,13 @@
-//! Handlers for transactions and locks.
+//! The handlers of the coordinator's HTTP API for transactions and locks.
 //!
 //! A read is *linearized* first: the node confirms with a majority that it still leads. Each change is written to an audit log
 //! before it runs. `admin.requests` is the log for applications' routine requests, and `admin.audit` is that for operators'
-//! actions. `by` in a request is the name of the operator. `answer_http` answers for the given tenant, or with `None` for an
-//! operator.
+//! actions. `audited` writes the event, runs the change, and then logs its result. `by` in a request is the name of the operator,
+//! and a `Principal` is the client that has sent the request.
+//!
+//! A *tenant* is a group of proxies or databases that sees only its own transactions. `answer_http` answers for the given tenant,
+//! or with `None` for an operator. A finished transaction is *retained* for a while, at first in full and then only as its
+//! outcome. A `page` is the body of a reply.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -71,6 +75,8 @@ pub(super) async fn begin(
 
     // Only the tenant's name is validated here. An empty one means no tenant.
     let tenant = Peer::Anonymous.effective_tenant(&tenant).map_err(ApiError::bad)?;
+
+    // The xid itself carries the option `strict`. A strict transaction cannot commit after Atone has failed one of its writes.
     let xid = Xid::new(leader.now(), rand::random()).with_strict_option(strict);
     let timeout = Duration::from_millis(timeout_ms);
     let act = async {
@@ -123,7 +129,8 @@ pub(super) async fn list(
                 // `origins` says which sessions have run a transaction.
                 let record = origins.of(xid);
 
-                // A commit or a saga can also have a blocked branch, although its status is not `blocked`.
+                // The status `blocked` is only for rollbacks. A committed or active transaction can have a blocked branch too, if
+                // the coordinator's call to a service is blocked. The filter `blocked` includes those.
                 let has = |status| tx.status() == status || status == TxStatus::Blocked && tx.is_blocked();
                 if wanted.is_none_or(has) && filter.matches(xid, &tx, record) {
                     rows.push(show::summary(state, xid, &tx, record, now));
@@ -195,6 +202,8 @@ pub(super) async fn show(
     let mut page = page.ok_or_else(|| ApiError::unknown(xid))?;
     if let api::Retained::Details(details) = &mut page {
         show::add_delay_reasons(&mut details.branches, &leader, xid);
+
+        // An open branch is a local transaction that has written under the xid and has not ended.
         let active = details.transaction.status == TxStatus::Active.as_str();
         details.open_branches = active.then(|| leader.open_branches(xid));
     }
@@ -280,7 +289,7 @@ pub(super) async fn locks(
     let filter = LockFilter::new(&parameters);
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
 
-    // `waiters` has the waits for each lock. `waiting` below gives their counts.
+    // `waiters` lists the waits for each lock. `waiting`, which the leader passes below, only counts the waiters of a lock.
     let mut waiters: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for wait in leader.waits() {
         waiters.entry(wait.lock.clone()).or_default().push(wait);

@@ -8,8 +8,9 @@
 //! | heartbeat | `PUT /v1/ns/instance/beat` | the same as to register, with `heartBeat=true` |
 //! | remove | `DELETE /v1/ns/instance` | `DELETE /v3/client/ns/instance` |
 //!
-//! Nacos is a service registry. An *instance* is one registered address of a service, here one coordinator node. Nacos keeps it
-//! only while *heartbeats* renew it.
+//! Nacos is a service registry. Seata is another coordinator whose protocol Atone also speaks, and its clients look their
+//! coordinator up in Nacos. An *instance* is one registered address of a service, here one coordinator node. Nacos keeps it only
+//! while *heartbeats* renew it.
 
 use hyper::Method;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -28,6 +29,7 @@ const V1_OK: i64 = 10_200;
 const V1_NOT_FOUND: i64 = 20_404;
 const V3_OK: i64 = 0;
 const V3_NOT_FOUND: i64 = 21_003;
+/// The characters that are percent-encoded in a query or a form.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
 /// A major version of Nacos.

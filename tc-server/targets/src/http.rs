@@ -1,7 +1,9 @@
 //! Calls a target with HTTP POST, over a pool of connections. Redirects are not followed.
 //!
-//! A *target* is a service that the coordinator's configuration names. The header `atone-barrier` has a token that is the same
-//! for each attempt of a call, so that the service can ignore a duplicate.
+//! A *target* is a service that the coordinator's configuration names. The coordinator calls it to deliver an application's
+//! message, to confirm or cancel a TCC (try, confirm, cancel) branch, or to run or compensate a step of a saga. A `Call` is one
+//! attempt at that. The header `atone-barrier` has a token that is the same in each attempt, so that the service can ignore a
+//! duplicate.
 
 use super::{Call, Failure, Receipt, Transport, settings};
 use crate::config::TargetConfig;
@@ -58,6 +60,8 @@ impl Http {
             });
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
+
+        // The TLS connector passes `https` URLs on to this one, which would otherwise reject them.
         tcp.enforce_http(false);
         let connector = HttpsConnector::from((tcp, settings::tls(config)?));
         let client = Client::builder(TokioExecutor::new())
@@ -113,6 +117,8 @@ impl Http {
         let (head, body) =
             self.client.request(request).await.map_err(|error| root_cause(&error))?.into_parts();
         let body = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, MAX_RESPONSE).collect()).await;
+
+        // With 409 the service declines the call, which is final for a saga's action. With 425 it says that it is still at work.
         let kind = match head.status {
             status if status.is_success() => return Ok(Receipt::Confirmed),
             StatusCode::CONFLICT => FailureKind::Declined,
@@ -157,8 +163,8 @@ fn root_cause(error: &dyn Error) -> Failure {
     error.source().map_or_else(|| error.to_string().into(), root_cause)
 }
 
-/// The start of a response, for display. A service may repeat the token that it refuses, so each long word of the sent headers is
-/// masked.
+/// The start of a response, for display. A service may repeat the token that it refuses, so each long word in the values of
+/// `sent`, the call's own headers, is masked.
 fn excerpt(body: &[u8], sent: &Headers) -> String {
     let secrets = sent.iter().flat_map(|(_, value)| value.split(' ')).filter(|part| part.len() >= MIN_SECRET);
     let text =

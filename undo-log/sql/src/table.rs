@@ -43,6 +43,7 @@ pub struct Table {
     /// The other unique keys: their values are locked as well.
     pub uniques: Vec<Key>,
     /// Keys of any kind that involve more than stored columns, such as a unique index on an expression or on a generated column.
+    /// Such a key `links` if it is one side of a foreign key, and it `follows` the columns whose assignment may change it.
     pub derived: Vec<Derived>,
     /// Keys that foreign keys reference. A value is locked only when it appears or disappears, so a row can
     /// be updated while others reference it.
@@ -90,7 +91,7 @@ impl Builtins {
     }
 }
 
-/// One write to many rows of a table. Without a key, a row is listed once for each copy.
+/// One write to many rows of a table. A table without a key may have identical rows, and each of those is listed.
 pub enum Many<'a> {
     /// The rows to insert.
     Insert(Vec<&'a Row>),
@@ -161,7 +162,8 @@ pub struct Key {
 pub struct Parent {
     /// The referenced table, as lock keys name it.
     pub table: Arc<str>,
-    /// The referencing columns, under the name of the parent's key.
+    /// This table's referencing columns. The key has the name of the parent's referenced key, so that both sides lock the same
+    /// value.
     pub key: Key,
 }
 
@@ -200,9 +202,10 @@ pub struct References {
     pub parents: Vec<(Arc<str>, Canonical)>,
 }
 
-/// The key that locks the existence of a referenced value. Each column is the name in the referenced table, with an index into
-/// this table's columns. They are sorted by that name, so that both sides of a foreign key agree. With `same_case`, the names are
-/// compared without regard to case, and are put in lower case.
+/// The key that locks the existence of a referenced value, for either side of a foreign key. Each of `columns` is a column's name
+/// in the referenced table, with the number of the matching column in the table that gets the key. They are sorted by that name,
+/// so that both sides of a foreign key agree. With `same_case`, the names are compared without regard to case, and are put in
+/// lower case.
 pub fn referenced_key(mut columns: Vec<(String, usize)>, same_case: bool) -> Key {
     if same_case {
         columns.iter_mut().for_each(|(name, _)| *name = name.to_lowercase());

@@ -22,7 +22,7 @@ const OUTAGE: Duration = Duration::from_secs(5);
 const RECONNECT_STEPS: usize = 7;
 pub(super) const RECONNECT_STEP: Duration = Duration::from_millis(50);
 
-/// A branch with this many keys is far below [`MAX_REQUEST`].
+/// The request that registers a branch with at most this many lock keys is far below [`MAX_REQUEST`], and need not be measured.
 const FEW_KEYS: usize = 1_000;
 
 /// A call to the coordinator. A caller can match on it, so that it sets up a timer or a task only if it really has to wait.
@@ -88,7 +88,8 @@ impl Client {
         started: Option<Started>,
         budget: Duration,
     ) -> Result<Answer, CallError> {
-        // A decision is worth waiting for, and the report of a failure must arrive.
+        // These requests use their whole budget even in an outage. A decision is worth waiting for. The report of a failed branch
+        // (`Failed`) or of failed statements (`WritesFailed`) must arrive.
         let outlasts_outage = matches!(
             request,
             Request::Commit { .. }
@@ -181,6 +182,7 @@ impl Client {
         waits_for_locks: bool,
         retries: &mut Retries<'_>,
     ) -> Option<Answer> {
+        // The semaphore `calls` limits the number of concurrent calls.
         let _permit = self.shared.calls.acquire().await.ok()?;
         let id = self.shared.ids.fetch_add(1, Ordering::Relaxed);
         let mut guard = QueueGuard { client: waits_for_locks.then_some(self), id };
@@ -221,7 +223,8 @@ fn unless_refused(answer: Answer) -> Result<Answer, CallError> {
     if let Answer::Refused(refusal) = answer { Err(CallError::Refused(refusal)) } else { Ok(answer) }
 }
 
-/// Whether a request to the embedded coordinator must be measured. There the limit protects only the log.
+/// Whether a request to the embedded coordinator must be measured. It crosses no network, so the size limit only keeps a huge
+/// entry out of the Raft log. A `Target` request may have a payload for an HTTP service or a broker.
 fn may_be_large(request: &Request) -> bool {
     if let Request::Register(register) = request {
         return register.keys.len() + register.shared.len() > FEW_KEYS;

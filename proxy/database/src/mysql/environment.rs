@@ -8,9 +8,10 @@
 //! The *environment* is stored in the undo record. It has that zone, and digests of the expressions' results for the old rows,
 //! with which the undo compares its own. The *writer* is the client's session.
 //!
-//! An entry's *zoned* expressions are the generated columns, indexes, CHECKs and triggers that may depend on the session, such as
-//! `DATE(paid)` of a TIMESTAMP. An expression's `Role` says what the server does with its result: it stores it, indexes it, checks it, or
-//! a trigger copies it to another table. `Converts` says which times it converts: those of its TIMESTAMP columns, or any time at all.
+//! An `Entry` is the catalog's description of a table. Its *zoned* expressions are the generated columns, indexes, CHECKs and
+//! triggers that may depend on the session, such as `DATE(paid)` of a TIMESTAMP. An expression's `Role` says what the server does
+//! with its result: it stores it, indexes it, checks it, or a trigger copies it to another table. `Converts` says which times it
+//! converts: those of its TIMESTAMP columns, or any time at all.
 //!
 //! Two further checks can refuse the write. Each indexed value must be the same in the undo's session as in the writer's, which may have
 //! another `sql_mode`. And on MariaDB, it must be the same in the zone of the server's purge threads.
@@ -54,7 +55,7 @@ pub struct WrittenTable<'a> {
     /// The after images, and those of inserted rows.
     pub new: Vec<&'a Row>,
     /// The queries that compute the indexed expressions for those images ([`super::index_value_queries`]), each with its result
-    /// in the writer's session.
+    /// in the writer's session. That result is `None` if the query has failed, and the write is then refused.
     pub index_values: Vec<(String, Option<String>)>,
 }
 
@@ -84,7 +85,7 @@ impl MySql {
     ) -> Result<Result<Environment, (String, String)>, BackendError> {
         let (mut conn, _) = self.connection().await?;
 
-        // The search changes the session's settings, so the pool must reset this connection afterwards.
+        // Finding the environment changes the session's settings, so the pool must reset this connection afterwards.
         conn.reset_connection(true);
         let found = find_environment(&mut conn, tables, writer_zone, self.mariadb).await;
         found.or_else(|error| {
@@ -185,7 +186,8 @@ async fn switch_to_zone_of_undo(
     }
 
     // Otherwise find a fixed offset. Collect the times that must keep their local value. A trigger that the undo fires may read
-    // the clock and every column. If an expression may convert any time at all, no offset is known to fit.
+    // the clock and every column, unless its body recognizes the undo and then does nothing (`skips_undo`). If an expression may
+    // convert any time at all, no offset is known to fit.
     let mut converted = BTreeSet::new();
     for table in tables {
         let zoned = &table.entry.as_mysql().zoned;
@@ -258,7 +260,7 @@ async fn evaluate(
         inputs.extend(read.map(|column| column.kind.expression(&column.name)));
 
         // A stored column must equal its expression, and a CHECK must not be false. An index or a copy has no stored result to
-        // compare.
+        // compare. The result of a stored column is the column itself, whose quoted name is `name`.
         let (result, fails) = match role {
             Role::Stored(column_type) => {
                 (name, format!("NOT ({})", is_stored_result(name, column_type, sql)))
@@ -303,7 +305,8 @@ impl Tx {
         recorded: &BTreeMap<u64, u64>,
     ) -> Result<bool, BackendError> {
         let found = evaluate(&mut self.conn, entry, rows).await.map_err(|e| self.wrap(e))?;
-        // A row has other inputs if the undo has advanced one of them, such as a version.
+        // `recorded` lacks a row's inputs if the undo has not restored one of them, and that row passes. For example, the undo
+        // increases a declared `version_column`.
         Ok(found
             .iter()
             .all(|(inputs, results, _)| recorded.get(inputs).is_none_or(|before| before == results)))

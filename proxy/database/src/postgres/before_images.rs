@@ -48,7 +48,8 @@ impl Postgres {
     }
 
     /// Opens a reader, and takes its advisory lock. The client's session waits for that lock during the read. If the read then
-    /// waits behind DDL that waits for the client, the server's deadlock check can see the cycle.
+    /// waits behind DDL that waits for the client, the server's deadlock check can see the cycle. The reader shortens its
+    /// `deadlock_timeout` if it may, so that this check runs soon.
     #[dyn_future]
     pub async fn awaited_reader(&self) -> Result<AwaitedReader, BackendError> {
         let (mut session, key) = (self.query_connection().await?.0, rand::random::<i64>().saturating_abs());
@@ -82,12 +83,14 @@ impl Postgres {
         let key = |row: &&Captured| table.key_of(&row.row);
         let wanted: Vec<Vec<Datum>> = rows.iter().map(key).collect();
 
-        // Try a single round trip, if the keys are few and no expression of the table calls a function that may run SQL. That way
-        // begins and ends its own transaction, so it does not suit an `AwaitedReader`, whose transaction is open already.
+        // Try a single round trip, if the keys are few and no expression of the table calls a function that may run SQL
+        // (`Dependence::Code`). That way begins and ends its own transaction, so it does not suit an `AwaitedReader`, whose
+        // transaction is open already.
         if entry.as_postgres().dependence < Dependence::Code
             && wanted.len() <= BATCHED_KEYS
             && !session.in_transaction()
         {
+            // `Ok(None)` sends the read the slower way, as when the entry has no owner to run as and is not trusted either.
             let read = match &entry.as_postgres().runs_as_owner {
                 Some(owner) => self.read_as_owner(&mut session, entry, table, &wanted, owner).await,
                 None if entry.as_postgres().trusted => {
@@ -110,7 +113,8 @@ impl Postgres {
             }
         }
 
-        // Otherwise lock the table, find out who may read it, and read the keys in chunks.
+        // Otherwise lock the table, find out who may read it, and read the keys in chunks. `runner` is that role with its
+        // settings. `decode` turns the server's binary rows into images.
         let runner = session.begin_reading(entry, (&table.schema, &table.name), &self.trusted_owners).await?;
         let mut found = Vec::with_capacity(wanted.len());
         for keys in wanted.chunks(tx::keys_per_query(table, runner.owner.is_some())) {
@@ -143,7 +147,8 @@ impl Postgres {
         // The function gets no search path, and has the query in its body, so that the server keeps its plan.
         let call = session.plan_call(owner, "", &statements, Texts::InBody).await?;
 
-        // A new function is committed first, because the read is rolled back.
+        // The connection may have this function from an earlier read (`Kept`). Otherwise the function is created and committed
+        // first, because the read's rollback would drop it.
         let name = match session.definition_of(&call.function).await? {
             Definition::Kept(name) => name,
             Definition::New(new) => {

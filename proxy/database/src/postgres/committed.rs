@@ -6,7 +6,9 @@
 //! here.
 //!
 //! `Postgres::reader` gives the connection and a `Runner`, which is the role and the settings under which statements on the table
-//! run. `Matching` is a WHERE condition with its parameters, which finds the given rows.
+//! run. `Matching` is a WHERE condition with its parameters, which finds the given rows. An `Entry` is the catalog's description
+//! of a table. It has a `table` and a binary row `layout` only if the table can be captured. `session.finish` marks the
+//! connection as idle, and converts the driver's error.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -120,7 +122,8 @@ impl Postgres {
         session.end_reading().await.map(|()| None)
     }
 
-    /// The indexes of those `rows` whose foreign key `key` references no row.
+    /// The indexes of those `rows` whose foreign key `key` references no row. The caller passes the before images whose foreign
+    /// key the undo would write, because the server would reject such an *orphan*.
     #[dyn_future]
     pub async fn orphans(
         &self,

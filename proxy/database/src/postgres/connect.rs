@@ -1,4 +1,6 @@
 //! How the service account connects to PostgreSQL.
+//!
+//! A *service connection* is a connection of that account. The *driver* is the crate `tokio-postgres`.
 
 use super::{BackendError, CONNECT_TIMEOUT};
 use atone_proxy_config::{Account, SslMode};
@@ -25,8 +27,9 @@ use tokio_postgres::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream, rustls::pki_types::ServerName};
 
-/// Session settings of a service connection: unambiguous names and values, and short lock waits.
-/// The low `random_page_cost` makes the planner use indexes even on small catalogs.
+/// Session settings of a service connection: unambiguous names and values, and short lock waits. The low `random_page_cost` makes
+/// the planner use indexes even on small catalogs. With `row_security = off`, a query fails where a policy would otherwise hide
+/// rows from it.
 pub(super) const SETTINGS: &str = "SET client_encoding = 'UTF8'; SET search_path = pg_catalog; SET TimeZone = 'UTC'; \
     SET DateStyle = 'ISO'; SET standard_conforming_strings = on; SET client_min_messages = 'error'; \
     SET default_transaction_isolation = 'read committed'; SET default_transaction_read_only = off; \
@@ -78,7 +81,7 @@ impl Connector {
         config.ssl_mode(config::SslMode::Disable).connect(self.tls.clone()).await.map_err(|_| first)
     }
 
-    /// A new connection, set up. Its driver is a task that ends when the client is dropped.
+    /// A new connection, set up. A separate task does its I/O, and ends when the client is dropped.
     pub(crate) async fn connect(&self) -> Result<Client, BackendError> {
         let name = self.name.as_str();
         let connecting = async {
@@ -129,6 +132,7 @@ fn config(account: &Account) -> Config {
         .ssl_mode(match account.tls.mode {
             SslMode::Disable => config::SslMode::Disable,
             SslMode::Prefer => config::SslMode::Prefer,
+            // The driver only has to insist on TLS. `Tls::connector` verifies the certificate as the mode says.
             SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => config::SslMode::Require,
         });
     if account.tls.requires_channel_binding {
@@ -137,7 +141,7 @@ fn config(account: &Account) -> Config {
     config
 }
 
-/// Gives the driver the TLS settings that sessions use.
+/// Gives the driver the same TLS settings that the proxy uses for its clients' database connections.
 #[derive(Clone)]
 struct Tls {
     connector: TlsConnector,
@@ -172,6 +176,7 @@ struct Encrypted(Box<TlsStream<Socket>>);
 
 impl tls::TlsStream for Encrypted {
     fn channel_binding(&self) -> tls::ChannelBinding {
+        // A SCRAM login ties itself to this TLS connection by a hash of the server's certificate.
         let certificate = self.0.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let hash = certificate.and_then(server_tls::end_point);
         hash.map_or_else(tls::ChannelBinding::none, tls::ChannelBinding::tls_server_end_point)

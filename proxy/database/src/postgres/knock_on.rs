@@ -28,7 +28,8 @@ const ROW_EDITORS: [&str; 5] = [
 
 /// For the table and each of its partitions: the OID, the language and source of each trigger function, and the tables to which
 /// foreign keys cascade. Those are found by their internal triggers, because `pg_constraint` has no index on the referenced
-/// table. `TREE` must precede it, and defines `tree` as the table `$1` with its partitions.
+/// table. The actions `c`, `n` and `d` are CASCADE, SET NULL and SET DEFAULT. `TREE` must precede this query, and defines `tree`
+/// as the table `$1` with its partitions.
 const TRIGGERS: &str = "SELECT t.oid, l.lanname::text AS language_name, p.prosrc AS source, \
     ARRAY(SELECT k.conrelid FROM pg_trigger i JOIN pg_constraint k ON k.oid = i.tgconstraint WHERE i.tgrelid = t.oid \
         AND k.confrelid = t.oid AND (k.confupdtype IN ('c', 'n', 'd') OR k.confdeltype IN ('c', 'n', 'd'))) AS cascades_to FROM tree t \
@@ -87,7 +88,7 @@ impl Postgres {
                 return Ok(KnockOn::Anything);
             }
             // Only triggers and cascades are followed. Any table may be written through a view, a rule, or a function in a
-            // default or constraint.
+            // default or constraint. `has_code_only_in_triggers` rules those out.
             if !self.entry(oid).await?.is_some_and(|entry| entry.as_postgres().has_code_only_in_triggers) {
                 return Ok(KnockOn::Anything);
             }
@@ -112,8 +113,9 @@ impl Postgres {
         let Some(source) = part.source.as_deref() else { return Some(BTreeSet::new()) };
         match part.language.as_deref()? {
             "c" | "internal" if ROW_EDITORS.contains(&source) => Some(BTreeSet::new()),
-            // The body's own statements show all that it writes only if it names no function or view that may write.
-            // `reached_by` looks up the body's words among those objects (`super::side_effects`).
+            // The body's own statements show all that it writes only if it names no function or view that may write. `reached_by`
+            // looks up the body's words among those objects (`super::side_effects`). Its `local` is the result for a statement
+            // outside a global transaction.
             "plpgsql" if !self.side_effects().reached_by(source.as_bytes()).local.writes => {
                 tables_written_by(source)
             }

@@ -29,8 +29,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The connection is given up if a statement takes longer.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The way to the task that owns the connection, if one has been started. The queue needs no bound, because each session has at
-/// most two requests in it.
+/// The request queue of the task that owns the connection, if one has been started. The queue needs no bound, because each
+/// session has at most two requests in it.
 #[derive(Default)]
 pub(super) struct WaitLocks(Mutex<Option<mpsc::UnboundedSender<Request>>>);
 
@@ -40,7 +40,7 @@ enum Request {
     Release(WaitLockId),
 }
 
-/// A random number, so that the locks of different proxies do not meet.
+/// A random number, so that different proxies do not choose the same lock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WaitLockId(u32);
 

@@ -9,10 +9,11 @@
 //! | `verdict` | Reads success or failure from a response |
 //! | `success_rule` | Checks a rule against a JSON body |
 //! | `rpc_error` | Recognizes the failures of GraphQL and JSON-RPC |
+//! | `grpc_web` | Reads the status of a gRPC-Web call from its body |
 //! | `replay` | Keeps a request for a retry |
 //! | `precedence` | Lets a request that keeps losing conflicts run alone |
 //! | `carriers` | The headers that carry an xid |
-//! | `untrusted` | Refuses a running xid from a client that may not join |
+//! | `untrusted` | Refuses a client that sends an active transaction's xid, but may not join |
 //! | `upstream` | Forwards a request to the application |
 //!
 //! A *route* is a configured pattern of requests that get a global transaction of their own. The gateway begins that transaction,
@@ -131,8 +132,8 @@ impl Gateway {
         let is_writing = !request.method().is_safe();
         match self.upstream.relay(request).await {
             // The header `Atone-Joined` tells the caller that the request ran in its transaction. After a 5xx the application may
-            // have failed halfway, so the gateway does not add it. Only the application's own acknowledgement shows that it has
-            // rolled back.
+            // have failed halfway, so the gateway does not add it, and a client package then does not commit. The application may
+            // send the header itself, to say that it has rolled its own work back.
             Ok(response) if response.status().is_server_error() => response,
             Ok(mut response) => {
                 response.headers_mut().insert(carriers::JOINED, HeaderValue::from_static("true"));

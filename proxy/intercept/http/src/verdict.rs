@@ -1,7 +1,8 @@
-//! Decides from the application's response whether its transaction commits.
+//! Decides from the application's response whether the HTTP gateway commits the request's global transaction.
 //!
 //! The first of these that reports a failure decides: the HTTP status, the gRPC status, the header `Atone-Decision`, and the
-//! body. The body is judged by the `[[gateway.success]]` rules, or without rules by the conventions of GraphQL and JSON-RPC.
+//! body. The body is judged by the `[[gateway.success]]` rules, or without rules by the conventions of GraphQL and JSON-RPC. A
+//! rule has a JSON pointer into the body, and says which values there mean success.
 //!
 //! The *upstream* is the application behind the gateway. A `Complete` is its response, read to the end. The `body` of that is
 //! `None` if the response has trailers.
@@ -58,7 +59,7 @@ pub(crate) async fn of(complete: &mut Complete, rules: &[Success], limit: usize)
         }
         return ResponseVerdict::Failed("the upstream asked for it with Atone-Decision".to_owned());
     }
-    // A response without a body has only its status to report a failure with.
+    // The body of a redirect is not judged, and an empty body cannot report a failure.
     if status.is_redirection() || body.as_ref().is_some_and(|body| body.is_empty()) {
         return ResponseVerdict::Succeeded;
     }
@@ -106,6 +107,7 @@ async fn without_rules(headers: &HeaderMap, body: &Bytes, limit: usize) -> Respo
     }
 }
 
+/// Judges a decompressed body by the rules, all of which must hold. The error says why the body cannot be read.
 fn check_rules(rules: &[Success], body: &[u8]) -> Result<ResponseVerdict, String> {
     for rule in rules {
         if !success_rule::holds(rule, body).ok_or("it is not a JSON object or array")? {

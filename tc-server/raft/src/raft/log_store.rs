@@ -1,5 +1,6 @@
 //! openraft's log storage. Entries are kept in memory until they are *purged*, which is possible once a snapshot covers them. All
-//! reads come from memory. The *writer* is the thread that makes entries durable, and gets them as `Job`s.
+//! reads come from memory. The *writer* is the thread that makes entries durable, and gets them as `Job`s. A `Record` is what it
+//! writes: an entry, a vote, a truncation or a purge.
 
 use super::frame::encode_record;
 use super::recover::Recovered;
@@ -60,7 +61,7 @@ pub(super) struct LogStore {
     memory: Arc<Mutex<Memory>>,
     /// The queue of the writer thread.
     jobs: mpsc::Sender<Job>,
-    /// Bytes of entries that no snapshot covers: roughly what a restart must apply.
+    /// Bytes of entries that no snapshot covers: roughly what a restart must apply. The node resets it when it starts a snapshot.
     pub written: Arc<AtomicU64>,
     /// The index of the last entry that the state has applied.
     pub applied: Arc<AtomicU64>,
@@ -69,7 +70,8 @@ pub(super) struct LogStore {
 }
 
 impl LogStore {
-    /// `covered` is the index of the last entry in the snapshot.
+    /// Makes the store from the log that was read from disk at the start. `covered` is the index of the last entry in the
+    /// snapshot.
     pub(super) fn new(
         recovered: Recovered,
         jobs: mpsc::Sender<Job>,

@@ -161,7 +161,7 @@ impl Node {
         }
     }
 
-    /// Passes a request to the HTTP API on to the node with this id and address.
+    /// Forwards a request of the HTTP API to the node with this id and address. `limit` is the timeout.
     #[dyn_future]
     pub async fn forward(
         &self,
@@ -177,7 +177,8 @@ impl Node {
         }
     }
 
-    /// Sends an encoded request that concerns Seata's clients to the node with this id and address.
+    /// Sends an encoded request to the node with this id and address. It concerns the clients of Seata, another coordinator whose
+    /// protocol Atone also speaks. `limit` is the timeout.
     #[dyn_future]
     pub async fn ask_seata(
         &self,
@@ -228,6 +229,7 @@ impl Node {
     }
 
     /// Adds the node at `address` and returns its id. It replaces a member that had this address, and has lost its data.
+    /// `proposer` appends entries to the Raft log, here to allocate that id.
     #[dyn_future]
     pub async fn add(&self, proposer: &Proposer, address: &str) -> Result<u64, ChangeError> {
         let _adding = self.adding.lock().await;
@@ -328,7 +330,8 @@ impl Node {
 
     /// Assigns an id in this cluster to a node that belongs to no cluster yet.
     async fn assign_id(&self, proposer: &Proposer, address: &str) -> Result<u64, ChangeError> {
-        // The replicated state hands out the id, which must be above those of all members.
+        // The replicated state hands out the id, which must be above those of all members. Its reply `Registered` carries that
+        // number, and concerns no branch here.
         let above = self.members().last().map_or(0, |member| member.node);
         let node = match proposer.propose(Entry::Number { above }).await? {
             Reply::Registered(node) => node,
@@ -351,6 +354,7 @@ impl Node {
         Ok(())
     }
 
+    /// Takes a member out of the membership. A voter is removed only if a majority of the other voters answers.
     async fn remove_member(&self, gone: &Member) -> Result<(), ChangeError> {
         let one = BTreeSet::from([gone.node]);
         if gone.role == Role::Voter {
@@ -403,7 +407,8 @@ impl Node {
         let term = self.metrics().borrow_watched().current_term;
         self.describe(&successor.address).await?;
 
-        // Wait for the commands in flight, and admit no new ones until the transfer has ended.
+        // Wait for the commands in flight, and admit no new ones until the transfer has ended. Each command holds one permit of
+        // `proposal_gate`, so this takes all permits.
         let Ok(Ok(_quiet)) =
             tokio::time::timeout(TRANSFER_TIMEOUT, self.proposal_gate.acquire_many(MAX_IN_FLIGHT)).await
         else {
@@ -424,6 +429,8 @@ impl Node {
         // election before the successor.
         self.linearize().await.map_err(ChangeError::Raft)?;
         let stopped = |error: Fatal<TypeConfig>| ChangeError::Raft(error.to_string());
+
+        // A follower that receives this node's heartbeats starts no election, so they pause during the transfer.
         self.pause_heartbeats(true);
         self.raft.trigger().transfer_leader(to).await.map_err(stopped)?;
         let winner = tokio::time::timeout(TRANSFER_TIMEOUT, self.leader_after(term)).await.ok().flatten();

@@ -5,8 +5,9 @@
 //!
 //! A *block* is one SELECT, UPDATE, DELETE or MERGE within a statement, and a *source* is one of its tables (`crate::outline`).
 //!
-//! A `Scope` has the statement's outline and, in a routine or trigger, the names of its variables. A dot is a token, so `c` has
-//! one token, `t.c` has three and `s.t.c` has five. A list of words, as in `is(at, "A B")`, means any one of them.
+//! A `Scope` has the statement's *outline*, which is its parsed structure, and, in a routine or trigger, the names of its
+//! variables. A dot is a token, so `c` has one token, `t.c` has three and `s.t.c` has five. A list of words, as in
+//! `is(at, "A B")`, means any one of them. A `Span` is a range of token indexes, and a `Cursor` gives access to such tokens.
 //!
 //! A `Predicate` is a tree of AND and OR over comparisons of this table's columns with constants. `Predicate::Unknown` stands for
 //! any other condition, which may be true or false for any row. `Mentions` has the names that the statement uses, or says that it
@@ -190,7 +191,7 @@ impl SourceUse<'_> {
             false => rows.first()?.iter().position(|item| has_alias(*item) && is_named(item))?,
         };
         let value = |row: &Vec<Cursor<'_>>| {
-            // An item such as `(row).*` has several columns.
+            // An item that ends in a star, such as `(row).*`, has several columns, so the positions in its row cannot be trusted.
             let item = *row
                 .get(position)
                 .filter(|_| !row.iter().any(|item| item.follows_punct(item.len(), b'*')))?;
@@ -229,7 +230,8 @@ impl SourceUse<'_> {
             // A row in parentheses has no name, and may be this table's.
             let may_be_own = qualifier.as_ref().is_none_or(|name| name.is_none() || *name == reference);
             if all.is_punct(at, b'*') {
-                // In `count(*)` and in a product, a star stands for no column. Neither does it under EXISTS.
+                // In `count(*)` and in a product, a star stands for no column. Neither does it in `EXISTS (SELECT * …)`.
+                // `is_item` tests whether the star is a whole item of any other select list or RETURNING clause.
                 let is_item = |block: &Block| {
                     block.results.contains(&(at..at + 1))
                         && !all.follows(block.span.start.saturating_sub(1), "EXISTS")

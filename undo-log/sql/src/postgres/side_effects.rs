@@ -128,7 +128,7 @@ pub struct SideEffects {
     claiming: Routes,
     /// The tables that any of those routines reads with SKIP LOCKED, as written.
     claimed: Vec<String>,
-    /// The views, routines and triggers.
+    /// The views, routines and triggers. `among` leaves this empty, and the code that loads the catalog fills it in.
     pub stored_code: StoredCode,
     /// Routines that may change what the session's names mean.
     renaming: Routes,
@@ -243,8 +243,9 @@ impl SideEffects {
         let text = Text { sql, names: OnceCell::new() };
         let writes = self.writing.within(&text);
         let leads_to_claim = self.claiming.within(&text);
-        // In a global transaction (`inside`), locks on rows that the routine writes do not count. The same holds for a claim
-        // anywhere, because its written rows are checked at once.
+        // In a global transaction (`inside`), locks on rows that the routine writes do not count, because those rows get global
+        // locks anyway. They do not count for a claim outside one either, because the proxy checks a claim's written rows for
+        // global locks before the client gets its reply.
         let hidden =
             |inside: bool| Hidden { writes, locks: self.lockers(inside || leads_to_claim).0.within(&text) };
 
@@ -274,11 +275,13 @@ impl SideEffects {
             return false;
         }
         let Ok(list) = token_list(sql, true) else { return false };
+
+        // `calls` has the functions that are not built in. It is empty unless the statement is a SELECT that only reads.
         let calls = calls_of_read(list.cursor()).unwrap_or_default();
         !calls.is_empty() && calls.iter().all(|name| self.computing.contains(name))
     }
 
-    /// [`Reached::chooses_names`] for a DO, whose body is a string.
+    /// [`Reached::chooses_names`] for a DO. Its body is a string, in which `reached_by` would find no names.
     pub fn block_chooses_names(&self, sql: &str) -> bool {
         calls(sql).any(|name| self.renaming.called.contains(&name))
     }

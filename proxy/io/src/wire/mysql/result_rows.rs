@@ -3,6 +3,10 @@
 //! A result set is the number of its columns, their definitions, an EOF unless the client has negotiated `DEPRECATE_EOF`, and the
 //! rows up to a final EOF or ERR. A payload's first byte is 0x00 for an OK, 0xfe for an EOF, 0xff for an ERR, and 0xfb for a
 //! request for a file. In a text row, 0xfb is NULL.
+//!
+//! A *frame* is one packet of MySQL's protocol: a header of `HEADER` bytes with the length, and then the *payload*. `lenenc`
+//! reads a length-encoded integer, and `lenenc_bytes` a string that follows such a length. `capabilities` are the flags that the
+//! connection has negotiated.
 
 use super::{
     capability::{CURSOR_EXISTS, DEPRECATE_EOF},
@@ -13,6 +17,7 @@ use std::borrow::Cow;
 
 /// The flag of an unsigned column.
 const UNSIGNED: u64 = 0x20;
+/// The flag of a column whose numbers are shown with leading zeros.
 const ZEROFILL: u64 = 0x40;
 
 /// How a command's rows are encoded.
@@ -30,7 +35,9 @@ pub struct ResultColumn<'a> {
     pub table: &'a [u8],
     pub name: &'a [u8],
     pub collation: u64,
+    /// The maximum length of its values.
     pub(super) length: u64,
+    /// The protocol's code for its type.
     pub(super) kind: u8,
     flags: u64,
     pub(super) decimals: u8,
@@ -77,7 +84,8 @@ pub fn tables_of_first_row(
     Some(filled.map(|(column, _)| (column.schema, column.table)).collect())
 }
 
-/// The result sets in a reply, or in its start. `None` if a description is incomplete or malformed.
+/// The result sets in a reply, or in its start. An OK or ERR between them is skipped. `None` if the column definitions of one are
+/// incomplete or malformed.
 pub fn result_sets(mut bytes: &[u8], capabilities: u32) -> Option<Vec<ResultSet<'_>>> {
     let mut payloads = std::iter::from_fn(|| bytes.split_off(..HEADER + header(bytes)?.0)?.get(HEADER..));
     let mut sets = Vec::new();
@@ -92,7 +100,8 @@ pub fn result_sets(mut bytes: &[u8], capabilities: u32) -> Option<Vec<ResultSet<
     Some(sets)
 }
 
-/// Reads from the end of the column definitions to the end of their result set.
+/// Reads from the end of the column definitions to the end of their result set. Returns the payloads of the rows, or `None` if
+/// the bytes end early or the server has kept the rows in a cursor.
 fn rows<'a>(payloads: &mut impl Iterator<Item = &'a [u8]>, capabilities: u32) -> Option<Vec<&'a [u8]>> {
     let has_eof = capabilities & DEPRECATE_EOF == 0;
     if has_eof {

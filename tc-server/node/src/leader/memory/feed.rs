@@ -6,12 +6,14 @@
 //! The *feed* is a numbered stream of events, from which a proxy keeps its *view*: a copy of those locks. It begins with a
 //! snapshot. A branch is *announced* once the subscribers have been told of its locks.
 //!
-//! A *reservation* is a session's place in the queue for a global lock. A *fence* is a lock that stands for a whole table. An XA
+//! A *resource* is a database, by its configured name. A *tenant* is a group of proxies that sees only its own transactions. A
+//! *reservation* is a session's place in the queue for a global lock. A *fence* is a lock that stands for a whole table. An XA
 //! branch has no locks, so it is announced separately, with a description of its writes. A *snapshot* here is the first events of
 //! a stream, and not Raft's.
 //!
 //! `Changes` has the columns that each branch has reported as changed. `XaWrites` has the descriptions of the XA branches'
-//! writes. A `SessionId` names a proxy's stream.
+//! writes. A `SessionId` names a proxy's *stream*, which is its connection to the leader. `proxies.sessions` has those streams,
+//! while `session` in a branch is the id of a database connection.
 
 use super::changes::Changes;
 use super::xa_writes::XaWrites;
@@ -55,6 +57,7 @@ pub enum Delivery {
 /// registration must wait until each such proxy has acknowledged that branch. For that, `last_registered` is compared with
 /// `acknowledged`, and `last_requested` avoids a second request for the same events.
 pub(in crate::leader) struct Subscriber {
+    /// The proxy's own name for this stream. A lease belongs to that name.
     pub subscription: Subscription,
     pub delivery: Delivery,
     pub resources: BTreeSet<String>,
@@ -95,7 +98,7 @@ impl Subscriber {
         self.resources.contains(resource)
     }
 
-    /// The event that a view needs in order to be current.
+    /// The id of this feed and the number of its last event. A view is current once it has applied that event.
     pub(crate) fn newest(&self) -> Position {
         self.newest
     }
@@ -113,6 +116,7 @@ impl Subscriber {
         Some(self.last_registered)
     }
 
+    /// Notes that the proxy has applied the events up to `position`. A position in another feed is ignored.
     pub(crate) fn acknowledge(&mut self, position: Position) {
         if position.feed == self.newest.feed && position.number > self.acknowledged {
             self.acknowledged = position.number;
@@ -152,7 +156,8 @@ fn reserved(id: u64, reservation: &Reservation) -> Change {
     Change::Reserved(feed::Reservation { id, xid: reservation.xid, keys: keys(false), shared: keys(true) })
 }
 
-/// The keys that a view needs. Fences are left out. They stop Registers, and no lock check looks at them.
+/// The keys that a view needs. Fences are left out. A fence only keeps the leader from registering other branches, and no proxy's
+/// lock check looks at it.
 fn row_keys(keys: &Keys) -> Vec<LockKey> {
     let mut row_keys = Vec::with_capacity(keys.len());
     row_keys.extend(keys.iter().filter(|key| !key.is_fence()).map(Key::to_lock_key));
@@ -427,6 +432,7 @@ impl Feed {
         for change in reservations.take_changes() {
             let others = self.subscribers.iter_mut().filter(|(stream, _)| **stream != change.stream);
             broadcast(others.map(|(_, subscriber)| subscriber), &change.resource, || {
+                // A reservation's position, which is its order of arrival, serves as its id. One that no longer exists has ended.
                 let id = change.position;
                 reservations.get(id).map_or(Change::Unreserved(id), |reservation| reserved(id, reservation))
             });

@@ -4,9 +4,9 @@
 //! is kept only in the leader's memory. At its deadline it is granted although other reservations are in its way, but it fails if
 //! a global lock is.
 //!
-//! DDL reserves a *fence key* for each of its tables, or one whose table is `FENCE` for the whole resource. A `Party` is a node
-//! of the wait-for graph: a global transaction, or a session outside any. A *parent* is a row that a foreign key of the
-//! statement's rows refers to.
+//! A *resource* is a database. DDL reserves a *fence key*, which stands for a whole table, for each of its tables. A key whose
+//! table is `FENCE` stands for the whole resource. A `Party` is a node of the wait-for graph: a global transaction, or a session
+//! outside any. A *parent* is a row that a foreign key of the statement's rows refers to.
 //!
 //! A reservation has two ids. Its proxy names it by a `Ticket`, and the leader by its `Position`, which is the order of arrival.
 //! A *stream* is one proxy's connection to the leader.
@@ -31,7 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often a waiter looks for what does not wake it: a blocked rollback, its own decision, or a late cycle.
+/// How often a waiter checks for the events that do not wake it. Those are a holder's rollback that becomes blocked, the decision
+/// of its own transaction, and a deadlock that has formed after it began to wait.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(200);
 /// The same interval for DDL. It is shorter, because DDL waits for whole tables and nothing wakes it.
 const DDL_REVIEW_INTERVAL: Duration = Duration::from_millis(20);
@@ -97,14 +98,16 @@ impl Attempt {
 
     /// Passes the reservations ahead if they wait for a slow undo, while some statement waits for this session's row locks.
     ///
-    /// That statement may be the undo. The three would then wait for each other, and the wait-for graph would not show the cycle,
-    /// because it does not know which connection runs an undo.
+    /// That statement may be the undo. This session would then wait for those reservations, they for the undo, and the undo for
+    /// this session. The wait-for graph would not show the cycle, because it does not know which connection runs an undo.
     fn overtake_stalled_queue(&mut self, state: &State, memory: &mut Memory) {
         let reservations = &mut memory.waiters.reservations;
         let Some(own) = reservations.get(self.position) else { return };
         let is_awaited = memory.waiters.graph.is_awaited(&own.connection);
 
-        // The report of the undo's wait comes and goes with its attempts. So a wait that is being timed needs no current report.
+        // `is_awaited` says that a proxy has reported a statement as waiting for this session's row locks. For an undo, that
+        // report comes and goes with its attempts. So the timer `behind_undo`, once started, keeps running without a current
+        // report.
         let is_suspect = !own.is_ddl() && (is_awaited || self.behind_undo.is_some());
         if !is_suspect || !reservations.queues_behind_undo(self.position, state) {
             self.behind_undo = None;
@@ -144,6 +147,8 @@ impl Attempt {
         if is_free {
             return None;
         }
+
+        // `rollback_only` is set once a branch has failed. The transaction cannot commit then, so a wait would be in vain.
         if let Some(reason) = own.xid.and_then(|xid| state.transaction(xid)?.rollback_only.clone()) {
             return Some(Refusal::RollbackOnly { reason });
         }
@@ -178,6 +183,8 @@ fn reservation_for(
     if !memory.proxies.is_at_primary(stream, &reserve.resource) {
         return None;
     }
+
+    // A session whose connection id is unknown (0) gets no reservation.
     let connection = Connection::new(Arc::clone(&reserve.resource), reserve.session)?;
     let wanted = wants(Arc::clone(&reserve.resource), &reserve.keys, &reserve.shared).collect();
     let mut reservation = Reservation::new(stream, reserve.xid, connection, wanted);
@@ -206,8 +213,8 @@ fn own_rollback(state: &State, xid: Option<Xid>) -> Option<Refusal> {
 }
 
 impl Leader {
-    /// Grants a reservation if nothing is in its way. Otherwise returns its position, for [`Self::await_reservation`].
-    /// Call it in the order of the stream.
+    /// Grants a reservation if nothing is in its way. Otherwise returns its position, for [`Self::await_reservation`]. Call it
+    /// for a proxy's requests in the order in which they have arrived.
     pub(in crate::leader) fn queue_unless_free(
         &self,
         stream: SessionId,
@@ -223,7 +230,8 @@ impl Leader {
                 reservations.join_granted(ticket, reservation);
                 return None;
             }
-            // Others use the keys too, but perhaps only share them.
+            // Others use the keys too, but perhaps only share them. If the queue is full, `join` gives `None`, and the statement
+            // runs without a reservation.
             let position = reservations.join(ticket, reservation)?;
             let must_wait = !is_ordinary || reservations.blockers(position, state).next().is_some();
             if must_wait {
@@ -244,7 +252,8 @@ impl Leader {
         });
     }
 
-    /// Ends these reservations of a proxy. The proxies are told if that reopens a table which DDL had closed.
+    /// Ends these reservations of a proxy. DDL closes its tables to new global transactions, so the proxies are told if that
+    /// reopens a table.
     pub fn release(&self, stream: SessionId, tickets: &[Ticket]) {
         self.with(|state, memory| {
             for ticket in tickets {

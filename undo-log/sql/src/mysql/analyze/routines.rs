@@ -42,7 +42,7 @@ pub struct RoutineEffects {
     pub locked: Vec<TableName>,
     /// The procedures that it calls.
     pub procedures: Vec<TableName>,
-    /// All its names, among which are the functions and views that it uses.
+    /// All names that occur in it, among which are the functions and views that it uses.
     pub names: Names,
 }
 
@@ -58,7 +58,7 @@ impl RoutineEffects {
             return Err(UNREADABLE);
         }
 
-        // Skip the definer and the name, up to the list of parameters.
+        // Skip the definer and the name, up to the list of parameters, and note the parameters' names as variables.
         let mut variables = Vec::new();
         if body.is(0, "CREATE") {
             body = body.skip(body.indexes().find(|at| body.is_punct(*at, b'(')).ok_or(UNREADABLE)?);
@@ -126,7 +126,8 @@ fn sets_setting(part: Cursor<'_>, set: usize, variables: &[String]) -> bool {
     // The type `SET('a', 'b')` and the attribute `CHARACTER SET` assign nothing.
     let is_in_type = part.is_punct(set + 1, b'(') || part.follows(set, "CHARACTER CHAR");
 
-    // The sign must follow the name directly. In `SET SESSION x = 1`, the first word is a scope, and no variable.
+    // An item is harmless if it assigns a user variable or a declared one, and `=` or `:=` follows the name directly. In
+    // `SET SESSION x = 1`, the first word is a scope, and no variable.
     let is_harmless = |item: Cursor<'_>| {
         let is_declared = |name: String| variables.iter().any(|known| known.eq_ignore_ascii_case(&name));
         let is_user_variable = item.kind(0) == Some(Kind::Variable) && !item.spelling(0).starts_with(b"@@");

@@ -32,7 +32,8 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// `params` are the offsets of the statement's parameters.
+    /// Reads the rows of `insert`, which is a part of the parsed statement `outline`. `params` are the offsets of the statement's
+    /// parameters.
     pub(super) fn of(
         outline: &Outline<'_>,
         insert: &Insert,
@@ -54,7 +55,7 @@ impl Rows {
                 rows.count = rows.kept.len();
                 rows.span = Some(list.bytes());
                 if rows.count > LISTED {
-                    // The token list is abridged.
+                    // The token list may lack rows, so count them in the statement's text.
                     rows.kept.truncate(1);
                     rows.count = tokens_of_rows(list.sql(), mode, list.bytes()).count();
                 }
@@ -86,8 +87,9 @@ impl Rows {
     }
 }
 
+/// Reads one row of a VALUES list, with its parentheses. `params` are the offsets of the parameters, at least up to that row.
 fn row_of(row: Cursor<'_>, params: &[usize]) -> Result<Row, Unsupported> {
-    // MySQL also writes VALUES ROW(1, 2), in an INSERT as a table value constructor.
+    // MySQL also accepts the form `INSERT … VALUES ROW(1, 2)`, which is not supported here.
     if row.is(0, "ROW") {
         return Err(Unsupported::new("INSERT … VALUES ROW(…)"));
     }

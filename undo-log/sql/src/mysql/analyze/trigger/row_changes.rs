@@ -1,7 +1,8 @@
 //! What each write of a trigger does to the rows of another table, in a form in which two triggers can be compared.
 //!
-//! `UPDATE total SET n = n + NEW.qty` on INSERT is taken back by `UPDATE total SET n = n - OLD.qty` on DELETE: the two add the same
-//! term with opposite signs, once `NEW` and `OLD` are exchanged.
+//! An undo fires triggers too, and the one that it fires must take back what the write's trigger has done. For example,
+//! `UPDATE total SET n = n + NEW.qty` on INSERT is taken back by `UPDATE total SET n = n - OLD.qty` on DELETE: the two add the
+//! same term with opposite signs, once `NEW` and `OLD` are exchanged.
 //!
 //! The *guard* of a write is the set of IF and CASE conditions around it in the trigger's body. `NEW.c` and `OLD.c` are three
 //! tokens each. A list of words, as in `is(at, "A B")`, means any one of them.
@@ -85,6 +86,7 @@ pub enum Assigned {
 
 impl Term {
     fn of(code: Cursor<'_>) -> Self {
+        // `unwrapped` removes any parentheses around the whole expression.
         let code = code.unwrapped();
         let mut parts = Vec::new();
         let mut at = 0;
