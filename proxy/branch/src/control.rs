@@ -1,14 +1,19 @@
-//! Control operations: begin, create, join, leave, commit and rollback, for both protocols.
+//! Control operations: begin, create, join, leave, commit and rollback, for both MySQL and PostgreSQL.
 //!
 //! An application calls them as SQL functions, such as `SELECT atone_commit('XID')`. The proxy answers those itself, with
-//! requests to the coordinator. `execute` also passes `atone_tcc`, `atone_barrier` and `atone_publish` on to `crate::messaging`.
+//! requests to the coordinator. `execute` passes three further functions on to `crate::messaging`. `atone_tcc` registers calls
+//! that confirm or cancel a service's work after the decision. `atone_barrier` guards a service against repeated calls.
+//! `atone_publish` stores a message, with a *payload*, for later delivery to a broker or service.
 //!
 //! `atone_create` only begins a global transaction. `atone_begin` also *binds* the session to it, so that each of the session's
 //! local transactions is a branch. `atone_join` binds the session to an existing one. A session has *joined* a transaction if it
 //! is bound to it, or if a read of its open local transaction has carried its xid in a comment (a *tag*). See `crate::binding`.
 //!
 //! A *strict* transaction cannot commit after Atone has failed one of its writes. An *owner* is the process that will decide a
-//! transaction, which rolls back when that process is gone. `atone_own` announces that a session stands for an owner.
+//! transaction. The transaction rolls back when its owner is gone. `atone_own` announces that a session stands for an owner.
+//!
+//! `session.binding()` is the session's state towards global transactions. Its `resource()` has what all sessions of the database
+//! share: the `backend` for the service account, the `coordinator` client and the configured `rules`.
 
 use crate::control_session::{ControlError, ControlSession};
 use crate::{Binding, ClientError, ErrorKind, Scope, binding::Tag, messaging};
@@ -78,6 +83,7 @@ pub async fn execute<S: ControlSession>(
             return Err(ClientError::misuse(NOT_OPEN).into());
         }
         // A replica takes no write, so the xid matters only to reads. It is therefore recorded as a tag, and binds nothing.
+        // `inherited: false` says that the application has given the xid explicitly, and not as part of a tracing context.
         Function::JoinLocal if session.binding().resource().backend.is_read_only() => {
             let xid = parse_xid(argument(0))?;
             session.binding().check_same(xid)?;
@@ -119,8 +125,8 @@ pub async fn execute<S: ControlSession>(
     Ok(xid.map(|xid| xid.to_string()))
 }
 
-/// Checks that the session's `server` is the primary, and takes global transactions. This gives an early error. The coordinator
-/// would also refuse a branch from a server that is not the primary.
+/// Checks that the session's server, whose identity is `server`, is the primary and can take global transactions. This gives an
+/// early error. The coordinator would also refuse a branch from a server that is not the primary.
 pub async fn confirm_primary(binding: &mut Binding, server: &str) -> Result<(), ClientError> {
     let is_primary = binding.resource().backend.is_primary(server).await;
     if !is_primary.map_err(|error| ClientError::backend(&error))? {
@@ -130,6 +136,8 @@ pub async fn confirm_primary(binding: &mut Binding, server: &str) -> Result<(), 
     }
     let resource = binding.resource();
     let name = binding.resource().backend.name();
+
+    // An undo may need a new connection, so the service account must be able to log in.
     resource.backend.check_login().map_err(|error| ClientError::backend(&error))?;
 
     // A failover or a restore may lose commits. With `after_lost_commits = "refuse"`, an operator must acknowledge that first.
@@ -157,6 +165,8 @@ async fn begin<S: ControlSession>(
             format!("this session is already in global transaction {bound}; SELECT atone_leave() first");
         return Err(ClientError::misuse(message).into());
     }
+
+    // This fails if the local transaction has already written. On MySQL it also lets the account insert undo records.
     session.prepare_to_enter().await?;
     let xid = create(session, arguments).await?;
     session.binding().bind(xid, Scope::Session);
@@ -193,6 +203,8 @@ async fn create<S: ControlSession>(
         CallError::Unavailable(cause) => ClientError::not_executed(cause),
         CallError::Refused(_) => ClientError::call(xid, &error),
     })?;
+
+    // Tell the coordinator which session has begun it, for operators.
     binding.resource().coordinator.report_details(binding.activity().describe_begin(xid));
     Ok(xid)
 }
@@ -239,8 +251,8 @@ async fn status(binding: &Binding, xid: Option<&str>) -> Result<&'static str, Cl
     }
 }
 
-/// Fails if the local transaction has written. Otherwise it tells the coordinator that the local transaction is complete, so that
-/// a global commit does not wait for it.
+/// Fails if the local transaction has written, or has published a message. Otherwise it tells the coordinator that the local
+/// transaction is complete, so that a global commit does not wait for it.
 fn finish_unwritten(session: &mut impl ControlSession) -> Result<(), ClientError> {
     if session.has_written() || session.binding().open_branch.has_published {
         return Err(ClientError::misuse(WRITTEN));
@@ -278,7 +290,7 @@ async fn decide<S: ControlSession>(
         session.discard_writes().await.map_err(ControlError::End)?;
     }
 
-    // Ask the coordinator. The session waits for no row lock meanwhile, so the deadlock monitor can ignore it.
+    // Ask the coordinator. The session waits for no row lock meanwhile, so `set_paused` lets the deadlock monitor ignore it.
     let by = qualified_account(session).await?;
     let binding = session.binding();
     let coordinator = &binding.resource().coordinator;

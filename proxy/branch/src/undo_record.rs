@@ -1,7 +1,8 @@
 //! Builds the undo record from a branch's changes and after images.
 //!
 //! The record lists each changed row once, with its after image. A row's index in that list is its *place*. The changes follow in
-//! order, each with a place and a before image.
+//! order, each with a place and a before image. Rows are matched by their *canonical* key, whose bytes are the same for all
+//! values that the database treats as equal.
 //!
 //! In a table without a key, equal rows are *copies* that cannot be told apart. Only the net number of added or removed copies is
 //! recorded.
@@ -55,6 +56,7 @@ pub(crate) fn record(
                 let place = builder.place(table, key, &row, false)?;
                 builder.record.changes.push(Undo { row: place, before: Some(row), moved_to: None });
             }
+            // An update has changed the row's key. The row has one place under its old key, and another under its new one.
             Change::Moved(table, from, to) => {
                 let to_place = builder.place(table, to.key, &to.row, true)?;
                 let from_place = builder.place(table, from.key, &from.row, false)?;
@@ -73,6 +75,7 @@ pub(crate) fn record(
             }
             // A row that a read has only locked needs no undo.
             Change::Locked { .. } => {}
+            // These changes still lack their images, and must have been replaced by the kinds above before the record is built.
             Change::Inserted(..) | Change::Returned { .. } => {
                 return Err(CommitError::Malformed("inserted rows were not read"));
             }
@@ -135,8 +138,8 @@ struct Builder<'a, D> {
 }
 
 impl<D: DialectBranch> Builder<'_, D> {
-    /// Adds each table's counter columns to the record, with the rows that got only counter updates. Fails if a table has such
-    /// rows, but no longer has counters.
+    /// Adds each table's counter columns to the record, with the rows that got only *counter updates*. Those only add to the
+    /// declared counter columns, so their undo subtracts. Fails if a table has such rows, but no longer has counters.
     fn describe_counters(&mut self, declared: &DeclaredCounters) -> Result<(), CommitError> {
         for (&at, &table) in &self.tables {
             let entry = &self.branch.tables[at];
@@ -226,8 +229,8 @@ impl<D: DialectBranch> Builder<'_, D> {
     }
 }
 
-/// The tables in which a record has overwritten rows, with the changed columns. The tables are named as in lock keys: a record
-/// names a partition, and a lock key its root.
+/// The tables in which a record has updated or deleted rows, with the changed columns. Phase one reports them to the coordinator.
+/// The tables are named as in lock keys: a record names a partition, and a lock key its root.
 pub(crate) fn overwritten_tables(record: &UndoRecord, entries: &[Arc<Entry>]) -> Vec<TableColumns> {
     let mut tables = BTreeMap::<String, Option<Vec<String>>>::new();
     for (name, columns) in record.overwritten() {

@@ -30,7 +30,8 @@ pub struct Gateway {
     /// The largest response that is held back until the decision.
     #[serde(default = "default_max_response")]
     pub max_response_bytes: usize,
-    /// A write that fails because of Atone prevents the commit, unless the application repeats it.
+    /// If set, a write that Atone has failed, as by a timeout on a global lock, prevents the commit until the application has
+    /// repeated it with success.
     #[serde(default = "default_strict")]
     pub strict: bool,
     /// What the JSON body of a successful response must say, for a commit.
@@ -47,10 +48,10 @@ pub struct Gateway {
     /// The most client connections. Further ones wait in the listen backlog.
     #[serde(default = "default_max_connections")]
     pub max_connections: u32,
-    /// Clients that may send an xid of their own.
+    /// The clients that may send an xid of their own. Their request then joins that transaction, which the client decides.
     #[serde(default)]
     pub trust_xid_from: Networks,
-    /// The tenant of its transactions.
+    /// The tenant of its transactions. A *tenant* is a group of proxies or databases that sees only its own transactions.
     pub tenant: Option<String>,
 }
 
@@ -75,7 +76,8 @@ fn default_max_connections() -> u32 {
 }
 
 impl Gateway {
-    /// Its tenant, given the proxy's client certificate.
+    /// Its tenant: the one in the proxy's client certificate, or else the key `tenant`. It is empty if neither names one. Fails
+    /// if they name different ones.
     pub fn tenant(&self, certificate: Option<&Certificate>) -> Result<String, String> {
         let peer = certificate.map_or(Peer::Anonymous, Certificate::peer);
         let named = self.tenant.as_deref().unwrap_or_default();
@@ -111,6 +113,8 @@ impl Gateway {
         if self.upstream.is_at(self.listen) {
             return wrong("upstream: is the gateway's own address; give the application's");
         }
+
+        // Without a certificate, this only checks the tenant's name.
         self.tenant(None).map(drop)
     }
 }

@@ -1,4 +1,7 @@
 //! The proxy's configuration file. Every error names the file and the key, and says how to fix it.
+//!
+//! The coordinator is either a separate cluster, which `coordinators` lists and whose nodes each have a `tc.toml`, or is
+//! *embedded* in the proxy's process. A *tenant* is a group of proxies or databases that sees only its own global transactions.
 
 #![allow(missing_docs, reason = "only the proxy's own crates use its items")]
 
@@ -70,11 +73,13 @@ pub struct Config {
     /// Allows remote access to that API without TLS and tokens.
     #[serde(default)]
     pub coordinator_insecure: bool,
-    /// The embedded coordinator's `[otlp]` section, which it reads itself.
+    /// The embedded coordinator's `[otlp]` section, for OpenTelemetry. The coordinator parses it itself.
     pub coordinator_otlp: Option<toml::Table>,
-    /// The embedded coordinator's `[seata]` section, which it reads itself.
+    /// The embedded coordinator's `[seata]` section, for the clients of Seata, another transaction system. The coordinator parses
+    /// it itself.
     pub seata: Option<toml::Table>,
-    /// The embedded coordinator's `[[target]]` sections, which it reads itself.
+    /// The embedded coordinator's `[[target]]` sections: the services and brokers to which it sends calls and messages. The
+    /// coordinator parses them itself.
     #[serde(default, rename = "target")]
     pub targets: Targets,
     /// How long a statement waits for global locks, in milliseconds; at most 600000.
@@ -92,13 +97,13 @@ pub struct Config {
     /// How long the proxy keeps serving after SIGTERM while it reports not ready, in seconds.
     #[serde(default)]
     pub shutdown_delay_s: u64,
-    /// How long the proxy then waits for its clients to disconnect by themselves, in seconds.
+    /// How long the proxy waits after `shutdown_delay_s` for its clients to disconnect by themselves, in seconds.
     #[serde(default)]
     pub client_wait_s: u64,
     /// Who may commit a global transaction over SQL.
     #[serde(default)]
     pub commit_by: CommitBy,
-    /// The embedded coordinator's `retention_mib`.
+    /// The embedded coordinator's `retention_mib`, the memory for its archive of finished transactions.
     pub coordinator_retention_mib: Option<NonZeroU32>,
     /// The databases.
     #[serde(default, rename = "database")]
@@ -299,7 +304,8 @@ impl Config {
             return Err("[tls]: give both certificate and key, or neither".into());
         }
 
-        // Check each database, and that no two share a name, a listening address or a server.
+        // Check each database, and that no two share a name, a listening address or a server. Port 0 picks a free port, so it may
+        // repeat. So may the server of a `read_only` section, which takes no global locks.
         let mut names = BTreeSet::new();
         let mut addresses = BTreeSet::new();
         let mut servers = BTreeMap::new();

@@ -1,7 +1,7 @@
 //! Errors of the service account's database access.
 //!
 //! An error *passes* if it is transient, so that the same statement may succeed later. Any other error of the server is a
-//! *refusal*.
+//! *refusal*. The *resource* is the database's name in the configuration. A *step* is one reverse statement of an undo.
 
 use mysql_async::{DriverError, IoError};
 use std::{error::Error, io};
@@ -27,7 +27,8 @@ const MYSQL_PASSING: [&[u16]; 6] = [
     &[1412, 1615],
 ];
 
-/// The SQLSTATE class of a SIGNAL, which may choose any error code.
+/// The SQLSTATE class of a SIGNAL in a trigger or routine. A SIGNAL may choose any error code, so its code does not show that the
+/// error passes.
 const MYSQL_SIGNAL_CLASS: &str = "45";
 
 /// Duplicate keys and foreign key violations, which a different order of steps may avoid.
@@ -56,13 +57,14 @@ pub enum BackendError {
     #[error("database '{0}': the address now leads to a different server")]
     ServerChanged(String),
     /// The service account cannot compute the unique index values of some rows, so it could not restore them either. Holds the
-    /// table and the reason.
+    /// table and the reason. Its text is the subject of a sentence that the client's error completes.
     #[error(
         "a write to table {0}, whose unique indexes the service account cannot compute ({1}; it \
              needs EXECUTE on their functions, and those need their own search_path),"
     )]
     Uncomputed(String, String),
-    /// PostgreSQL: the code of a table's owner cannot be run safely, or has misbehaved. Holds the table and the reason.
+    /// PostgreSQL: the code of a table's owner cannot be run safely, or has misbehaved. Holds the table and the reason. If only
+    /// the owner is known, `of OWNER` stands in place of the table.
     #[error("the proxy cannot access the table {0}: {1}")]
     OwnerCode(String, String),
     /// The database does not meet a requirement.
@@ -101,7 +103,7 @@ impl BackendError {
     }
 
     /// The server's message if the error is permanent, so that a retry is of no use. `None` if it is known to be transient, or is
-    /// no answer of the server.
+    /// no answer of the server. The exception is a packet that is too large for MySQL's driver, which is permanent too.
     pub fn refusal(&self) -> Option<String> {
         match self {
             Self::Database { source: Cause::MySql(mysql_async::Error::Server(error)), .. } => {
@@ -132,7 +134,7 @@ impl BackendError {
             Self::Database { source: Cause::MySql(mysql_async::Error::Server(error)), .. } => {
                 MYSQL.contains(&error.code)
             }
-            // A fatal lack of privilege is that of CONNECT.
+            // Class 28 is a failed authorization. 42501 is a missing privilege, and is fatal only if that is CONNECT.
             Self::Database { source: Cause::Postgres(error), .. } => {
                 error.as_db_error().is_some_and(|error| {
                     let state = error.code().code();

@@ -1,10 +1,12 @@
 //! The global lock check: finds out whether a global transaction holds rows, without locking them.
 //!
-//! Local writes, locking reads and `read_committed` reads of both dialects go through [`LockCheck`]. The *view*, which is the
-//! proxy's copy of the global locks, answers if the rows are free and a *lease* from the leader shows that the view is current.
-//! Otherwise the leader answers. Every wait happens there, because the leader finds deadlocks.
+//! Local writes (those outside a global transaction), locking reads and `read_committed` reads of both dialects go through
+//! [`LockCheck`]. The *view*, which is the proxy's copy of the global locks, answers if the rows are free and a *lease* from the
+//! leader shows that the view is current. Otherwise the leader answers. Every wait happens there, because the leader finds
+//! deadlocks.
 //!
-//! Only *enlisted* tables can have global locks. So a check of other tables passes even while no leader answers.
+//! Only *enlisted* tables, which global transactions have written or locked lately, can have global locks. So a check of other
+//! tables passes even while no leader answers.
 
 use super::{
     locks::{CHECK_LIMIT, Locks},
@@ -33,7 +35,7 @@ pub const HELD_ROWS_PER_ATTEMPT: usize = 64;
 #[derive(Debug, Clone, Default)]
 pub struct LockRequest {
     pub locks: Locks,
-    /// Whole tables: those that are written, and those whose rows may gain references.
+    /// The tables that must be free as a whole: those that are written, and the parents to which their foreign keys refer.
     pub tables: Tables,
     /// Every table of the database.
     pub everything: bool,
@@ -45,8 +47,9 @@ impl LockRequest {
         Self { tables, ..Self::default() }
     }
 
-    /// Adds a written row. `linked` also adds the keys for its references. It is set if the row was inserted or deleted, or its
-    /// foreign keys may have changed.
+    /// Adds the key and the unique values of a written row. `linked` also adds the parent values that the row references, and its
+    /// own values that other rows may reference. The caller sets it if the row was inserted or deleted, or if its foreign keys
+    /// may have changed.
     pub fn row(&mut self, table: &str, row: &Captured, linked: bool) {
         self.locks.row(table, row);
         if linked {
@@ -88,7 +91,8 @@ impl LockRequest {
         }
     }
 
-    /// The request to the coordinator.
+    /// The request to the coordinator, which waits up to `wait`. The locks of `xid` are no conflict. `session` is the database's
+    /// id of the connection.
     pub fn into_request(
         mut self,
         backend: &Backend,
@@ -164,6 +168,7 @@ impl CheckError {
 /// Lock checks on behalf of one session.
 pub struct LockCheck<'a> {
     pub coordinator: &'a Client,
+    /// Gives access to the view, and lists the database's undecided branches.
     pub undecided: &'a UndecidedRows,
     /// The session's global transaction. Its own locks are no conflict.
     pub xid: Option<Xid>,
@@ -171,7 +176,8 @@ pub struct LockCheck<'a> {
     pub connection: u64,
     /// The session's two connections. Through them a wait notices a cancel request, a timeout or the client's disconnect.
     pub waiter: Waiter<'a>,
-    /// The session's failed runs. After several, its statement gets a turn without new global transactions (`starvation`).
+    /// Counts how often others' rollbacks have failed the session's statement. After several failures, the statement's tables are
+    /// closed to new global transactions for its next run (`starvation`).
     pub turn: &'a mut Turn,
 }
 
@@ -190,8 +196,9 @@ impl LockCheck<'_> {
             return Ok(());
         }
 
-        // The leader checks the locks itself. That costs no more than asking it whether the view is current, and its answer is
-        // never late about a release.
+        // The view shows a conflict or has no lease, so the leader checks the locks itself. That costs no more than asking it
+        // whether the view is current, and the view may still show a lock that has been released. Without a leader,
+        // `unless_unenlisted` lets the check pass if none of the tables is enlisted.
         let tables = tables_of(&request);
         let check = self.undecided.unless_unenlisted(tables.as_deref(), self.coordinator.check(request));
         Box::pin(self.ask_leader(WaitKind::Check, Instant::now(), wait, check)).await.map(drop)
@@ -215,8 +222,9 @@ impl LockCheck<'_> {
     }
 
     /// Waits up to `wait` for the decisions of these transactions. `before` is what the session does next, which decides how the
-    /// wait treats a rollback. A cycle or the end of the wait is no error. `begun` is the start of the statement. Any cancel
-    /// request since then ends the wait.
+    /// wait treats a rollback: before a commit the first rollback ends the wait, and before a read the wait includes the undo. A
+    /// cycle of waits or the end of the wait is no error. `begun` is the start of the statement. Any cancel request since then
+    /// ends the wait.
     pub async fn await_decisions(
         &mut self,
         writers: Vec<Xid>,

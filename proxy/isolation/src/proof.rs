@@ -34,7 +34,8 @@ use atone_sql::{
 use atone_undo_log::record::{Effect, Shape};
 use std::{collections::HashSet, ops::RangeInclusive};
 
-/// MySQL may compare an integer with a bound as a double. Below this, that gives the same result.
+/// MySQL may convert both sides of `n < 5` to doubles. If the constant is smaller than this, that gives the same result as a
+/// comparison of integers.
 const EXACT_AS_DOUBLE: i128 = 1_000_000_000_000_000;
 
 /// Shows that a change cannot affect a statement. Only [`prove_harmless`] makes one.
@@ -78,8 +79,9 @@ pub fn prove_harmless(
 ) -> Option<Proof> {
     let after = effect.row.after.as_ref();
 
-    // The first proof. Some changes need no look at their columns. With `Before`, those are the ones that hide no earlier
-    // version, such as an insert. With `Both`, they are counter updates, and changes that have left the row as it was.
+    // The first proof. Some changes need no look at their columns. With `Before`, those are the ones that have replaced no before
+    // image: inserts, counter updates, and changes that have left the row as it was. With `Both`, an insert counts, and only the
+    // last two kinds do not.
     let changes_nothing = match versions {
         Versions::Before => effect.hidden().is_none(),
         Versions::Both => effect.is_counter_update || effect.before == after,
@@ -146,7 +148,8 @@ impl<'a> Condition<'a> {
 }
 
 impl Restricted {
-    /// The lock key of the only row that can match, if the condition fixes the whole row key.
+    /// `Restricted` is one use of a table in a statement, with its condition. This returns the lock key of the only row that can
+    /// match, if the condition gives one value for each column of the key that identifies the table's rows.
     pub(crate) fn only_row(&self, constants: &dyn Constants) -> Option<LockKey> {
         let table = self.table().filter(|table| !table.is_keyless())?;
         let binder = Binder { entry: &self.entry, table, constants };
@@ -159,7 +162,7 @@ impl Restricted {
                 .conjuncts()
                 .filter(|(name, _)| self.entry.column_named(name) == Some(part.column));
             let operand = tests.find_map(|(_, test)| test.only_value())?;
-            // A constant does not tell with how many digits the key is stored.
+            // A `numeric` key is left out, because the constant `1.5` does not tell whether the row has `1.5` or `1.50`.
             let domain = binder.domain(part.column).filter(|domain| *domain != Domain::Numeric)?;
             row.0[part.column] = binder.values(part.column, domain, [operand])?.pop();
         }
@@ -291,6 +294,7 @@ impl Binder<'_> {
         let is_integer = matches!(domain, Domain::Digits | Domain::BigEndian);
         let comparison = match test {
             Test::In(operands) => list(self.values(column, domain, operands)?)?,
+            // The parser has kept a long list only as its text, which `items` splits.
             Test::InLongList(text) => {
                 let items = self.constants.items(text)?;
                 list(self.constants.values(
@@ -327,6 +331,7 @@ impl Binder<'_> {
             (ColumnKind::Number, Storage::Scaled(..)) | (ColumnKind::Temporal, _) if is_in_key => {
                 Some(Domain::Bytes)
             }
+            // `Name` is MariaDB's UUID, INET4 and INET6, whose text is canonical.
             (ColumnKind::Binary | ColumnKind::Name, _) => Some(Domain::Bytes),
             (ColumnKind::Char(_) | ColumnKind::Text(_), _) => {
                 PLAIN_COLLATIONS.contains(&collation?.as_str()).then_some(Domain::AsciiText)

@@ -1,11 +1,12 @@
-//! The decoded undo records of one database, with which statements compare their conditions.
+//! A cache of one database's decoded undo records. A statement compares its condition with a record's images, to prove that an
+//! undecided branch cannot affect it.
 //!
 //! A statement asks only for the records of branches that the *view*, the proxy's copy of the global locks, has: the undecided
 //! ones, and those that have ended lately. So a record is dropped when the view forgets its branch.
 //!
 //! The view forgets an ended branch only as new ones arrive, so it may remember one for ever. But a decoded record of 100,000
-//! narrow rows takes about 45 MiB. So a record of many rows is also dropped a minute after its branch's end. That is safe:
-//! without the record, any row of the branch counts as read.
+//! narrow rows takes about 45 MiB. So a record of many rows is also dropped a minute after its branch's end. That is safe: a
+//! statement that lacks the record must assume that it has read any row of the branch.
 
 use atone_protocol::{BranchId, Xid};
 use atone_proxy_io::memory::{self, BUDGET};
@@ -33,7 +34,7 @@ const LARGE_ROWS: usize = 10_000;
 /// How long a large record outlasts its branch.
 const LARGE_RETENTION: Duration = Duration::from_secs(60);
 
-/// After a new record of more than this size, the caches are shrunk to fit the budget.
+/// After a new record that is large or has more than this many bytes, all caches of the proxy are shrunk to fit the budget.
 const LARGE_BYTES: u64 = 1 << 20;
 
 fn capacity() -> u64 {
@@ -149,7 +150,8 @@ impl RecordCache {
         self.oversized.contains_key(&branch)
     }
 
-    /// Adds a record, without a check of its size. A record that was read from the database goes through `insert_stored`.
+    /// Adds a record without a check of its size, as for a branch that this proxy has committed itself. A record that was read
+    /// from the database goes through `insert_stored`.
     pub(crate) fn insert(&self, xid: Xid, branch: BranchId, record: Arc<UndoRecord>) {
         let is_large = record.rows.len().max(record.changes.len()) > LARGE_ROWS;
         let needs_room = is_large || RecordSize.weight(&branch, &record) > LARGE_BYTES;
@@ -169,7 +171,8 @@ impl RecordCache {
         }
     }
 
-    /// Looks at up to `limit` records, each in its turn, and drops those that are no longer needed.
+    /// Looks at up to `limit` records from the front of the queue, and drops those that are no longer needed. The others go to
+    /// its back, unless the cache has evicted them.
     pub(crate) fn prune(&self, limit: usize, now: Instant, in_view: impl Fn(Xid, BranchId) -> InView) {
         let count = self.queue().len().min(limit);
         for _ in 0..count {

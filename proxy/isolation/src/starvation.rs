@@ -1,8 +1,9 @@
-//! Gives a turn to a statement that steady rollbacks keep from finishing.
+//! Keeps a statement from failing for ever while other transactions keep rolling back.
 //!
-//! A statement fails, or runs again, if a transaction is rolled back whose rows it may have used. Dynamic SQL may use any row, so
-//! beside many writers one of them nearly always is. After [`FAILURES_BEFORE_TURN`] such runs in a row, the next run gets a turn: its
-//! tables are [closed](super::closure) to new global transactions, and the present ones get time to finish.
+//! A statement fails, or runs again, if a transaction is rolled back whose rows it may have used. A statement that runs dynamic
+//! SQL may use any row, so beside many writers nearly each of its runs meets a rollback. After [`FAILURES_BEFORE_TURN`] such runs
+//! in a row, the next run gets a *turn*: its tables are [closed](super::closure) to new global transactions, and the present ones
+//! get time to finish.
 //!
 //! Runs are counted by the statement's text without its values. Each session counts its own runs. The proxy also counts across
 //! sessions, because the client may retry on another connection.
@@ -29,6 +30,7 @@ const FAILURES_BEFORE_TURN: u32 = 3;
 const MEMORY: Duration = Duration::from_secs(60);
 /// For how long after a failure the session's statements may be its retry.
 const RETRY_TIME: Duration = Duration::from_secs(5);
+/// The most statements whose streaks are counted across sessions.
 const MAX_STATEMENTS: usize = 1_000;
 
 /// The runs of one statement that have failed in a row.
@@ -97,7 +99,8 @@ pub struct Turn {
 impl Turn {
     /// The session begins a statement. Returns whether that should [take a turn](super::lock_check::LockCheck::take_turn).
     pub fn begin_statement(&mut self, streaks: &Streaks, statement: Arc<dyn RunningStatement>) -> bool {
-        // PostgreSQL's session may check a statement only when its pipeline runs, so its success is known only now.
+        // End the previous statement first. On PostgreSQL, its checks may be deferred until the client's pipeline of messages
+        // runs, so its success is known only now.
         self.end_statement(streaks);
 
         // The previous statement has succeeded, which ends its streaks.
@@ -123,7 +126,8 @@ impl Turn {
         self.failed_on = None;
     }
 
-    /// Whether one of the session's statements has failed within the last `RETRY_TIME`, and has not succeeded since.
+    /// Whether one of the session's statements has failed within the last `RETRY_TIME`, and has not succeeded since. The caller
+    /// then brings its copy of the global locks up to date, so that the same undo does not fail the retry too.
     pub fn expects_retry(&self) -> bool {
         self.own.as_ref().is_some_and(|(_, streak)| streak.last.elapsed() < RETRY_TIME)
     }
@@ -157,7 +161,8 @@ impl Turn {
     ) -> Option<Vec<String>> {
         let tables = self.starved_of(streaks)?;
 
-        // A statement that may use any table closes the whole database, for which `FENCE` stands.
+        // `ANY_TABLE` among the names says that the statement may use any table. It then closes the whole database, for which
+        // `FENCE` stands.
         let closed = match tables.contains(ANY_TABLE) {
             true => vec![FENCE],
             false => tables.iter().map(String::as_str).collect(),

@@ -1,4 +1,6 @@
-//! The undo of a small branch in four round trips: guard and record; lock and read; reverse and verify; commit.
+//! The undo of a small branch in four round trips. The first tries the guard and reads the undo record. The second locks and
+//! reads the rows. The third runs the reverse statements, or *steps*, and reads the rows again. The fourth commits. This file has
+//! the second and the third.
 //!
 //! It uses cached table definitions and the recorded order of changes. If anything is not as expected, the undo starts
 //! again step by step, which can reorder steps and say why it is blocked.
@@ -6,9 +8,8 @@
 //! The *guard* is the insert into the undo table that finds out whether the branch has committed locally (`guard`). An `Entry` is
 //! a table's definition in the catalog cache.
 //!
-//! In these functions, `at` is the index of a table in the record. To *rebase* a record is to rewrite its images as if its
-//! counter updates had come last, so that the undo subtracts what the branch has added. `planted` turns on a deliberate bug, and
-//! is true only in test builds. Of the `Signer`, only the xid and the branch id are used here.
+//! In these functions, `at` is the index of a table in the record. `planted` turns on a deliberate bug, and is true only in test
+//! builds. Of the `Signer`, only the xid and the branch id are used here.
 
 use super::rows::{keeps_columns, keeps_keys, keys_of, place_rows};
 use atone_protocol::planted::{Bug, planted};
@@ -89,8 +90,8 @@ fn needs_trigger_checks(record: &UndoRecord, at: usize, entry: &Entry) -> bool {
 }
 
 /// Restores the rows and marks the record undone. After `false`, the transaction must be rolled back, and the undo starts again
-/// step by step. An error of the server also gives `false`, except PostgreSQL's lock timeout. `entries` is the result of the
-/// function of that name.
+/// step by step. An error of the server also gives `false`, except PostgreSQL's lock timeout. `entries` is what the function
+/// `entries` has returned for this record.
 pub(crate) async fn undo(
     tx: &mut Tx,
     signer: Signer<'_>,
@@ -129,7 +130,9 @@ async fn attempt(
     };
     let Some(current) = current else { return Ok(false) };
 
-    // Plan the steps.
+    // Plan the steps. Others may have added to the same counter columns, so `rebase` first rewrites the images as if this branch
+    // had come last. If the branch took a counter from 50 to 49 and it is 45 now, the images become 46 and 45. So the undo
+    // subtracts what the branch has added. With the planted bug, it would write 50 instead.
     if planted(Bug::CounterRestoresImage) {
         record = as_found(&record, &current);
     }
@@ -141,8 +144,8 @@ async fn attempt(
     let Verdict::Undo(steps) = reverse(&record, &tables, &current) else { return Ok(false) };
     let Ok(steps) = statements(&record, &tables, &steps) else { return Ok(false) };
 
-    // Run the steps. The same round trip returns the rows as they are afterwards, and, if they were only assumed, as they were
-    // just before.
+    // Run the steps, and mark the record as undone. The same round trip returns the rows as they are afterwards. If the rows were
+    // only assumed, it also returns them as they were just before, and those must be the assumed ones.
     let taken = tx.take_all(&steps, (signer.xid, signer.branch), &wanted).await?;
     if is_assumed && in_order(&record, taken.before).as_ref() != Some(&current) {
         return Ok(false);

@@ -1,8 +1,12 @@
-//! `atone orphans` and `atone adopt`. They need the databases, so `atone` runs them in this program.
+//! `atone orphans` and `atone adopt`. They need database connections, so the command-line tool `atone` passes its arguments on to
+//! `atone-proxy`, which runs them here.
 //!
 //! An *orphan* is a branch in a database that the coordinator does not know, for example after the loss of its log. An operator
 //! keeps or undoes it. To *adopt* a copy of a database is to give it a new name and *lineage*, the id by which the coordinator
 //! tells databases apart. It can then be served beside its original.
+//!
+//! A `Backend` is the service account's access to one database. A `StoredBranch` is a branch as that database has it. It either
+//! has an undo record, or is *prepared*: an XA transaction that the database keeps open until its decision.
 
 use super::embedded::command_line::{
     Confirmation, Invocation, OrphanAction, Recovery, rows_as_json, rows_as_text,
@@ -62,7 +66,7 @@ pub async fn run(arguments: Vec<OsString>) -> Result<()> {
     result
 }
 
-/// Opens a database under the name that it has recorded. `None`: no proxy has served it.
+/// Opens a database under the name that is recorded in its schema `atone`. `None`: no proxy has served it.
 async fn open(database: &Database) -> Result<Option<Backend>> {
     // The configuration may give the database another name than it has recorded, as before an `adopt`. So a read-only connection
     // finds that name first.
@@ -179,7 +183,7 @@ async fn find<'a>(
                 unknown.push((branch, status));
             }
         }
-        // Phase two may have finished some meanwhile.
+        // A branch whose phase two has finished since the first listing is no orphan either. It is gone from a second listing.
         let left: BTreeSet<_> =
             StoredBranch::all(backend).await?.iter().map(|branch| (branch.xid, branch.id)).collect();
         for (branch, status) in

@@ -2,12 +2,15 @@
 //!
 //! This is the report of `atone check`. A *gap* is a kind of write to one table that a global transaction would refuse, with its
 //! reason and a fix. To *capture* a write is to record its rows' images for the undo. An XA branch needs no capture.
+//! `Mode::may_prepare` says whether the configuration allows those.
 //!
-//! An *AT branch* is the usual kind, which commits at once and is undone from its images. `account` is the service account, and
-//! `application` names the account whose rights are checked. An `Entry` is a table's definition in the catalog.
+//! An *AT branch* is the usual kind, which commits at once and is undone from its images. `name` is the database's name in the
+//! configuration, `account` is the service account, and `application` names the account whose rights are checked. `rules` has the
+//! configuration's lists of tables and columns, such as `exclude_tables`. An `Entry` is a table's definition in the catalog.
 //!
 //! A table is *excluded* if it is never locked or undone. That holds for those in `exclude_tables`, and for *sequence tables*,
-//! from which Hibernate takes blocks of ids. A `Firing` lists the trigger events that a write and its undo cause.
+//! from which Hibernate takes blocks of ids. All other tables are *protected*. A `Firing` lists the trigger events that a write
+//! and its undo cause.
 
 use crate::checks::{account_coverage::Writer, accounts::unknown_required_accounts};
 use atone_proxy_config::Mode;
@@ -111,12 +114,13 @@ pub(crate) struct Coverage {
     pub suggested_excluded: Vec<Suggestion>,
     /// PostgreSQL: the tables with a trigger whose writes the commit can find only by a scan.
     pub scanned: Vec<String>,
-    /// PostgreSQL: those scans.
+    /// PostgreSQL: each table that is scanned, with the table whose trigger causes that.
     pub scans: Vec<Scan>,
+    /// The declared *counters* that cannot be used. Several undecided transactions may add to such a column at once.
     pub invalid_counters: Vec<InvalidCounter>,
     /// Hibernate's sequence tables, which are excluded without being listed.
     pub sequence_tables: Vec<String>,
-    /// PostgreSQL: protected tables that have the form of a sequence table.
+    /// PostgreSQL: protected tables that look like a sequence table, but are not excluded as one.
     pub possible_sequence_tables: Vec<String>,
     /// The declared *version columns* that cannot be used. Such a column is the one that an ORM's optimistic lock compares.
     pub invalid_version_columns: Vec<InvalidCounter>,
@@ -137,8 +141,9 @@ pub(crate) struct AccountCoverage {
 }
 
 impl Coverage {
-    /// Reduces the gaps to this account's writes, and adds those that its rights cause. Returns the statements that it can run in
-    /// a global transaction, by table. `needs_capture` is false where XA is allowed, so missing rights to read cause no gap.
+    /// Reduces the gaps to the writes that the application's account, `writer`, may run. It adds the gaps that its missing rights
+    /// cause. Returns the statements that the account can run in a global transaction, by table. `needs_capture` is false where
+    /// XA is allowed, so missing rights to read cause no gap.
     fn apply_rights(
         &mut self,
         writer: &Writer<'_>,
@@ -208,6 +213,8 @@ pub(crate) struct ConditionalTable {
 impl ConditionalTable {
     fn of(entry: &Entry) -> Self {
         let table = entry.name.clone();
+
+        // Only MySQL lists a table's expressions one by one. If none is known to read the time zone, the reason is a general one.
         let names = Vec::from_iter(
             entry.zoned_expressions().iter().filter(|one| one.reads_zone()).map(|one| one.name.as_str()),
         );
@@ -449,6 +456,7 @@ pub(crate) async fn trigger_script(
 
 /// All tables of one database, with the rules by which its writes are judged.
 struct Catalog<'a> {
+    /// MySQL: for each trigger, a stored function that it uses.
     functions: UsedFunctions,
     by_name: BTreeMap<&'a str, &'a Entry>,
     dialect: Dialect,

@@ -1,7 +1,8 @@
 //! Produces to a Kafka topic. A message counts as delivered once all in-sync replicas have it (`acks=all`).
 //!
-//! Each record is sent once, because the outbox retries. So this uses libraries for the protocol and for SASL, but not a
-//! whole client: rskafka sends a record again whenever a broker applies a quota, and librdkafka needs a long C build.
+//! The messages come from the *outbox*, a table in which applications store them until they are delivered. Each record is sent
+//! once, because the outbox retries. So this uses libraries for the protocol and for SASL, but not a whole client: rskafka sends
+//! a record again whenever a broker applies a quota, and librdkafka needs a long C build.
 //!
 //! A `Call` is one attempt to send a message of the outbox. Its `token` is the message's id, which stays the same in every
 //! attempt, and its `key` is the optional ordering key. To send it, `Kafka` looks up the partitions' leaders, chooses the
@@ -180,9 +181,12 @@ impl Kafka {
         let record = Record {
             key: (!call.key.is_empty()).then_some(call.key.as_bytes()),
             value: call.payload.as_deref(),
+            // `Atone-Barrier` has the message's id, by which a consumer can recognize a repeated message.
             headers: call.headers.iter().chain([("Atone-Barrier", call.token.as_str())]).collect(),
             timestamp_ms: wall_ms() as i64,
         };
+
+        // `stamp` has the producer id and sequence number, which the broker's connection gets from `attempt`.
         let request = |stamp| messages::produce(&self.topic, partition as i32, &record, stamp);
         let attempt = self.producers.attempt(partition, &call.key, &call.token);
         outcome(broker.produce(&self.connector, attempt, request).await?)
@@ -222,7 +226,8 @@ impl Transport for Kafka {
         Box::pin(self.produce(call))
     }
 
-    /// A broker cannot run a TCC branch or a saga step, which call a service's paths and need its answer.
+    /// A broker can only take messages. It cannot run the calls that a transaction makes to a service's URL paths, as for a TCC
+    /// branch or a saga step, because those need the service's answer.
     fn has_paths(&self) -> bool {
         false
     }
@@ -232,6 +237,7 @@ impl Transport for Kafka {
         Box::pin(async { Ok(self.find_leaders(false).await.map(drop)?) })
     }
 
+    /// Forgets the leaders and the connections after a timeout, because their host may have disappeared.
     fn reset(&self) {
         *lock(&self.leaders) = Arc::default();
         lock(&self.brokers).values().for_each(|broker| broker.disconnect());

@@ -1,5 +1,5 @@
-//! Formats API responses as tables. Control characters are stripped, so that a transaction's name cannot
-//! inject terminal escape sequences.
+//! Formats the responses of the coordinator's HTTP API as text for the `atone` command, mostly as tables. The types in `api`
+//! document the fields. Control characters are stripped, so that a transaction's name cannot inject terminal escape sequences.
 
 use super::rows;
 use atone_tc_server_management::api;
@@ -7,6 +7,7 @@ use comfy_table::{Table, presets};
 use serde::Serialize;
 use serde_json::Value;
 
+/// What an operator should do about a blocked rollback.
 const ADVICE: &str = "see the rows with atone tx show, then use atone tx resolve";
 
 /// Formats a field: nothing for `None`, and a list with commas.
@@ -74,7 +75,8 @@ pub(super) fn transactions(answer: &api::Transactions) -> String {
     )
 }
 
-/// The output of `atone tx show`: the transaction's fields, branches, dependencies, locks, waits and timeline.
+/// The output of `atone tx show`: the transaction's fields, branches, dependencies, locks, waits and timeline. `fetched` has the
+/// rows of its branches, by branch id. An *open branch* is a local transaction that has written under the xid and has not ended.
 pub(super) fn transaction(answer: &api::TransactionDetails, fetched: &rows::Fetched) -> String {
     let (mut text, tx) = (String::new(), &answer.transaction);
     let fields = [
@@ -190,6 +192,9 @@ fn branch(branch: &api::Branch, fetched: &rows::Fetched) -> String {
             text += &format!("  ({} statements in all)\n", origin.statement_count);
         }
     }
+
+    // Some branches are calls to a service, and `operation` names the last call. A TCC (try, confirm, cancel) branch has the
+    // calls `confirm` and `cancel`. A step of a saga has an `action`, and `compensate`, which reverses it.
     if let Some(operation) = &branch.operation {
         let path = match operation.as_str() {
             "confirm" => &branch.confirm,
@@ -258,6 +263,7 @@ pub(super) fn begun(answer: &api::Begun) -> String {
     format!("{}\n", cell(&answer.xid))
 }
 
+/// The status after a commit or rollback. The response has a reason if the rollback is blocked.
 pub(super) fn decided(answer: &api::Outcome) -> String {
     let [xid, status, reason] = [cell(&answer.xid), cell(&answer.status), cell(&answer.reason)];
     if reason.is_empty() {
@@ -267,7 +273,8 @@ pub(super) fn decided(answer: &api::Outcome) -> String {
     }
 }
 
-/// The verdict if the request for it has failed.
+/// The *verdict* of `atone health` says whether the whole deployment works. This is the one to show if the request for it has
+/// failed.
 pub(super) fn unknown_verdict(error: &impl ToString) -> api::HealthVerdict {
     let why =
         api::Problem { kind: "no_verdict".to_owned(), message: error.to_string(), ..Default::default() };
@@ -331,7 +338,7 @@ pub(super) fn problems<'a>(problems: impl IntoIterator<Item = &'a api::Problem>)
     problems.into_iter().map(line).collect()
 }
 
-/// Empty if there are none.
+/// The calls and messages that do not reach their service or broker. The text is empty if there are none.
 pub(super) fn delivery_problems(problems: &[api::DeliveryProblem]) -> String {
     if problems.is_empty() {
         return String::new();
@@ -352,7 +359,7 @@ pub(super) fn delivery_problems(problems: &[api::DeliveryProblem]) -> String {
     format!("\nDELIVERY problems; see atone messages list and atone tx show\n{rows}")
 }
 
-/// A line for each proxy that a list lacks.
+/// A warning for each proxy that has not replied, so that a list which is gathered from all proxies lacks its part.
 pub(super) fn missing_proxies(names: &[String]) -> String {
     let line = |proxy| format!("incomplete: proxy {} did not reply\n", cell(proxy));
     names.iter().map(line).collect()

@@ -44,7 +44,7 @@ pub struct Holder {
     pub role: Role,
 }
 
-/// Why the file cannot be used. Messages start with the path, because they follow `key = `.
+/// Why the file cannot be used. Each message starts with the path, because the caller puts `tokens_file = ` before it.
 #[derive(Debug, thiserror::Error)]
 pub enum TokensError {
     /// The file cannot be read.

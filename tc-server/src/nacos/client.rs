@@ -1,8 +1,11 @@
 //! Runs an operation on any server of a Nacos cluster. It detects the version and logs in as needed.
 //!
-//! Nacos is the service registry in which Seata's clients find their coordinator. Nacos 2 and Nacos 3 have different HTTP APIs
-//! (see `api`). The attempts nest: `run` tries each server, `run_on` tries each version's API there, and `attempt` logs in and
-//! sends one request.
+//! Seata is another system for distributed transactions, whose client libraries can use Atone as their coordinator. They find it
+//! in Nacos, a service registry, where each registered address is an *instance*. An `Operation` is one request to that registry,
+//! such as to register this node or to list the instances.
+//!
+//! Nacos 2 and Nacos 3 have different HTTP APIs (see `api`). The attempts nest: `run` tries each server, `run_on` tries each
+//! version's API there, and `attempt` logs in and sends one request.
 
 use super::api::{self, Instance, Operation, Reply, Version};
 use super::http::{Http, Response};
@@ -92,8 +95,9 @@ impl Client {
 
     /// Runs an operation on one server, with each version's API in turn unless the version is configured.
     async fn run_on(&mut self, server: &str, operation: Operation<'_>) -> Result<Reply, String> {
-        // The older API comes first each time. From Nacos 3.0 to 3.2.1, only its requests reach the server that is responsible for an
-        // instance (https://github.com/alibaba/nacos/issues/14992). The releases of Nacos 3 differ in how they refuse it.
+        // The older API comes first each time. From Nacos 3.0 to 3.2.1, only its requests reach the server that is responsible
+        // for an instance (https://github.com/alibaba/nacos/issues/14992). The releases of Nacos 3 differ in how they refuse the
+        // older API, so any error response leads on to the newer one.
         let versions =
             self.settings.version.map_or(vec![Version::Two, Version::Three], |version| vec![version]);
         let mut refusal = None;

@@ -1,5 +1,8 @@
 //! The privileges that the service account needs. If the catalog hid a trigger, routine or foreign key from
 //! it, those writes would go uncaptured, so startup fails instead.
+//!
+//! In this file, `name` is the database's name in the configuration, for messages. `grants` are the lines of `SHOW GRANTS`. A
+//! `Grant` is a GRANT statement that a DBA should run, and is either required or optional.
 
 use crate::{BackendError, Finding, Grant};
 use atone_sql::mysql::sql::identifier;
@@ -10,8 +13,8 @@ use mysql_async::{Conn, prelude::Queryable};
 const NEEDED: [&str; 8] =
     ["SELECT", "INSERT", "UPDATE", "DELETE", "TRIGGER", "PROCESS", "SHOW VIEW", "CREATE"];
 
-/// With the key `schemas`, these are needed only in the listed schemas. The others stay global, because they show the catalog,
-/// and a trigger or routine in any schema can write a protected table.
+/// With the key `schemas`, these are needed only in the listed schemas. `CREATE` is needed only in the schema `atone`. The others
+/// stay global, because they show the catalog, and a trigger or routine in any schema can write a protected table.
 const WRITES: [&str; 3] = ["INSERT", "UPDATE", "DELETE"];
 /// What is then needed on the schema `atone`.
 const OWN_WRITES: [&str; 4] = ["INSERT", "UPDATE", "DELETE", "CREATE"];
@@ -82,7 +85,7 @@ async fn grants(conn: &mut Conn, name: &str) -> Result<Vec<String>, BackendError
 }
 
 /// Whether the account has the grant option for the schema `atone`. It needs that to grant each application account INSERT on the
-/// undo table. On MariaDB, the account's resource limits follow the option.
+/// undo table. The option need not end its line, because MariaDB prints the account's resource limits after it.
 fn may_grant(grants: &[String]) -> bool {
     let there = |grant: &&String| {
         [" ON *.* TO ", " ON `atone`.* TO ", " ON atone.* TO "].iter().any(|on| grant.contains(on))

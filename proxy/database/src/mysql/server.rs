@@ -3,8 +3,9 @@
 //! The *identity* changes with each restart and failover. The proxy *probes* it regularly. A new server is accepted only if it is
 //! writable and has the same *lineage*, the random id that replicas and backups inherit.
 //!
-//! `PrimaryInfo` is the result of a probe: the identity, and the reason if the server is refused. `Server` is the trait through
-//! which `crate::primary` runs the probes for both dialects, and documents its methods.
+//! `PrimaryInfo` is the result of a probe. Its `primary` is the identity, and `refused` is the reason if the server is not
+//! accepted. Only PostgreSQL uses its `alias`. `Server` is the trait through which `crate::primary` runs the probes for both
+//! dialects, and documents its methods.
 
 use super::connect::ServerChanged;
 use super::{
@@ -25,7 +26,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Within one statement, uptime and clock refer to the same instant, so their difference (the start time) is
 /// constant. It is taken modulo 2^64, because a session may have set its clock to an earlier time.
 ///
-/// The parts are binary, because sessions run it too, in any character set.
+/// The parts are cast to binary, because the proxy also runs this query in clients' sessions, which may have any character set.
 const MYSQL: &str = "SELECT CONCAT_WS(':', CAST(@@server_uuid AS BINARY), \
     CAST((18446744073709551616 + UNIX_TIMESTAMP() - \
     (SELECT CAST(VARIABLE_VALUE AS DECIMAL(20)) FROM performance_schema.session_status \
@@ -46,7 +47,7 @@ pub(crate) struct Pools {
     /// For *holds*, the short row locks by which the service account makes a SKIP LOCKED read skip globally locked rows. They
     /// have their own pool, so that they never make a transaction wait for a connection.
     pub holds: Pool,
-    /// The driver's pools keep the password that they were made with.
+    /// The password that the pools were made with. The driver cannot change it, so a new password needs new pools.
     password: Arc<str>,
 }
 
@@ -63,7 +64,7 @@ impl MySql {
             Err(error) => return Err(self.wrap(error)),
         };
 
-        // This proxy writes nothing to the database, so it accepts any server.
+        // A database that is configured as `read_only` gets no write, so any server is accepted for it, even a replica.
         if self.read_only {
             return Ok(PrimaryInfo { primary, alias: None, refused: None });
         }
@@ -145,7 +146,8 @@ impl Server for MySql {
         }
     }
 
-    /// Clears what was cached from the old primary.
+    /// Clears what was cached from the old primary: the table definitions, and the rights that were granted to application
+    /// accounts.
     fn forget(&self) {
         self.catalog.forget();
         self.grants.forget();

@@ -14,8 +14,9 @@ use atone_sql::{
 use mysql_async::{Conn, prelude::Queryable};
 use std::collections::HashMap;
 
-/// The schema, the owner, its kind, and for each parameter its name, type, collation and mode. The owner of a trigger's columns is
-/// its table, and their `EXTRA` stands in place of the mode.
+/// One row for each parameter: the schema, name and kind of its routine, and then its own name, type, collation and mode (IN, OUT
+/// or INOUT). `COLUMNS` gives rows of the same form for a table with triggers, with the table in place of the routine, and a
+/// column's `EXTRA` in place of the mode. The code calls the routine or table the `owner`.
 const PARAMETERS: &str = "SELECT SPECIFIC_SCHEMA, SPECIFIC_NAME, CONCAT(ROUTINE_TYPE), PARAMETER_NAME, DTD_IDENTIFIER, COLLATION_NAME, \
     PARAMETER_MODE FROM information_schema.PARAMETERS WHERE SPECIFIC_SCHEMA NOT IN ('sys', 'mysql') AND PARAMETER_NAME IS NOT NULL \
     ORDER BY ORDINAL_POSITION";
@@ -70,7 +71,8 @@ impl Declarations {
         Ok(all)
     }
 
-    /// Analyses a routine. `kind` is FUNCTION or PROCEDURE. An empty body is one that cannot be read.
+    /// Analyses a routine. `kind` is FUNCTION or PROCEDURE. An empty body is one that cannot be read. `mode` is the `sql_mode`
+    /// under which the body is lexed.
     pub(super) fn routine(
         &self,
         schema: &str,
@@ -109,6 +111,7 @@ impl Declarations {
         };
         Definition::Trigger(Trigger {
             routine: Routine {
+                // A trigger names a column only as `NEW.a` or `OLD.a`, so the columns are not declared as variables of its body.
                 code: code_of(body, mode, &[]),
                 parameters,
                 has_outputs: false,
@@ -123,7 +126,8 @@ impl Declarations {
 /// A view whose query the server has printed.
 pub(super) fn view(query: &str) -> Definition {
     let view = outline(query.as_bytes(), SqlMode::default()).map(|query| View::of(&query));
-    // The statements that reach a view without a readable text reach all tables anyway.
+    // A view whose text cannot be read gets a definition that uses no table. That is safe, because a statement on such a view
+    // counts as using all tables anyway.
     Definition::View(view.unwrap_or_else(|_| View::using(&[], &[])))
 }
 

@@ -1,10 +1,16 @@
 //! Builds a table's *entry* from `pg_catalog`: all that the proxy must know to capture, lock and restore its rows.
 //!
-//! A table that cannot be captured gets an entry too. That has the reason, and what the checks of local writes need.
+//! A table that cannot be captured gets an entry too. That has the reason, and the facts that are needed to check ordinary writes
+//! to it for global locks.
 //!
 //! An entry is built in two steps. `basic_entry` has what is known of every table, such as its triggers. `Entry::table` then gets
 //! either the columns and keys, or the reason why the table cannot be captured. The rows of each catalog query are read by the
 //! module that holds its text.
+//!
+//! `TableFacts` is the result of the query on the table itself. Its `locked_as` is the name under which the rows get global
+//! locks, which for a partition is that of its root. A table *is ordinary* if it is neither partitioned nor a view. `children`
+//! are the foreign keys that reference the table, and `parents` are its own. `Entry` and `PostgresEntry` document the fields that
+//! are filled here.
 
 use super::{
     foreign_keys::{self, AllForeignKeys},
@@ -104,11 +110,14 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
     let may_suppress_triggers = facts.may_set_replication_role
         || *client.can_suppress_triggers.get_or_try_init(|| can_suppress_triggers(client)).await?;
     let mut entry = basic_entry(&facts, &foreign_keys, may_suppress_triggers);
+
+    // A table's *neighbors* are its partitions, and the tables at the other end of foreign keys.
     entry.as_postgres_mut().has_neighbors =
         !facts.is_ordinary() || !children.is_empty() || !parents.is_empty();
 
-    // Stop here if its kind or one of its columns rules out an undo. In `columns`, `all` and `fields` have every column, the
-    // latter as the fields of a binary row. `stored` has those of an image, which leaves out generated columns.
+    // Stop here if its kind or one of its columns rules out an undo. `columns.all` has every column, and `columns.fields`
+    // describes the same columns as the fields of a binary row. `columns.stored` has only those that an image holds, which leaves
+    // out generated columns.
     let columns = match facts.obstacle() {
         Some(why) => Err(why),
         None => TableColumns::of(columns.iter().map(CatalogColumn::read).collect::<Result<_, _>>()?, &types),
@@ -121,15 +130,16 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         }
     };
 
-    // `super::plain` lists the types and properties that a plain table may have. Note those of this table that are *unlisted*
-    // there.
+    // `super::plain` lists the types and properties with which an undo is known to work. Note those of this table that are
+    // *unlisted* there. For those, writes are refused, or each commit first tries a part of its undo.
     let stored_types = columns
         .fields
         .iter()
         .filter_map(|field| Some((columns.stored[field.column?].name.as_str(), field.kind)));
     entry.as_postgres_mut().unlisted = types.unlisted(&Vec::from_iter(stored_types), &properties)?;
 
-    // A column's *form* says how equal values get one lock key. Only keys on uncommon types need a query for that.
+    // A column's *form* says how equal values get one lock key. The forms of common types are known. `unclear` finds the unique
+    // or foreign keys on other types, which need a query.
     let mut forms = forms::known(&columns.fields);
     if keys::unclear(&indexes, &forms, &columns.all) || foreign_keys.unclear(&columns.stored, &columns.fields)
     {
@@ -220,7 +230,9 @@ fn basic_entry(facts: &TableFacts, foreign_keys: &AllForeignKeys, may_suppress_t
     }
 }
 
-/// The table's columns and unique keys. The error says why its rows cannot be identified.
+/// The table's columns and unique keys. `key` identifies a row, and `derived` has the keys on expressions or generated columns.
+/// `only` makes the proxy's statements say `ONLY`, so that they leave inheriting tables alone. The error says why the rows cannot
+/// be identified.
 fn describe_rows(
     facts: &TableFacts,
     columns: &TableColumns,

@@ -3,8 +3,10 @@
 //! Only idle connections are reused. One that is dropped during a query or transaction is closed, and the
 //! server rolls back. `deadpool` limits the size and queues the requests.
 //!
-//! A `Session` is a connection that has been taken from a pool, and not a client's session. An *owner's function* is a temporary
-//! function through which statements run as a table's owner (`super::owner_function`).
+//! A `Session` is a connection that has been taken from a pool, and not a client's session.
+//!
+//! A statement on a table may run code that the table's owner has written, such as a trigger. That code must not get the service
+//! account's rights. So such a statement may run as the owner, through a temporary *owner's function* (`super::owner_function`).
 
 use super::{
     BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits,
@@ -40,7 +42,8 @@ pub(crate) struct Pools {
     /// For holds, the short row locks that make a SKIP LOCKED read skip globally locked rows (`crate::hold`). They have a pool of
     /// their own, so that they never make a transaction wait for a connection.
     pub holds: Pool,
-    /// For finishing XA branches. These connections keep the role that they have set last, and run nothing else.
+    /// For `COMMIT PREPARED` and `ROLLBACK PREPARED` of XA branches, which need the role that has prepared the branch. These
+    /// connections keep the role that they have set last, so they run nothing else.
     pub finishers: Pool,
 }
 
@@ -246,6 +249,7 @@ impl Pool {
         })
     }
 
+    /// Closes the connections that have been idle for `idle_timeout`.
     pub(crate) fn close_idle(&self) {
         self.0.retain(|slot, _| slot.idle_since.elapsed() < self.0.manager().idle_timeout);
     }
@@ -354,13 +358,14 @@ impl Session {
         Ok(())
     }
 
-    /// Rolls back. The functions that the transaction has made for tables' owners are created again, so that the connection keeps
-    /// them.
+    /// Rolls back. The rollback also takes back the owner's functions that the transaction has created or dropped. So those
+    /// changes are repeated afterwards, and the connection keeps its functions.
     pub(crate) async fn roll_back(&mut self) -> Result<(), BackendError> {
         let mut afterwards = self.owner_functions().rolled_back();
 
-        // An owner's code may have left advisory locks or prepared statements, which survive the rollback. A call that has failed
-        // has skipped its own check for them, so it runs here.
+        // An owner's code may have left advisory locks or prepared statements, which survive the rollback. `CHECK_SESSION`
+        // releases the locks, and fails if there is such a statement. A call that has failed has skipped that check, so it runs
+        // here.
         if self.owner_calls.take().is_some() {
             afterwards = format!("{CHECK_SESSION}; {afterwards}");
         }

@@ -54,6 +54,8 @@ pub(crate) async fn run(
     request: Request<Body>,
 ) -> Response {
     let (mut done, response) = oneshot::channel();
+
+    // `work` tracks the tasks that a shutdown waits for.
     let work = gateway.work.clone();
     let task = async move {
         let started = Instant::now();
@@ -111,7 +113,7 @@ async fn serve(
 
     // Run attempts until one commits or may not be repeated. The coordinator allows a retry only if the failed attempt is wholly
     // undone, and its writes have failed only because of other transactions. `losses` counts those failed attempts. After
-    // several, `precedence` lets the request run alone.
+    // several, `precedence` holds back the gateway's other requests for a while, so that this one can run alone.
     let first = Instant::now();
     let mut losses = 0;
     loop {
@@ -165,7 +167,7 @@ async fn admit(gateway: &Gateway, request: Request<Body>) -> Option<(Replay, Tur
     Some((request, turn))
 }
 
-/// The gateway's response to a request that was not forwarded.
+/// The gateway's response to a request that was not forwarded. It names an xid, even if no transaction has begun under that.
 fn not_begun(code: StatusCode, text: &str, xid: Xid) -> (Outcome, Response) {
     (Outcome::NotBegun, failed(code, text, xid, "not_begun"))
 }
@@ -189,7 +191,8 @@ async fn transact(
     let deadline = tokio::time::Instant::now() + timeout;
     carriers::put_xid(request.headers_mut(), xid);
 
-    // Begin the transaction, and tell the coordinator where the request came from.
+    // Begin the transaction. This proxy is its *owner*, so it is rolled back if the proxy is gone. Then tell the coordinator, for
+    // operators, where the request came from: the client's address, and the W3C trace header that `put_xid` has ensured.
     let owner = Some(gateway.coordinator.gateway_owner());
     if let Err(error) = gateway.coordinator.begin_as(DECIDER, owner, xid, name, timeout).await {
         tracing::warn!(%error, "the gateway cannot begin a global transaction");
@@ -250,6 +253,7 @@ async fn fail(gateway: &Gateway, xid: Xid, code: StatusCode, reason: &str) -> Re
 async fn commit(gateway: &Gateway, xid: Xid) -> Result<TxStatus, (Outcome, Response)> {
     match gateway.coordinator.commit_as(DECIDER, xid).await {
         Ok(status) => Ok(status),
+        // The transaction is already decided, or a branch has failed, or it has read a change that has not committed.
         Err(CallError::Refused(
             refusal @ (Refusal::Finished { .. } | Refusal::RollbackOnly { .. } | Refusal::ReadUndone { .. }),
         )) => {

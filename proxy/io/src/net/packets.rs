@@ -1,4 +1,5 @@
-//! A buffered stream, read by frames. Consuming buffered bytes never copies them.
+//! `Packets`, the proxy's buffered connection to a client or a database, which is its *peer*. Consuming buffered bytes never
+//! copies them.
 //!
 //! Its writes can be delayed in three ways:
 //!
@@ -173,8 +174,8 @@ impl Packets {
         Ok(self.stream.read_buf(&mut self.buffer).await? > 0)
     }
 
-    /// Waits for the peer to disconnect, after a grace period: a client may send a last command and leave
-    /// without reading the reply. Bytes that arrive meanwhile are buffered up to a limit, beyond which a
+    /// Returns once the peer has disconnected. It only starts to look after `DISCONNECT_GRACE`, because a client may send a last
+    /// command and leave without reading the reply. Bytes that arrive meanwhile are buffered up to a limit, beyond which a
     /// disconnect is not detected.
     pub async fn gone(&mut self) {
         tokio::time::sleep(DISCONNECT_GRACE).await;
@@ -197,7 +198,7 @@ impl Packets {
         tokio::time::timeout(MOMENT, drain).await.is_ok()
     }
 
-    /// Lets the connection end within seconds if the client's host vanishes.
+    /// Shortens the TCP keepalive of a client's connection, so that it ends within seconds if the client's host vanishes.
     pub fn shorten_keepalive(&self) {
         match &self.stream.socket {
             Stream::Plain(socket) => atone_protocol::socket::shorten_keepalive(socket),
@@ -248,12 +249,12 @@ impl Packets {
         Ok(())
     }
 
-    /// Overwrites buffered bytes.
+    /// Sets each buffered byte in this range to `byte`.
     pub fn overwrite(&mut self, range: std::ops::Range<usize>, byte: u8) {
         self.buffer[range].fill(byte);
     }
 
-    /// Replaces the buffered bytes from this offset on.
+    /// Overwrites buffered bytes with `bytes`, starting at this offset. The length of the buffer stays the same.
     pub fn replace(&mut self, at: usize, bytes: &[u8]) {
         self.buffer[at..at + bytes.len()].copy_from_slice(bytes);
     }
@@ -277,7 +278,8 @@ impl Packets {
     pub async fn lone_packet(&mut self, limit: usize) -> io::Result<Packet> {
         self.fill_exactly(HEADER).await?;
 
-        // A PROXY protocol header is not expected here, and fails the connection.
+        // A load balancer may send a header of the PROXY protocol first, to name its client. None is expected here, so one fails
+        // the connection.
         super::proxy_protocol::refuse_header(&self.buffer)?;
         let (length, _) = header(&self.buffer).unwrap_or_default();
         if length > limit.min(MAX_PAYLOAD - 1) {
@@ -541,7 +543,8 @@ impl Packets {
         Ok(Message { tag, frame: self.take(length) })
     }
 
-    /// Like [`Self::message`], for a client's message, which is charged to the memory budget by its header.
+    /// Like [`Self::message`], for a client's message, which is charged to the memory budget as soon as its header gives its
+    /// length. `for_text` is the memory that the analysis of such a statement needs.
     pub async fn charged_message(&mut self, limit: usize) -> io::Result<ChargedMessage> {
         self.fill_to(postgres::message::HEADER).await?;
         if let Some(Ok((_, length))) = postgres::header(&self.buffer)
@@ -579,7 +582,8 @@ impl Packets {
         Ok(self.take(length).to_vec())
     }
 
-    /// Writes while buffering replies, because the peer may stop reading until its replies are consumed.
+    /// Writes while buffering replies, because the peer may stop reading until its replies are consumed. Holds, gates and the
+    /// hook do not apply to this write.
     pub async fn write_while_reading(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         self.sends += 1;
         poll_fn(|cx| {

@@ -2,6 +2,8 @@
 //!
 //! A node's *identity* is its cluster's id and its own node id. It is stored in the data directory. A new node has none until it
 //! founds a cluster, or a leader tells it to join one.
+//!
+//! `Cluster` is this process's membership in its cluster. Its `node()` is the Raft node, once that runs.
 
 use super::Cluster;
 use atone_tc_server_raft::raft::{
@@ -17,7 +19,8 @@ impl Cluster {
         self.identity().is_some_and(|me| (me.cluster, me.node) == (message.cluster, message.to))
     }
 
-    /// Answers one peer message, unless it is for the HTTP API or for Seata's clients.
+    /// Answers one peer message. It refuses those that concern clients: requests to the HTTP API, and those for the clients of
+    /// Seata, another transaction system.
     pub async fn answer(&self, message: PeerMessage) -> PeerReply {
         let addressed = self.is_recipient_of(&message);
         match message.request {
@@ -36,12 +39,14 @@ impl Cluster {
             PeerRequest::Leave => self.leave(),
             // No node sends this variant.
             PeerRequest::Unused => PeerReply::Refused("unknown request".to_owned()),
-            // The leader reports the log index that each node has acknowledged. A node that later starts with a shorter log has
-            // lost data.
+            // The leader reports the log index that each node has acknowledged, and `self.reached` keeps those. A node that later
+            // starts with a shorter log has lost data.
             PeerRequest::Acknowledged(reached) => {
                 self.reached.hear(&reached);
                 PeerReply::Done
             }
+
+            // Raft's own messages, including those with which a leader hands over to its successor.
             request @ (PeerRequest::Append(_)
             | PeerRequest::Vote(_)
             | PeerRequest::PreVote(_)
@@ -120,7 +125,7 @@ impl Cluster {
         reply
     }
 
-    /// Marks the directory as removed and stops the process.
+    /// This node was removed from its cluster. Records that in the data directory, and stops the process.
     fn leave(&self) -> PeerReply {
         let Some(me) = self.identity() else { return PeerReply::Done };
         if let Err(error) = self.directory.become_node(&Identity { removed: true, ..me }) {

@@ -41,15 +41,19 @@ pub struct Sample {
     pub waits: u64,
 }
 
-/// Where a waiter is queued.
+/// Where a waiter is queued. The leader has one queue for the requests that take or check locks, and another for reservations.
 #[derive(Clone, Copy)]
 pub(super) enum Place {
+    /// The waiter's id in the queue for locks.
     LockQueue(u64),
+    /// The reservation's number in the order of arrival.
     Reservation(Position),
 }
 
+/// A wait that has not ended.
 pub(super) struct CurrentWait {
     pub kind: WaitKind,
+    /// The session that waits.
     pub waiter: Actor,
     /// The first key that was in its way.
     pub want: LockRequest,
@@ -74,6 +78,7 @@ pub(super) struct Observations {
 }
 
 impl Observations {
+    /// Adds a sample, and drops the oldest if there are too many. It also starts the next period of `hot` when that is due.
     pub(crate) fn add_sample(&mut self, sample: Sample) {
         if self.samples.len() == MAX_SAMPLES {
             self.samples.pop_front();

@@ -1,7 +1,10 @@
 //! openraft's state machine: applies commands, and builds and installs snapshots.
 //!
-//! A *command* is one Raft log record with many entries of the state. An `Image` is the content of a snapshot: a copy of the
-//! state, the last applied entry and the membership.
+//! The *state* is the coordinator's replicated data, such as its transactions and locks. An *entry* is one change to it, such as
+//! a commit. A task, the *batcher*, combines many entries into one *command*, which is one record of the Raft log. openraft calls
+//! such a record an entry too.
+//!
+//! An `Image` is the content of a snapshot: a copy of the state, the id of the last applied log record, and the membership.
 
 use super::snapshot::{self, Image};
 use super::writer::{Disk, run_blocking};
@@ -19,8 +22,9 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// The transactions that this node's own proposals have decided or changed, since the leader last took them.
 ///
-/// They are added under the state's write lock. So whoever reads the state finds here every change that it can see there. The
-/// [`Effects`](crate::state::Effects) of the same entries reach the leader later, through the batcher.
+/// The leader also learns of these changes from the entries' [`Effects`](crate::state::Effects), but those reach it later,
+/// through the batcher. This list is filled under the state's write lock, so it already has every change that a reader of the
+/// state can see.
 #[derive(Clone, Default)]
 pub(super) struct ChangedTransactions(Arc<std::sync::Mutex<Vec<Xid>>>);
 
@@ -46,7 +50,7 @@ pub(super) struct Machine {
     membership: Membership,
     directory: PathBuf,
     disk: Arc<dyn Disk>,
-    /// Held while a snapshot is built, which can outlast Raft's shutdown.
+    /// Held while a snapshot is built. A build can outlast Raft's shutdown, so a stopping node waits for this lock.
     building: Arc<Mutex<()>>,
 }
 

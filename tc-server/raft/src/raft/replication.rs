@@ -4,8 +4,8 @@
 //! follower's log, that stream has only one request. So the first request is an ordinary call, and a second one opens a gRPC
 //! stream.
 //!
-//! The follower must handle the requests in order. Otherwise it would deny an entry that it has acknowledged, and the leader would
-//! take that for a lost log.
+//! The follower must handle the requests in order. Otherwise it could report that it lacks an entry which it has already
+//! acknowledged, and the leader would conclude that it has lost its log.
 //!
 //! A request without entries is a heartbeat or a probe if it is the first. Later it is a *notice*, which only tells the follower
 //! that more entries are committed.
@@ -176,7 +176,8 @@ impl<'p> Pipeline<'p> {
         Ok(())
     }
 
-    /// Matches a reply with the oldest request.
+    /// Matches a reply with the oldest request. `check_reachable` logs a change of the follower's reachability, and turns a
+    /// failure into openraft's error.
     fn receive(&mut self, answer: Result<Vec<u8>, String>) -> Result<Outcome, NoReply> {
         let reply = self.peer.check_reachable(read_reply(&self.peer.address, answer))?;
         let (PeerReply::Append(Ok(reply)), Some(sent)) = (reply, self.in_flight.pop_front()) else {
@@ -187,7 +188,8 @@ impl<'p> Pipeline<'p> {
             (AppendReply::Success, _) => Ok(Ok(sent.last)),
             (AppendReply::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
             (AppendReply::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
-            // A conflict means that the follower lacks the previous entry, so a request without one cannot have a conflict.
+            // A conflict means that the follower lacks the previous entry, so a request without one cannot have a conflict. No
+            // node sends `Unused`.
             (AppendReply::Conflict, None) | (AppendReply::Unused, _) => Err(self.peer.unexpected_reply()),
         }
     }

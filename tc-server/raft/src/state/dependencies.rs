@@ -2,9 +2,13 @@
 //!
 //! A *dependency* says that a transaction, the *reader*, has read rows of an undecided one, the *writer*. If the writer rolls
 //! back, the reader cannot commit a write. With a *firm* dependency, the reader cannot commit a write while the writer is
-//! undecided either. Only proxies of release 0.7.0 make dependencies.
+//! undecided either.
 //!
-//! Nothing is updated when a writer is decided. A reader's Register and commit look up the status of its writers instead.
+//! Only proxies of release 0.7.0 make dependencies, because later ones return committed data instead. The coordinator honours
+//! them during a rolling upgrade, and when it replays a stored log.
+//!
+//! Nothing is updated when a writer is decided. The status of a reader's writers is looked up instead when it registers a branch
+//! or commits.
 
 use super::{Decision, Effects, Reply, State};
 use atone_protocol::dependencies::{Dependencies, Dependency, MAX_DEPENDENCIES};
@@ -60,7 +64,7 @@ impl State {
         }
     }
 
-    /// The dependencies of an undecided transaction. After its rollback, only those that had failed it are retained.
+    /// The dependencies of an undecided transaction. After its rollback, at most one is retained: one that forbids its commit.
     pub fn dependencies(&self, xid: Xid) -> &[Dependency] {
         self.dependencies.get(&xid).map_or(&[], Vec::as_slice)
     }
@@ -101,6 +105,8 @@ impl State {
         effects: &mut Effects,
     ) -> Reply {
         let reason = read.describe("which is still undecided after a lock wait timeout or a deadlock");
+
+        // The empty name says that no account or operator has decided this.
         self.decide_rollback(xid, reason.clone(), "", effects);
 
         // A dependency that is retained after the rollback marks the transaction as *retryable*: a new attempt may succeed.
@@ -125,8 +131,8 @@ impl State {
         reply
     }
 
-    /// Adds dependencies, except those on committed writers. Beyond the limit a read gets an unknown writer, which counts as
-    /// rolled back.
+    /// Adds dependencies, except those on committed writers. Beyond `MAX_DEPENDENCIES`, a read gets an unknown writer, which
+    /// counts as rolled back. If the reader is not retained in full, the reply is its outcome, if that is known.
     pub(super) fn depend(&mut self, Dependencies { xid, reads }: Dependencies) -> Reply {
         let Some(tx) = self.transaction(xid) else { return self.ended(xid) };
 

@@ -3,7 +3,13 @@
 //! `Command` and `Entry` are stored with postcard, so the order of their fields and variants must not change. An entry that needs
 //! more fields gets a new variant at the end. So Begin, Register, Commit and Rollback each have several forms.
 //!
-//! A *resource* is a database's configured name. Its *lineage* is a random id that tells databases with one name apart.
+//! The entries use these terms:
+//!
+//! * A *resource* is a database's configured name. Its *lineage* is a random id that tells databases with one name apart.
+//! * A *tenant* is a group of proxies or databases that sees only its own transactions.
+//! * A *TCC* (try, confirm, cancel) branch is a service's reservation, which the leader confirms or cancels after the decision.
+//! * A *saga* is a sequence of *steps*. Each has an *action*, which is a call to a service, and a compensation that reverses it.
+//! * *Seata* is another system for distributed transactions, whose clients can use this coordinator.
 
 use super::{
     Callback, EnlistmentChange, Key, Keys, Kind, Millis, NewSaga, SeataRegister, SeataReport, TopologyChange,
@@ -144,8 +150,8 @@ pub enum Entry {
         /// The tenant that owns it.
         tenant: String,
     },
-    /// The rest of this command is based on the memory of this term's leader. If the command reaches the log
-    /// in another term, none of it is applied.
+    /// The first entry of a command. The other entries rely on what the leader of this term knows only in its memory. If the
+    /// command reaches the log in another term, none of it is applied.
     Led {
         /// The Raft term.
         term: u64,
@@ -204,7 +210,7 @@ pub enum Entry {
         /// The session.
         origin: Arc<Origin>,
     },
-    /// Registers a branch that takes no locks.
+    /// Registers a branch that takes no locks, such as a TCC or an XA branch.
     AddBranch {
         /// The transaction.
         xid: Xid,
@@ -243,8 +249,8 @@ pub enum Entry {
         /// The reason, for display.
         reason: String,
     },
-    /// Changes a primary, or the list of *reporters*. Those are the proxies that may have *open branches*, which are local
-    /// transactions that have written and have not ended.
+    /// Changes which server is a database's primary, or the list of *reporters*. Those are the proxies that may have *open
+    /// branches*, which are local transactions that have written and have not ended.
     Topology(TopologyChange),
     /// The writes of an open branch are lost, so the transaction cannot commit.
     RollbackOnly {
@@ -275,18 +281,21 @@ pub enum Entry {
     SeataRegister(Xid, BranchId, SeataRegister),
     /// Changes a branch of a Seata client.
     SeataReport(Xid, BranchId, SeataReport),
-    /// Records failed writes. Unlike `Failed`, it lets the transaction commit once they are repeated.
+    /// Records *failed writes*: statements that Atone has failed, for example by a timeout on a global lock. They prevent the
+    /// commit. Unlike `Failed`, they stop doing so once the application has repeated them with success.
     WritesFailed(WritesFailed),
-    /// Removes the failed writes that these repeat.
+    /// These writes have committed. Removes the failed writes of the same statements.
     WritesRepeated(WritesCommitted),
-    /// Compares the next primary of the database with this lineage to what has been decided. It precedes the change of the topology.
+    /// The database with this lineage is about to get another primary, and `Contents` says which branches that server has. This
+    /// compares them with the decided transactions, to find lost commits. It precedes the `Topology` entry that changes the
+    /// primary.
     Succession(Option<Lineage>, atone_protocol::primaries::Contents),
     /// The operator with this name acknowledges the *loss* with this number. A loss lists the commits that a database lacks after
     /// a failover or restore.
     AcknowledgeLoss(u64, String),
-    /// A stream gets a lease on its view of the global locks, or that lease has ended.
+    /// A proxy gets a lease on its copy of the global locks, or that lease has ended.
     ViewLease {
-        /// The stream.
+        /// The stream from the leader that keeps the proxy's copy current. The lease belongs to that stream.
         holder: atone_protocol::feed::Subscription,
         /// True if the stream gets a lease, and false if its lease has ended.
         is_held: bool,
@@ -311,7 +320,8 @@ pub enum Entry {
         /// The budget in MiB.
         mib: u32,
     },
-    /// A proxy has written this time into a database's `atone.progress`.
+    /// A proxy has written this time into a database's `atone.progress`. A server that shows a time there has every branch whose
+    /// transaction had committed by then.
     Progress {
         /// The resource name.
         resource: String,
@@ -325,7 +335,7 @@ pub enum Entry {
     /// `Depend` for *firm* dependencies, which forbid the commit while the writer is undecided. The number is the milliseconds
     /// that the commit waits for them.
     DependFirmly(atone_protocol::dependencies::Dependencies, u64),
-    /// `BeginBy` for a transaction that ends with its owner.
+    /// `BeginBy` for a transaction that is rolled back if its *owner*, the process that will decide it, is gone.
     BeginOwned {
         /// The transaction.
         xid: Xid,
@@ -401,8 +411,8 @@ pub enum Reply {
     Refused(Refusal),
     /// Nothing was changed, because the proposer is no longer the leader.
     Deposed,
-    /// Nothing was registered, because these tables of this resource are *pending*: not all proxies that skip checks on them know
-    /// yet that they are enlisted.
+    /// Nothing was registered, because these tables of this resource are *pending*: they are being enlisted, but a proxy may not
+    /// know that yet, and may still skip its lock checks on them.
     Unenlisted(String, Vec<String>),
 }
 
@@ -415,7 +425,7 @@ pub struct Effects {
     pub moved: Vec<Xid>,
     /// Keys that were released or downgraded to shared, by resource.
     pub freed: Vec<(String, Keys)>,
-    /// Transactions that are no longer retained in full.
+    /// Finished transactions that have been archived, or of which at most the outcome is kept.
     pub forgotten: Vec<Xid>,
 }
 

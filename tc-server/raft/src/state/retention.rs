@@ -4,9 +4,11 @@
 //! 2. Older ones move to the [archive](super::archive). They stay there for an hour, or until the archive exceeds its budget.
 //! 3. After that only the outcome remains, until no late message about the transaction can arrive.
 //!
-//! The *outcome* is whether the transaction has committed. An xid is past the *horizon* once it is `HORIZON_MS` old, and too old
-//! to have a live branch. The state's `forgotten` is the begin time of the newest xid that was dropped, so that no such xid can
-//! begin again. Its `expiries` lists the finished transactions of stage 1, by the time at which their retention ends.
+//! The *outcome* is whether the transaction has committed. An xid is past the *horizon* once it is `HORIZON_MS` old, and so too
+//! old to have a branch that is still running.
+//!
+//! The state's `forgotten` is the begin time of the newest xid that was dropped. It keeps a dropped xid from beginning again. The
+//! state's `expiries` lists the finished transactions of stage 1, by the time at which their retention ends.
 //!
 //! All of this happens when the entry `Tick` is applied. The leader proposes one when something is due.
 
@@ -21,7 +23,7 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 const RECENT: usize = 5_000;
 /// A tick is due only once this many more have finished, so that one log write archives many.
 const ARCHIVE_BATCH: usize = 500;
-/// The most lock keys that are kept of a committed branch. They stand for its *rows*.
+/// The most lock keys that are kept of a committed branch. Each names a row that it has written, so they are called its *rows*.
 const MAX_ROWS: usize = 16;
 
 /// What is retained of finished transactions beyond [`State::transaction`].
@@ -37,7 +39,8 @@ pub(crate) struct Retention {
 impl Retention {
     /// Keeps the first keys of each branch of a transaction that commits, before it releases them. If a database later loses that
     /// commit, they tell an operator which rows it had written. Two kinds of key stand for no written row: a *fence* covers a
-    /// whole table, and an *existence lock* protects a value that foreign keys reference.
+    /// whole table, and an *existence lock* protects a value that foreign keys reference. The branches of clients of Seata,
+    /// another transaction system, are left out.
     pub(super) fn keep_rows(&mut self, xid: Xid, tx: &Transaction) {
         let is_written = |key: &&Key| !key.is_fence() && !key.index().starts_with(EXISTENCE);
         let mut rows = CommittedRows::new();
@@ -144,13 +147,15 @@ impl State {
         }
     }
 
-    /// Takes a transaction back from the archive, so that it can change again.
+    /// Takes a transaction back from the archive, so that it can change again. That is needed if a database has lost its phase
+    /// two, which must then run again.
     pub(super) fn unarchive(&mut self, xid: Xid) {
         let Some(Archived { header, mut transaction, rows }) = self.retention.archive.remove(xid) else {
             return;
         };
 
-        // The id of a saga was moved to the list of ended sagas when it was archived, and stays there.
+        // A *saga* is a transaction that consists of calls to services, and may have an id. That id has moved to the list of
+        // ended sagas when the transaction was archived, and stays there.
         transaction.saga = None;
         self.transactions.insert(xid, Arc::new(transaction));
         self.expiries.insert((header.forget_at, xid));
@@ -184,7 +189,8 @@ impl State {
         }
     }
 
-    /// The next transaction outside the archive whose time has run out, or for which there is no room.
+    /// The next transaction outside the archive whose time has run out, or for which there is no room. `MAX_FINISHED` matters
+    /// only while the log has no archive.
     fn next_to_forget(&self, now: Millis) -> Option<(Millis, Xid)> {
         let (at, xid) = self.expiries.first().copied()?;
         (at <= now || self.expiries.len() > MAX_FINISHED).then_some((at, xid))

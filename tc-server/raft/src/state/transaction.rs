@@ -5,6 +5,10 @@
 //!
 //! A field with `#[serde(skip)]` is not serialized with its struct. Where snapshots need it, they keep it in a separate list, in
 //! `Sections` or `StoredKinds`.
+//!
+//! Besides local transactions, a branch can be a call to a service. The leader confirms or cancels a *TCC* (try, confirm, cancel)
+//! branch after the decision. A *saga* is a transaction whose branches are steps, each with an *action* and a compensation that
+//! reverses it. Branches also come from the clients of *Seata*, another transaction system.
 
 use super::undo_order::{CachedUndoOrder, UndoOrder};
 use super::{Key, Keys, Kind, MAX_EVENTS, Millis, SagaId};
@@ -35,7 +39,7 @@ pub struct Transaction {
     pub next_sequence: u64,
     /// Its events, oldest first.
     pub timeline: Vec<Event>,
-    /// The owning tenant, or empty. Other tenants cannot see the transaction.
+    /// The *tenant*, a group of proxies or databases, that owns it, or empty. Other tenants cannot see the transaction.
     pub tenant: String,
     /// The id of its saga. Snapshots store it in `StoredKinds`.
     #[serde(skip)]
@@ -66,7 +70,8 @@ pub struct Branch {
     /// necessary again. Snapshots store it in `Sections`.
     #[serde(skip)]
     pub undo_key: Option<UndoKey>,
-    /// The session that ran it, if its transaction was slow or blocked. Snapshots store it in `Sections`.
+    /// The session that ran it, for operators. The leader logs that only if the transaction is slow or blocked. Snapshots store
+    /// it in `Sections`.
     #[serde(skip)]
     pub origin: Option<Arc<Origin>>,
     /// How it is finished. Snapshots store it in [`super::StoredKinds`].
@@ -82,7 +87,7 @@ pub struct Branch {
     pub keys: Keys,
     /// How many keys it registered.
     pub registered_keys: u64,
-    /// The keys it holds shared now.
+    /// The keys it holds in shared mode now, such as those of the parent rows that its rows reference.
     pub shared: Keys,
     /// When it was registered.
     pub registered_at: Millis,
@@ -229,13 +234,14 @@ impl Transaction {
         Some(event.map(|event| event.at).or(self.finished_at).unwrap_or(self.deadline_at))
     }
 
-    /// Whether a branch waits for an operator. Outside a rollback, only these can: the confirm of a TCC branch, a commit by
-    /// Seata's client, and a saga's action. `undo_order` exists only while no branch is blocked, which saves the search.
+    /// Whether a branch waits for an operator. Usually that is an undo. Outside a rollback, it is the confirm of a TCC branch, a
+    /// commit by Seata's client, or a saga's action. `undo_order` exists only while no branch is blocked, so the branches are
+    /// searched only without it.
     pub fn is_blocked(&self) -> bool {
         self.undo_order().is_none() && self.branches.values().any(|b| b.status == BranchStatus::Blocked)
     }
 
-    /// The index of a large rollback in which only ordinary undos are left.
+    /// The index that finds the next branch to undo. It exists only for a large rollback in which only ordinary undos are left.
     pub fn undo_order(&self) -> Option<&UndoOrder> {
         self.undo_order.0.as_deref()
     }

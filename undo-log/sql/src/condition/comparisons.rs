@@ -4,8 +4,9 @@
 //! `IS FALSE`, and a boolean column alone or after NOT. A row of columns may stand before `=` or `IN`. Anything else becomes
 //! `Predicate::Unknown`, which may be true for any row. A `None` from the functions here ends up as that.
 //!
-//! An operator is *loose* if it binds no more tightly than `=`. A list of `LISTED` or more items may be *abridged*: the token
-//! list then lacks some of the items (`crate::token`).
+//! A `Cursor` is a range of tokens. An operator is *loose* if it binds no more tightly than `=`, so the first loose one ends the
+//! left side of a comparison. A list of `LISTED` or more items may be *abridged*: the lexer then leaves some of its items out of
+//! the tokens (`crate::token`).
 
 use super::{Comparator, Operand, Predicate, Test};
 use crate::{
@@ -105,7 +106,7 @@ impl ComparisonReader<'_> {
         Some(Predicate::Column(self.column(right)?, self.signed(mirrored, left)?))
     }
 
-    /// The test for a comparison operator and its right side.
+    /// The test for a comparison operator, such as `<=`, and its right side. `sign` is the operator.
     fn signed(&self, sign: &[u8], value: Cursor<'_>) -> Option<Test> {
         let comparator = match sign {
             b"=" => return Some(Test::In((self.values)(value)?)),

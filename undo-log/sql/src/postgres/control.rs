@@ -1,8 +1,10 @@
-//! Parses control statements: `SELECT atone_begin(…)` and the other functions, and `SET atone.xid = …`. Only
-//! the plain forms are accepted. Any other use is refused, so that a mistyped call never passes silently.
+//! Parses PostgreSQL's *control statements*, which the proxy answers itself: `SELECT atone_begin(…)`, the calls of the other
+//! `atone` functions, and `SET atone.xid = …`. Only the plain forms are accepted. Any other use is refused, so that a mistyped
+//! call never passes silently.
 //!
 //! A *template* is a statement's text with a marker in place of each value. It is parsed once, and `control_with_values` fills in
-//! the values of each run. A list of words, as in `is(at, "A B")`, means any one of them.
+//! the values of each run. A `Cursor` is a range of tokens, and `at` is an index into it. A list of words, as in `is(at, "A B")`,
+//! means any one of them.
 
 use super::fragment::{MarkerValue, Values};
 use crate::{
@@ -12,7 +14,8 @@ use crate::{
 };
 
 /// Parses a control statement. Returns `None` if the statement is not one, and `Some(Err(…))` if its form is refused. Arguments
-/// are read as with `standard_conforming_strings` on. If that is off, a string with a backslash would differ, and is refused.
+/// are read as with `standard_conforming_strings` on, and `standard_strings` is the session's value of that setting. If it is
+/// off, the server would read a backslash in a string as an escape, so such a string is refused.
 pub(super) fn control(tokens: Cursor<'_>, standard_strings: bool) -> Option<Result<Control, Unsupported>> {
     let control = set_or_call(tokens)?;
     let differs = |at: usize| tokens.spelling(at).starts_with(b"'") && tokens.spelling(at).contains(&b'\\');
@@ -44,6 +47,8 @@ fn set_or_call(tokens: Cursor<'_>) -> Option<Result<Control, Unsupported>> {
         Some((at, Function::named(name.as_bytes())?))
     };
     let call = tokens.indexes().filter(|at| tokens.is_call(*at)).find_map(function_at)?;
+
+    // The last two arguments are the readers for one argument of the call, and for the result column's alias.
     Some(Control::of_call(tokens, call, argument, |alias| alias.name(0)))
 }
 
@@ -81,6 +86,8 @@ fn literal(tokens: Cursor<'_>) -> Option<Argument> {
 fn argument(item: Cursor<'_>, takes_bytes: bool) -> Option<Argument> {
     // Drivers that interpolate values put them in parentheses.
     let item = item.unwrapped();
+
+    // A cast is the literal, the two tokens of `::`, and a type's name, as in `'x'::pg_catalog.text`.
     let is_type = |at: usize| item.kind(at) == Some(Kind::Word) || item.is_punct(at, b'.');
     let is_cast = item.is_operator(1, b"::") && (3..item.len()).all(is_type);
     let argument = literal(item).filter(|_| item.len() == 1 || is_cast)?;

@@ -1,14 +1,15 @@
 //! Detects calls of functions that may write: any name before a parenthesis that is not a keyword or a common
 //! built-in function.
 //!
-//! It misses hidden calls (views, operators, casts, defaults) and user functions named like a built-in. In a global transaction
-//! such a read is refused if it turns out to have written. Outside one, `super::side_effects` finds such calls by the names in
-//! the catalog.
+//! It misses hidden calls (views, operators, casts, defaults) and user functions named like a built-in. In a global transaction,
+//! a read with such a call is refused if it turns out to have written. Outside one, `super::side_effects` finds such calls by the
+//! names in the catalog.
 
 use crate::token::{Cursor, Kind};
 use std::{collections::HashSet, sync::LazyLock};
 
-/// Parts of the names of built-in functions that must not run twice, or would not give the same rows.
+/// A built-in function whose name contains one of these must not run twice, because it has an effect or gives another result each
+/// time.
 const VOLATILE: [&str; 7] = ["advisory", "nextval", "pg_sleep", "random", "set_config", "setseed", "setval"];
 
 static KNOWN: LazyLock<HashSet<&str>> = LazyLock::new(|| BUILTIN.split_ascii_whitespace().collect());

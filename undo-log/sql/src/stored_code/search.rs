@@ -1,7 +1,12 @@
 //! [`Search`]: one use of a table by which a write or locking read chooses its rows.
 //!
-//! `UPDATE bill SET paid = 1 WHERE id = 7` is a search on `bill` with the condition `id = 7`. A row is *hidden* if it met the
-//! statement's condition until an undecided change. A *claim* is a read with SKIP LOCKED by which a worker takes a job.
+//! `UPDATE bill SET paid = 1 WHERE id = 7` is a search on `bill` with the condition `id = 7`. If an undecided transaction has
+//! deleted bill 7, the statement misses a row that a rollback would bring back. Such a row is *hidden*: it met the condition
+//! before the undecided change, and does not meet it afterwards. The proxy uses a statement's searches to find the changes that
+//! it must wait for.
+//!
+//! *Stored code* is the views, routines and triggers that a statement runs. A *claim* is a read with SKIP LOCKED by which a
+//! worker takes a job, which is a row of a queue table.
 //!
 //! A `Restriction` is what a statement says about a table's rows: a predicate that they must meet, and the columns that it
 //! mentions. A search is built from the text alone. `Search::on` turns it into a `Restriction` once the table's definition is
@@ -76,6 +81,8 @@ impl Search {
     /// The search that may depend on any row of the table with this dotted name. `None` if the name cannot be read.
     pub(super) fn anywhere(name: Cursor<'_>) -> Option<Self> {
         let written = std::str::from_utf8(&name.sql()[name.bytes()]).ok()?;
+
+        // The name ends with the three tokens `schema . table`, if it has a schema.
         let schema = name.len().checked_sub(3).and_then(|at| name.lower_name(at));
         Some(Self { schema, ..Self::named(written, &name.last_name()?) })
     }
@@ -113,13 +120,15 @@ impl Search {
         self.schema.as_ref().is_none_or(|own| own == schema)
     }
 
-    /// Whether it is an INSERT that lists its rows. A trigger may then store other values than it gives.
+    /// Whether it is an INSERT that skips or updates duplicates, and lists its rows. Its condition then comes from the listed
+    /// values, so it cannot be trusted on a table with a trigger, which may store other values.
     pub fn lists_rows(&self) -> bool {
         self.conflict.is_some()
     }
 
     /// What the search says about the rows of this table. `None` if it can miss no row, so that nothing must be waited for. That
-    /// is so when it only uses jobs that its transaction has claimed.
+    /// is so if it only uses jobs that its transaction has claimed, or if it is MySQL's upsert on a table with at most one unique
+    /// key.
     pub fn on(&self, table: &Table) -> Option<Restriction> {
         // `table.derived` has the keys on expressions or generated columns, each of which may be unique.
         if self.needs_several_keys && table.unique_keys().count() + table.derived.len() < 2 {
@@ -137,12 +146,13 @@ impl Search {
         };
         let names_job =
             |key: &Key| column_names(table, key).any(is_claimed) && column_names(table, key).all(is_fixed);
-        // `ctid` stands for `WHERE CURRENT OF` a claiming cursor.
+        // `claimed_columns` has `ctid` if the condition is `WHERE CURRENT OF` the cursor of a claim, which names the row itself.
         if is_claimed(&"ctid".to_owned()) || table.unique_keys().any(names_job) {
             return None;
         }
 
-        // If a name that was read as a variable is a column of this table, the condition means something else.
+        // If a name that was read as a variable is a column of this table, the condition means something else. `insert_order` has
+        // the names of all visible columns.
         let mut restriction = self.restriction.clone();
         if table.insert_order.iter().any(|column| self.variables.contains(column)) {
             restriction.predicate = Predicate::Unknown;

@@ -1,4 +1,5 @@
-//! Converts binary statement parameters and query attributes to SQL literals with the same value and type.
+//! Converts binary statement parameters and query attributes to SQL literals with the same value and type. It also builds
+//! variants of an execution, such as one with only some of its parameters.
 //!
 //! In this file, `count` is the statement's number of parameters, and `attributes` means that the client has negotiated query
 //! attributes. Those are named values that are sent after the parameters.
@@ -35,7 +36,8 @@ pub enum Param {
     Text(Vec<u8>),
     /// A string of bytes.
     Blob(Vec<u8>),
-    /// A date or time: the keyword of its literal, such as `DATE`, and the text between the quotes.
+    /// A date or time: the keyword of its literal, such as `DATE`, and the text between the quotes. The keyword is empty for a
+    /// date with a zero month or day.
     Temporal(&'static str, String),
     /// A parameter of the type DATE that has a time too. Some servers ignore that time.
     DateWithTime(String),
@@ -57,7 +59,7 @@ impl std::hash::Hash for Param {
 pub type ParamType = [u8; 2];
 
 impl Param {
-    /// Whether it is a string whose bytes depend on the character set.
+    /// Whether it is a string with non-ASCII bytes, whose meaning depends on the character set.
     pub fn is_foreign_text(&self) -> bool {
         matches!(self, Self::Text(bytes) if !bytes.is_ascii())
     }
@@ -264,8 +266,8 @@ pub fn selection(
     Some([start, nulls, kinds, bytes].concat())
 }
 
-/// Splits MariaDB's COM_STMT_BULK_EXECUTE into one COM_STMT_EXECUTE for each row. `types` are as in [`execute`].
-/// None if it is malformed, asks for a result per row, or has the indicator DEFAULT or IGNORE.
+/// Splits MariaDB's COM_STMT_BULK_EXECUTE into one COM_STMT_EXECUTE for each row. `types` are as in [`execute`]. None if it is
+/// malformed, asks for a result per row, or has DEFAULT or IGNORE in place of a value.
 pub fn bulk_rows(payload: &[u8], count: usize, types: &mut Vec<ParamType>) -> Option<Vec<Vec<u8>>> {
     const SENDS_TYPES: u64 = 128;
     let mut reader = PayloadReader(payload.get(5..)?);
@@ -304,6 +306,8 @@ pub fn query_text(payload: &[u8], attributes: bool) -> Option<usize> {
     let mut reader = PayloadReader(payload.get(1..)?);
     if attributes {
         let count = usize::try_from(reader.lenenc()?).ok()?;
+
+        // Skip the number of parameter sets, which is always 1.
         reader.lenenc()?;
         if count > 0 {
             values(&mut reader, count, true, &mut Vec::new(), &[])?;

@@ -6,6 +6,9 @@
 //!
 //! So the client gets the *original* definitions, from the reply to its own read, and the rows of the *answer* to the rewritten
 //! one. The answer's columns are the *given* ones, and the original's are the *wanted* ones.
+//!
+//! A *frame* is a packet with its header, whose last byte is the sequence id. The *head* of a reply is the frames before its
+//! first row: the column count, the definitions, and perhaps an EOF.
 
 use super::{
     packet::{self, HEADER, MAX_PAYLOAD, put_lenenc},
@@ -41,8 +44,9 @@ impl Retyper {
         Self { original, answer: None, has_sent_head: false, format, capabilities }
     }
 
-    /// Takes the whole frames from `arrived`, which must lack the reply's last packet, and returns them converted. Each keeps its
-    /// sequence id. `None` if a value of one type cannot be written exactly in the other, or if a row needs several frames.
+    /// Removes the complete frames from `arrived`, the next bytes of the answer, and returns them converted. The caller must
+    /// leave out the packet that ends the reply, since it is no row. Each frame keeps its sequence id. `None` if a value of one
+    /// type cannot be written exactly in the other, or if a row needs several frames.
     pub fn convert(&mut self, arrived: &mut Vec<u8>) -> Option<Vec<u8>> {
         let mut converted = Vec::new();
         if self.answer.is_none() {
@@ -54,7 +58,7 @@ impl Retyper {
             return Some(converted);
         }
 
-        // Compare the two lists of columns, and send the original definitions once.
+        // Each head must describe exactly one result set. Compare their columns, and send the original definitions once.
         let answer = self.answer.as_ref()?;
         let [wanted] = <[_; 1]>::try_from(result_sets(&self.original, self.capabilities)?).ok()?;
         let [given] = <[_; 1]>::try_from(result_sets(answer, self.capabilities)?).ok()?;
@@ -126,6 +130,8 @@ fn converted_row(
             payload.extend((!is_binary).then_some(NULL));
             continue;
         };
+
+        // `values` gives an integer as its digits, even in a binary row.
         let number = || std::str::from_utf8(&value).ok()?.parse::<i128>().ok();
         let mut put_string = |bytes: &[u8]| {
             put_lenenc(&mut payload, bytes.len() as u64);
@@ -139,7 +145,7 @@ fn converted_row(
                 let size = usize::try_from(to.length.div_ceil(8)).ok()?;
                 put_string(number()?.to_be_bytes().rchunks(size.max(1)).next()?);
             }
-            // A binary float has no length prefix.
+            // A binary float has no length prefix. All remaining values have one.
             None if is_binary && matches!(to.kind, FLOAT | DOUBLE) => payload.extend(&*value),
             None => put_string(&value),
         }

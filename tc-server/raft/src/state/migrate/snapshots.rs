@@ -4,11 +4,11 @@
 //! |---|---|
 //! | 1 to 3 | [`StateV1`] to [`StateV3`] |
 //! | 4 | [`Core`] alone |
-//! | 5 to 9 | [`Core`], and the first of the [`Sections`]. A writer may leave out the empty ones at the end. |
+//! | 5 to 9 | [`Core`], and then the [`Sections`] that its version has. A writer may leave out the empty ones at the end. |
 //!
 //! The *core* has the transactions, deadlines and totals. Each *section* holds data that a later version has added. Sections are
 //! only ever appended, so an older snapshot simply ends earlier. The old types below have the field names of `Core`,
-//! `Transaction` and `Branch`.
+//! `Transaction` and `Branch`, which document them. A conversion leaves each field empty that its version lacks.
 
 use crate::state::stored::{Core, Sections};
 use crate::state::{
@@ -69,7 +69,7 @@ fn take_or_default<T: Default + DeserializeOwned>(rest: &mut &[u8]) -> Result<T,
     if rest.is_empty() { Ok(T::default()) } else { take(rest) }
 }
 
-/// Version 3, without tenants.
+/// Version 3. Its transactions have no *tenant*, the group of proxies or databases that alone can see a transaction.
 #[derive(Deserialize)]
 struct StateV3 {
     clock: Millis,
@@ -98,7 +98,7 @@ impl From<StateV3> for Core {
     }
 }
 
-/// Version 2, without the lineage of branches.
+/// Version 2. Its branches have no *lineage*, the random id that tells databases with one name apart.
 #[derive(Deserialize)]
 struct StateV2 {
     clock: Millis,
@@ -192,7 +192,7 @@ impl From<StateV2> for Core {
     }
 }
 
-/// Version 1.
+/// Version 1. It stores the lock table too, and its branches have no shared keys and no registration time.
 #[derive(Deserialize)]
 struct StateV1 {
     clock: Millis,
