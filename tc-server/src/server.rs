@@ -2,7 +2,8 @@
 //! proxy's embedded coordinator.
 //!
 //! Seata is another transaction coordinator, whose clients this one can serve on a port of their own. Nacos is the service
-//! registry in which those clients look for it.
+//! registry in which those clients look for it. A *target* is an HTTP service or a broker that the leader calls for a
+//! transaction, from a `[[target]]` section.
 
 use crate::admin::{self, AdminState, Begun};
 use crate::nacos::{self, Registration};
@@ -103,6 +104,8 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     } else {
         Some(grpc_listener)
     };
+
+    // In a proxy's file the key is called `coordinator_http`. `prefix` gives that start of its name, for errors.
     let (http_listener, http) = listen(&format!("{}http", config.prefix()), &config.http).await?;
     let seata_listener = match &config.seata {
         Some(section) => {
@@ -124,6 +127,9 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     let addresses = addresses(&config, grpc, http);
     let network =
         if config.embedded { None } else { Some(NetworkThreads::start().map_err(StartError::Network)?) };
+
+    // `environment` is what the node needs from outside: here the TLS settings and the runtime for its connections to other
+    // nodes.
     let peer_runtime = network.as_ref().map_or_else(Handle::current, |network| network.handle.clone());
     let environment = Environment::real(security.of_peers(&config), peer_runtime);
     let cluster = Arc::new(Cluster::open(&config, addresses, environment)?);
@@ -141,6 +147,7 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
         // There are two audit logs: one for the actions of operators, and one for the requests of applications.
         audit: Audit::new(&config.data_dir, FORCED),
         requests: Audit::new(&config.data_dir, REQUESTS),
+        // This remembers who has begun a transaction over HTTP, so that its decision goes into the right one of those logs.
         begun: Begun::default(),
         spawner: spawner.clone(),
     });
@@ -203,7 +210,8 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     Ok(Running { grpc, http, seata, nacos, members, cluster, service, drain, spawner, _network: network })
 }
 
-/// The addresses at which others reach these listeners.
+/// The addresses at which others reach these listeners. The key `advertise` replaces the gRPC address. An HTTP listener on all
+/// interfaces takes its host from that address too.
 fn addresses(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Addresses {
     let grpc = config.advertise.clone().unwrap_or_else(|| grpc.to_string());
     let host = grpc.rsplit_once(':').map_or(grpc.as_str(), |(host, _)| host);
@@ -212,7 +220,7 @@ fn addresses(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Addresses {
     Addresses { grpc, advertised: config.advertise.is_some(), http }
 }
 
-/// Starts the node. Errors in its directory are returned here. Waiting for peers continues in the background.
+/// Starts the Raft node. Errors in its data directory are returned here. Waiting for peers continues in the background.
 async fn begin(cluster: &Arc<Cluster>, spawner: &Spawner) -> Result<(), NodeError> {
     let Some(me) = cluster.identity() else {
         tracing::info!(
@@ -296,8 +304,9 @@ impl Running {
             nacos.stop().await;
         }
 
-        // Log what only this leader's memory has: accepted begins, the databases' progress, and the proxies that the next leader
-        // need not wait for. That must not delay the stop for long.
+        // Log what only this leader's memory has. That is the begins that it has answered but not logged, and the newest time
+        // that each database has recorded, by which a restore is noticed. It is also the proxies whose open local transactions
+        // the next leader need not wait for. None of that may delay the stop for long.
         if let Some(leader) = self.cluster.leader() {
             let flush = async {
                 tokio::join!(leader.flush_begins(), leader.flush_progress(), leader.retire_reporters())

@@ -1,5 +1,8 @@
-//! Exports finished transactions as traces, in OTLP over HTTP with JSON. A slow or missing collector loses traces, and
-//! never delays a transaction.
+//! Exports finished transactions as OpenTelemetry traces, in its protocol OTLP over HTTP with JSON. A slow or missing collector
+//! loses traces, and never delays a transaction.
+//!
+//! The leader puts each finished transaction into a queue. The `Exporter` takes them out in batches, and `spans` turns each one
+//! that is sampled into its spans.
 
 mod spans;
 
@@ -35,7 +38,8 @@ const RETRIES: Policy = Policy {
 };
 /// The statuses after which OTLP allows a retry.
 const RETRYABLE: [u16; 4] = [429, 502, 503, 504];
-/// OpenTelemetry's variable for request headers. They often hold a secret, so they are not in the file.
+/// OpenTelemetry's environment variable for request headers. They often hold a secret, so the configuration file has no key for
+/// them.
 const HEADERS: &str = "OTEL_EXPORTER_OTLP_HEADERS";
 
 /// A client for the collector.
@@ -80,6 +84,8 @@ impl Exporter {
     pub(crate) fn start(self, cluster: Arc<Cluster>) -> impl Future<Output = ()> {
         let (queue, mut finished) = mpsc::channel(QUEUE);
         cluster.export_to(queue);
+
+        // `failing` says that the last batch was dropped, so that only the first failure of a series is logged.
         let (exporter, mut failing) = (Arc::new(self), false);
         async move {
             let mut batch = Vec::new();
@@ -134,6 +140,8 @@ impl Exporter {
         let mut response = request.send(body.to_string()).map_err(|error| error.to_string())?;
         // The connection is reused only after its response has been read.
         let _ = response.body_mut().read_to_vec();
+
+        // `Failed` allows another attempt, and `Permanent` does not.
         let kind = match response.status() {
             status if status.is_success() => return Ok(()),
             status if RETRYABLE.contains(&status.as_u16()) => FailureKind::Failed,

@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-/// The service account has three pools, and a rollback uses more than one.
+/// The service account's connections are divided among three pools, and a rollback uses more than one.
 const MIN_SERVICE_CONNECTIONS: usize = 8;
 
 /// The default of `read_wait_ms`.
@@ -31,7 +31,7 @@ const DEFAULT_READ_WAIT: Duration = Duration::from_secs(1);
 #[derive(Deserialize, Clone, PartialEq)]
 #[serde(deny_unknown_fields)]
 pub struct Database {
-    /// The resource name. It is recorded in the database and cannot change.
+    /// The *resource name*, by which the coordinator knows the database. It is recorded in the database and cannot change.
     pub name: String,
     /// Where applications connect.
     #[serde(deserialize_with = "address::listen")]
@@ -58,7 +58,8 @@ pub struct Database {
     pub read_only: bool,
     /// Whether writes outside global transactions are checked. The default is `guard`.
     pub local_writes: Option<LocalWrites>,
-    /// What becomes of a write whose trace context names a global transaction that has already committed, as in background work.
+    /// What becomes of a write whose global transaction has already committed, if its xid came only with the application's
+    /// distributed-tracing context. Background work may inherit that context from a finished request.
     #[serde(default)]
     late_writes: LateWrites,
     /// Whether sessions may join global transactions after a failover or restore has lost committed branches, until an operator
@@ -71,9 +72,10 @@ pub struct Database {
     /// Tables that are never locked or undone.
     #[serde(default)]
     exclude_tables: Vec<String>,
-    /// Whether Hibernate's sequence tables are excluded without being listed. They are by default.
+    /// Whether the id tables of Hibernate and similar libraries are excluded without being listed. They are by default.
     exclude_sequence_tables: Option<bool>,
-    /// Whether a statement fails if it may miss a prepared XA branch of its own global transaction. It does by default.
+    /// The database hides a prepared XA branch even from later statements of its own global transaction. This says whether a
+    /// statement fails if it may miss such a write. It does by default.
     check_own_writes: Option<bool>,
     /// The isolation of plain reads in a session that has not chosen one.
     #[serde(default)]
@@ -83,20 +85,23 @@ pub struct Database {
     /// Whether a global transaction that has not chosen for itself is strict. It is by default. A strict transaction cannot
     /// commit after Atone has failed one of its writes.
     strict: Option<bool>,
+    /// Columns that global transactions add to without waiting for each other.
     #[serde(default, rename = "counter")]
     counters: Vec<Counter>,
+    /// Columns that the application's optimistic locks compare. An undo advances them instead of setting them back.
     #[serde(default, rename = "version_column")]
     version_columns: Vec<super::VersionColumn>,
-    /// Enables `atone_publish`, and creates the table `atone.outbox`.
+    /// Enables `atone_publish`, and creates the table `atone.outbox`, in which its messages wait for the global commit.
     #[serde(default)]
     pub outbox: bool,
-    /// Enables `atone_barrier`, and creates the table `atone.barrier`.
+    /// Enables `atone_barrier`, and creates the table `atone.barrier`. A service's handler uses it to recognize a call of the
+    /// coordinator that is repeated or out of order.
     #[serde(default)]
     pub barrier: bool,
     /// How long barrier rows are kept.
     #[serde(default = "default_barrier_retention")]
     pub barrier_retention_days: NonZeroU16,
-    /// Its sessions see only the global transactions of this tenant.
+    /// Its sessions see only the global transactions of this *tenant*, a named group of proxies and databases.
     pub tenant: Option<String>,
     /// PostgreSQL: roles whose tables' code may run with the rights of the service account.
     #[serde(default)]
@@ -165,7 +170,7 @@ pub enum LocalWrites {
     Refuse,
 }
 
-/// How a write is handled whose trace names a committed transaction.
+/// The values of the key `late_writes`.
 #[derive(Debug, Default, Deserialize, Clone, Copy, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 enum LateWrites {
@@ -277,7 +282,7 @@ pub struct Account {
     pub allow_publication: bool,
     /// The schema `atone` is neither checked nor created.
     pub read_only: bool,
-    /// How its branches are finished.
+    /// Whether its branches are AT or XA.
     pub mode: Mode,
     /// The most connections of this account; at least [`MIN_SERVICE_CONNECTIONS`].
     pub max_connections: usize,
@@ -441,6 +446,7 @@ impl Database {
         self.account_in(&environment).map_err(|what| format!("database '{}': {what}", self.name))
     }
 
+    /// Like `account`, but `environment` supplies the environment variables.
     pub(crate) fn account_in(&self, environment: Environment<'_>) -> Result<Account, String> {
         let in_url = |what: String| format!("url: {what}");
         let url = Url::parse(&self.url, environment).map_err(in_url)?;

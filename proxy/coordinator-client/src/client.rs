@@ -69,7 +69,8 @@ pub(crate) const MAX_REQUEST: usize = 16 << 20;
 
 /// Timeout of a call, including retries.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// A Register may take this much longer for each key. The coordinators do its work even if its caller has given up.
+/// The registration of a branch may take this much longer for each key. The coordinators do its work even if its caller has given
+/// up.
 const TIMEOUT_PER_KEY: Duration = Duration::from_micros(200);
 /// Timeout of a commit or rollback, which may have to query databases.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -85,7 +86,7 @@ pub struct ClientOptions {
     pub resources: Vec<Resource>,
     /// The client certificate, if the coordinators require one.
     pub tls: Option<Arc<Tls>>,
-    /// The tenant whose transactions this client sees. Empty: no tenant.
+    /// The tenant, a group of proxies that see only each other's transactions. Empty: no tenant.
     pub tenant: String,
 }
 
@@ -164,13 +165,14 @@ struct Shared {
     closed_tables: closed_tables::Registry,
     /// The local transactions that have written under an xid and have not ended.
     open_branches: open_branches::Registry,
-    /// The application processes that this proxy's sessions have announced.
+    /// The ids of the application processes that are alive, as this proxy's sessions have announced them. See `begin_as`.
     owners: owners::Owners,
     /// The lock view.
     view: Arc<view::SharedView>,
     /// The reservations that this proxy has granted from its lock view, without waiting for the leader.
     holds: holds::Holds,
-    /// Signalled when the stream must be reopened with a new hello.
+    /// Signalled when the stream must be reopened. Its first message, the *hello*, tells the leader which databases this proxy
+    /// serves.
     reconnect: Notify,
     /// The latest log position that the coordinators reported.
     log: Mutex<Option<LogPosition>>,
@@ -185,6 +187,7 @@ struct Shared {
     outbox: OnceLock<targets::OutboxHandler>,
     /// The databases' check of the current leader's log has passed.
     verified: AtomicBool,
+    /// `Client::restrict_commits` has been called.
     restricts_commits: AtomicBool,
     /// The number of requests that were sent again, by `RetryReason`.
     repeated: [AtomicU64; RETRY_REASONS.len()],
@@ -272,6 +275,8 @@ impl Client {
         let (queue, outgoing) = mpsc::channel(QUEUE);
         let (tasks, received) = mpsc::channel(TASKS);
         let (deadlock_requests, requested) = mpsc::channel(DEADLOCK_REQUESTS);
+
+        // The connection gets only a weak sender of the queue, so that it ends with the last clone of the client.
         let connection = Connection::new(
             options,
             Arc::clone(&shared),
@@ -296,8 +301,9 @@ impl Client {
         self.begin_as("", None, xid, name, timeout).await
     }
 
-    /// Like [`Self::begin_pipelined`], and names the account that begins. That matters only after [`Self::restrict_commits`].
-    /// The transaction ends with its [owner](atone_protocol::owners), if it has one.
+    /// Like [`Self::begin_pipelined`], and names the account that begins. That matters only after [`Self::restrict_commits`]. An
+    /// [owner](atone_protocol::owners) is the id of an application process. The leader rolls the transaction back if that process
+    /// ends first.
     pub async fn begin_as(
         &self,
         account: &str,
@@ -317,8 +323,8 @@ impl Client {
         }
     }
 
-    /// Registers a branch, takes its locks and returns its sequence number. Dropping the future leaves the
-    /// lock queue; it is then unknown whether the branch is registered.
+    /// Registers a branch and takes its locks. Returns its sequence number, which is its place among the transaction's branches.
+    /// Dropping the future leaves the lock queue; it is then unknown whether the branch is registered.
     pub async fn register(&self, register: Register) -> Result<u64, CallError> {
         let keys = (register.keys.len() + register.shared.len()) as u32;
         let budget = TIMEOUT + TIMEOUT_PER_KEY * keys + register.wait.min(MAX_WAIT_WITH_ROW_LOCKS);
@@ -328,7 +334,7 @@ impl Client {
         }
     }
 
-    /// Waits until no other transaction holds these keys, by a linearizable read.
+    /// Waits until no other transaction holds these keys, without locking them. The leader answers by a linearizable read.
     pub async fn check(&self, check: Check) -> Result<(), CallError> {
         let budget = TIMEOUT + check.wait.min(MAX_WAIT_WITH_ROW_LOCKS);
         match self.call(Request::Check(check), budget).await? {
@@ -365,7 +371,8 @@ impl Client {
         }
     }
 
-    /// Reports that phase one of a branch has ended without [`Self::report_committed`], so a commit need not wait for that.
+    /// Reports that phase one of a registered branch has ended, and that no [`Self::report_committed`] will follow. A global
+    /// commit then need not wait for that report.
     pub fn report_unconfirmed(&self, xid: Xid, branch: BranchId) {
         self.send_or_drop(FromProxy::Unconfirmed((xid, branch)));
     }
@@ -392,8 +399,8 @@ impl Client {
         self.commit_as("", xid).await
     }
 
-    /// Like [`Self::commit`]. `by` names who decides, for the transaction's timeline. After `restrict_commits`, a non-empty `by`
-    /// must be the account that has begun the transaction.
+    /// Like [`Self::commit`]. `by` names who decides, for the transaction's *timeline*, the list of its events that operators
+    /// see. After `restrict_commits`, a non-empty `by` must be the account that has begun the transaction.
     pub async fn commit_as(&self, by: &str, xid: Xid) -> Result<TxStatus, CallError> {
         let only_own = !by.is_empty() && self.restricts_commits();
         match self.call(Request::Commit { xid, by: by.to_owned(), only_own }, DECISION_TIMEOUT).await? {
@@ -427,7 +434,8 @@ impl Client {
         self.ask_status(Request::StatusOf { xid }).await
     }
 
-    /// Like [`Self::status`], but `Active` is only advice: a leader that has just been replaced may give it.
+    /// Like [`Self::status`], for a session that is about to work under this xid. `Active` is only advice: a leader that has just
+    /// been replaced may give it. That is safe, because the registration of the branch checks the status again.
     pub async fn status_for_join(&self, xid: Xid) -> Result<Option<(TxStatus, String)>, CallError> {
         self.ask_status(Request::StatusForJoin { xid }).await
     }

@@ -2,8 +2,9 @@
 //! account, which asks the server for its identity.
 //!
 //! A branch commits on one server. After a failover the address may lead to another, with or without that commit. So each server
-//! has an *identity*, a text that changes whenever it may have lost commits. Each service connection belongs to one server, and a
-//! result from one server is never applied to another. The dialects supply the probe, and callers decide what a change means.
+//! has an *identity*, a text that changes whenever it may have lost commits. Each connection of the service account belongs to
+//! one server, and a result from one server is never applied to another. The dialects supply the probe, and callers decide what a
+//! change means.
 
 use crate::BackendError;
 use atone_protocol::{Resource, primaries::Evidence};
@@ -19,7 +20,8 @@ pub struct PrimaryInfo {
     /// PostgreSQL: the identity that the server's sessions compute now. It includes the time of the last statistics reset, so
     /// after a reset it differs from `primary`, although the server is the same.
     pub alias: Option<Arc<str>>,
-    /// Why it cannot be the primary of this resource.
+    /// Why the proxy must not use this server as the database's primary, such as that it is read-only. The server is then
+    /// *refused*.
     pub refused: Option<String>,
 }
 
@@ -63,7 +65,7 @@ impl<P: Clone> Primary<P> {
         self.now().1.clone()
     }
 
-    /// The primary's pools and identity. Fails if the server is refused.
+    /// The primary's pools and identity. Fails if the server is refused. `name` is the database's name, for that error.
     fn pools(&self, name: &str) -> Result<(P, Arc<str>), BackendError> {
         let now = self.now();
         match &now.0.refused {
@@ -78,6 +80,7 @@ pub(crate) trait Server: Sync {
     /// The connections of the service account to one server.
     type Pools: Clone + Send + 'static;
 
+    /// The database's name in the configuration, which the coordinator calls its *resource* name.
     fn name(&self) -> &str;
 
     fn primary(&self) -> &Primary<Self::Pools>;
@@ -140,7 +143,8 @@ pub(crate) trait Server: Sync {
                 probed => probed?,
             };
             if let Some((coordinator, address)) = primary.coordinator.get() {
-                // Report first, so that any request based on a new primary is ordered after the report.
+                // Report first, so that any request based on a new primary is ordered after the report. The database's id
+                // (`lineage`) and settings are left empty, because the leader has them from the start of the stream.
                 coordinator.report_primary(Resource {
                     name: name.to_owned(),
                     primary: primary_info.primary.to_string(),
@@ -178,7 +182,8 @@ pub(crate) trait Server: Sync {
         }
     }
 
-    /// A connection to the primary, and its identity. It tries once more after a change of the server or the password.
+    /// A connection to the primary, and its identity. `get` takes the connection from one of the pools. It is called once more if
+    /// a new connection has reached another server, or if the password was refused and may have been rotated.
     fn connect<C: Send, F: Future<Output = Result<C, BackendError>> + Send>(
         &self,
         get: impl Fn(Self::Pools) -> F + Send + Sync,

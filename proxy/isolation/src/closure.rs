@@ -1,14 +1,13 @@
 //! Closes tables to the global transactions that do not use them yet, so that the present ones can finish. A session does that
 //! before DDL, for example.
 //!
-//! A *closure* reserves the tables' fence keys. The leader tells all proxies, whose global transactions then wait before their
-//! first statement on such a table. When the closure ends, the proxies read their catalogs again.
+//! A table's *fence key* is the lock key that stands for the whole table (`fence`). A *closure* reserves the tables' fence keys,
+//! which means that it takes a place in the leader's queue for them. The leader tells all proxies, whose global transactions then
+//! wait before their first statement on such a table. The session can then *drain* the table, which is to wait for its present
+//! users. When the closure ends, the proxies read their catalogs again.
 //!
 //! Like any reservation, a closure is only advice, and makes nobody fail. Safety comes from a *fence*, a real lock on those keys,
 //! or from a check for global locks.
-//!
-//! A *reservation* is a place in the leader's queue for a lock key. A table's *fence key* is the lock key that stands for the
-//! whole table (`fence`). To *drain* a table is to wait for its present users.
 
 use atone_protocol::{LockKey, reservations::Reserve};
 use atone_proxy_coordinator_client::{CallError, Client};
@@ -49,13 +48,13 @@ struct Reservation {
 }
 
 impl Reservation {
-    /// The same request under a new ticket, which can be released on its own.
+    /// The same request under a new *ticket*, the id by which it can be released on its own.
     fn another(&self) -> Self {
         let request = Reserve { ticket: self.coordinator.ticket(), ..self.request.clone() };
         Self { coordinator: self.coordinator.clone(), request }
     }
 
-    /// Sends the reservation to the leader, without waiting for it.
+    /// Reserves the keys at the leader without queueing for them. The message is not awaited, and may be lost.
     fn hold(&self) {
         self.coordinator.hold(self.request.clone());
     }
@@ -72,7 +71,7 @@ impl Drop for Reservation {
 }
 
 impl Closure {
-    /// A closure for the session with this connection id.
+    /// Closes these tables of the database `resource`. `session` is the database's id of the session's connection.
     pub fn new<'t>(
         coordinator: &Client,
         resource: &str,
@@ -126,6 +125,7 @@ impl Closure {
         self.reopens.send_replace(Some(Instant::now() + time));
     }
 
+    /// Whether the time that `reopen_in` has set is still to come, or none is set.
     pub fn is_closed(&self) -> bool {
         self.reopens.borrow().is_none_or(|at| Instant::now() < at)
     }
@@ -160,6 +160,7 @@ async fn keep(reservation: Reservation, mut reopens: watch::Receiver<Option<Inst
     reservation.release();
     while reopens.changed().await.is_ok() {}
 
-    // The tables close and, as the reservation is dropped, open once more. That tells the proxies that the DDL has ended.
+    // The proxies read their catalogs again only when a closure ends, and the DDL may have ended long after the release above. So
+    // the tables close once more, and open at once as the reservation is dropped.
     reservation.hold();
 }

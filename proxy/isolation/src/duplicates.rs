@@ -1,8 +1,9 @@
 //! Finds the global locks that a duplicate-key error may depend on.
 //!
-//! If the existing row belongs to an undecided transaction, that may be undone, and the write should then succeed. So the error is
-//! checked like any other result (`writer_wait`). The server names the index and shows the value, but gives no lock key. Three things
-//! narrow the search: the index's name, the keys that the statement has reserved, and the words of the value.
+//! If the existing row belongs to an undecided transaction, that may be undone, and the write should then succeed. So the error
+//! is held back until such a transaction is decided, like any other result (`writer_wait`). The server names the index and shows
+//! the value, but gives no lock key. Three things narrow the search: the index's name, the keys that the statement has reserved,
+//! and the words of the value.
 //!
 //! The *view* is the proxy's copy of the global locks, and a *mark* is a time on its clock. A statement *reserves* the keys that
 //! it expects to lock before it runs (`reservations`). A lock key *shows* its value as text for operators, and the words of that
@@ -62,6 +63,8 @@ pub(crate) fn is_shown_alike(kind: &ColumnKind) -> bool {
 
 /// The names of a table's unique indexes, each with whether a lock key shows its values as the server does.
 fn indexes<'t>(entry: &Entry, table: &'t Table) -> Vec<(&'t str, bool)> {
+    // The two may differ for an index on a column's prefix, and for a column that converts what it stores, as by padding or
+    // rounding. Such a column's storage is not `Plain`.
     let plain = |key: &'t Key| {
         let is_alike = key.parts.iter().all(|part| {
             part.prefix.is_none()
@@ -125,6 +128,7 @@ impl Duplicate {
     /// A branch that has only changed columns outside the index does not count. The row had its value before that branch, so the
     /// error stands whatever becomes of it.
     pub async fn find(&self, undecided: &UndecidedRows, xid: Option<Xid>, since: Moment) -> Finding {
+        // The index's columns. `None` if the index is not known, or is a derived one.
         let columns = self.entry.table.iter().find_map(|table| {
             let key = table.unique_keys().find(|key| Some(&key.name) == self.index.as_ref())?;
             Some(Vec::from_iter(key.parts.iter().map(|part| table.columns[part.column].name.clone())))
@@ -142,7 +146,8 @@ impl Duplicate {
         let depth =
             if columns.is_some() && !self.entry.may_share_rows() { Depth::Images } else { Depth::Keys };
 
-        // `Storable` stands for all changes except counter updates.
+        // `Storable` stands for all changes except counter updates. The question has no condition, so it needs no constants. The
+        // empty set says that no branch is known to be harmless.
         let question =
             Question { xid, window: Window::since(since), changes: Changes::Storable, depth, parts: &parts };
         let met = Box::pin(examine(undecided, &NoConstants, &question, &mut BTreeSet::new())).await;

@@ -3,20 +3,21 @@
 //! For example, a branch has set an order to `void`, and `UPDATE … WHERE id = 1 AND state = 'open'` has then found no row. If that
 //! branch is undone, the order is open again, and the UPDATE's "0 rows" is wrong.
 //!
-//! A statement first waits for such rows (`row_wait`), but that is only advice. Reservations are lost in an election, NOWAIT
-//! makes none, and cascades and triggers write without one. So after the statement, and before its reply, the proxy's view is
-//! asked whether a branch that was undecided at any moment since the statement's snapshot may have hidden one of its rows:
+//! A branch *hides* a row if the row's before image meets the statement's condition, and the branch has changed or deleted it.
+//! The *view* is the proxy's copy of the global locks, and a *mark* is a time on its clock.
+//!
+//! A statement first waits for hidden rows (`row_wait`), but that is only advice. It relies on *reservations*, which are places
+//! in the leader's queue for a key. They are lost in an election, NOWAIT makes none, and cascades and triggers write without one.
+//! So after the statement, and before its reply, the view is asked whether a branch that was undecided at any moment since the
+//! statement's snapshot may have hidden one of its rows:
 //!
 //! * If there is none, the result stands. That is the usual case, and costs no query.
 //! * If such a branch is still undecided, the statement waits for it. After a commit, the result stands.
 //! * After an undo, or if the view cannot tell, the statement runs again where it can, and otherwise fails with a retryable error.
 //!
-//! A branch *hides* a row if the row's before image meets the statement's condition, and the branch has changed or deleted it.
-//! The *view* is the proxy's copy of the global locks, and a *mark* is a time on its clock. A *reservation* is a place in the
-//! leader's queue for a key.
-//!
-//! `TableUses` has the statement's tables with its conditions on them. `examine` answers the question with a `Met`, and `find`
-//! wraps that in a `Finding`, on which `writer_wait` acts. `planted` is true only in test builds, which plant a bug on purpose.
+//! `examine` gives that answer as a `Met`: `Nobody`, `Writers` that are still undecided, `Undone` or `Unknown`. `find` wraps it
+//! in a `Finding`, on which `writer_wait` acts. The parameter `undecided` gives access to the view and the undo records.
+//! `constants` converts the operands of the statement's conditions, so that they can be compared with images.
 
 use super::{
     examine::{Depth, Met, Part, PartKeys, Question, examine},
@@ -43,9 +44,9 @@ pub struct MissCheck {
     /// The mark from before the statement's snapshot.
     since: Moment,
     rows: Rows,
-    /// The statement's conditions. They are empty if it names its rows.
+    /// The statement's tables, with its conditions on them. It is empty if the statement names its rows.
     uses: TableUses,
-    /// The branches whose undo would not matter.
+    /// The branches whose undo would not matter, because they are known to hide no row or were undone before the statement.
     harmless: BTreeSet<BranchId>,
 }
 
@@ -61,14 +62,15 @@ enum Rows {
     Unknown,
 }
 
-/// The keys of rows and unique values. An existence lock, which protects a value that foreign keys reference, hides nothing.
+/// The keys of rows and unique values among these locks. An *existence lock*, which protects a value that foreign keys reference,
+/// hides nothing and is left out. `identity().1` is the name of a key's index.
 pub(crate) fn row_keys(locks: &Locks) -> Vec<LockKey> {
     let keys = locks.exclusive.iter().chain(locks.shared.iter()).chain(locks.counter.iter());
     keys.filter(|key| !key.identity().1.starts_with(EXISTENCE.as_bytes())).cloned().collect()
 }
 
-/// The keys of the table's row key among those that a statement gives. Other unique values are left out: in `SET email = 'a'`,
-/// the value finds no row.
+/// Of the keys that a statement gives, those in the index that identifies the table's rows, usually its primary key. Other unique
+/// values are left out: in `SET email = 'a'`, the value finds no row.
 pub fn named_rows(given: &Locks, table: &Table) -> Vec<LockKey> {
     let keys = given.exclusive.iter().chain(given.shared.iter());
     keys.filter(|key| key.identity().1 == table.key.name.as_bytes()).cloned().collect()
@@ -132,8 +134,12 @@ impl MissCheck {
         self.hidden_now(undecided, constants).await;
     }
 
-    /// Whether an undo since this older mark may concern the statement: one of a row with one of its keys, or of a column in its
-    /// conditions. The view need not be current here, since the check afterwards covers every undo that it does not have yet.
+    /// A cheap test of whether `uses_old_snapshot` is needed. `mark` is from before the transaction's snapshot, which may be
+    /// older than the statement. Returns whether an undo since then may concern the statement: one of a row with one of its keys,
+    /// or of a column in its conditions.
+    ///
+    /// Without a view, both lookups give `None`, which counts as yes. The view need not be current here, since the check
+    /// afterwards covers every undo that it does not have yet.
     pub fn may_concern_undo_since(&self, undecided: &UndecidedRows, mark: Moment) -> bool {
         mark != self.since
             && (undecided.has_undone_key(self.keys(), mark) != Some(false)
@@ -159,7 +165,7 @@ impl MissCheck {
         }
     }
 
-    /// Whether a statement with this many rows in its result needs no check.
+    /// Whether a statement that has found this many rows needs no check. An unknown number counts as none.
     pub fn has_found_all(&self, found: Option<u64>) -> bool {
         match &self.rows {
             Rows::Named(keys) => found.unwrap_or(0) >= keys.len() as u64,
@@ -178,6 +184,8 @@ impl MissCheck {
 
     /// Asks the view, after the statement has run. A check by key reads no undo record.
     pub async fn find(&self, undecided: &UndecidedRows, constants: &dyn Constants) -> Finding {
+        // Each `Part` names rows of one table to ask about. `Depth::Keys` judges a branch by its lock keys and changed columns,
+        // and `Depth::Images` also by its undo record. `planted` is true only in test builds with a deliberate bug.
         let (depth, parts) = match &self.rows {
             _ if planted(Bug::IgnoreHiddenRows) => (Depth::Keys, Vec::new()),
             // Without keys, each change of its tables is compared with its conditions.
@@ -192,6 +200,9 @@ impl MissCheck {
                 (Depth::Keys, self.uses.parts(Role::Locked, |_| PartKeys::Listed(keys)))
             }
         };
+
+        // The kinds of change that count. In a table that the statement only consults, as in a subquery, a row that matches only
+        // after its change counts too.
         let changes = self.uses.searched_changes();
         let question =
             Question { xid: self.xid, window: Window::since(self.since), changes, depth, parts: &parts };

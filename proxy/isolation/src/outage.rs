@@ -10,11 +10,12 @@
 //! | Has been undone since the read began | Fails |
 //! | Is unknown to the view | Fails. The record may be committed or forged, so its images are never shown. |
 //!
-//! A `Moment` is a time on the view's clock.
+//! A `Question` describes one read. Its `window` has two `Moment`s, which are times on the view's clock. The read took its
+//! snapshot after `since`, and before `until`. If the view was not current at any time after the snapshot, `until` is
+//! `Moment::FUTURE`.
 //!
-//! A `Question` describes one read. Its `window` says when the read took its snapshot: after `since`, and before `until`. If the view was
-//! not current at any time after the snapshot, `until` is `Moment::FUTURE`. A `Suspect` is a branch whose changes the read may have seen.
-//! `Unknown::Gap` means that nobody watched during a part of the window, so the read may have seen any change.
+//! A `Suspect` is a branch whose changes the read may have seen. `Unknown::Gap` means that neither the view nor the lists cover a
+//! part of the window, so the read may have seen any change.
 
 use crate::{
     examine::{Question, Suspect, Unknown},
@@ -37,7 +38,8 @@ use tokio::sync::{Mutex, Notify};
 
 /// The pause between two lists in the background.
 const PAUSE: Duration = Duration::from_millis(200);
-/// After a longer time without a list, a record may have been undone and deleted unseen. The margin is for the drift of clocks.
+/// The undo table keeps an undone record for at least `UNDONE_RETENTION`. After a longer time without a list, a record may have
+/// been undone and deleted unseen. The margin is for the drift of clocks.
 const LONGEST_GAP: Duration = UNDONE_RETENTION.saturating_sub(Duration::from_millis(100));
 /// With more records in the undo table, the proxy keeps no lists, so it cannot check reads.
 const MAX_RECORDS: usize = 10_000;
@@ -89,6 +91,8 @@ impl UndecidedRows {
         let backend = &self.backend;
         let asked = Instant::now();
         let listed = BTreeMap::from_iter(backend.list_records(MAX_RECORDS + 1).await?);
+
+        // `records` keeps the undone records after the table has dropped them, so it can outgrow the table and needs a limit too.
         lists.take_if(|lists| {
             lists.asked.elapsed() > LONGEST_GAP
                 || lists.records.len() > 2 * MAX_RECORDS
@@ -104,6 +108,7 @@ impl UndecidedRows {
         let new = Vec::from_iter(listed.keys().copied().filter(is_new));
         let mut stored = backend.peek_records(&new).await?;
 
+        // `tick` advances the view's clock, so that what this list shows is later than every moment that a read has taken.
         let now = self.view().tick();
         let lists = lists.get_or_insert_with(|| Lists { since: now, asked, records: BTreeMap::new() });
         lists.asked = asked;
@@ -181,6 +186,8 @@ impl UndecidedRows {
                 // It was undone after the snapshot may have been taken, or may have been undone and deleted before the first list.
                 Some(Some(_)) | None => seen.state = BranchState::Undone,
             }
+
+            // Without a record, the branch's images cannot show that the read is unaffected.
             let record = match images {
                 Images::Known(record) | Images::Undone(Some(record)) => Some(record),
                 Images::Absent | Images::NeverCommitted | Images::Undone(None) | Images::Unreadable => None,

@@ -3,6 +3,9 @@
 //! The server sees only the proxy's address and TLS state, so the proxy must apply an account's limits to each client. These
 //! checks tell the operator which accounts that concerns. `require_xid` is the setting that lists the accounts which may write
 //! only in a global transaction. A parameter named `account` is always the service account.
+//!
+//! Three more settings appear in the notes. `allow_from` lists the clients that may connect. Clients in `treat_as_local` get what
+//! the server grants to the proxy's own address and identity. Clients in `treat_as_encrypted` count as using TLS.
 
 use super::host_rules;
 use atone_proxy_config::{Access, Account, Database, Dialect, WriteRules};
@@ -14,7 +17,7 @@ const LISTED: usize = 20;
 const UNREADABLE_HBA: &str = "the service account cannot read pg_hba.conf, so the proxy admits only its own host, \
     allow_from and treat_as_local";
 
-/// Accounts or rules, by what limits them.
+/// The MySQL accounts, or the rules of `pg_hba.conf`, whose limits the proxy must apply. They are grouped by what limits them.
 #[derive(Default)]
 struct Concerned {
     by_host: Vec<String>,
@@ -23,8 +26,8 @@ struct Concerned {
     by_identity: Vec<String>,
 }
 
-/// Notes on the accounts whose rules the proxy applies itself, since the server sees only the proxy's address. `account` is the
-/// service account. A server that cannot be reached is reported by the other checks.
+/// Notes on the accounts whose rules the proxy applies itself. The first note is any warning about the service account's URL. A
+/// server that cannot be reached is reported by the other checks.
 pub(crate) async fn examine_accounts(config: &Database, account: &Account) -> Vec<Finding> {
     let name = &config.name;
     let note = |text: &str| Finding::Note(format!("database '{name}': {text}"));
@@ -44,13 +47,14 @@ pub(crate) async fn examine_accounts(config: &Database, account: &Account) -> Ve
             .map(|read| read.map(|hba| hba.map(|hba| of_postgres(&hba)))),
     };
     match concerned {
-        // The drivers' errors do not name the path.
+        // The server cannot be reached. If the URL names a socket, note its path, because the drivers' errors do not.
         None => found.extend(
             account.socket.iter().map(|path| note(&format!("url names the socket {}", path.display()))),
         ),
         Some(Err(error)) => found.push(Finding::Fail(format!(
             "{error}; the service account must read the accounts' host and TLS rules"
         ))),
+        // The listener is open to other hosts, and only `pg_hba.conf` could admit them. So all their clients would be refused.
         Some(Ok(None)) if host_rules::depends_on_host_rules(config) => {
             found.push(Finding::Fail(host_rules::unreadable(config)));
         }

@@ -1,5 +1,8 @@
 //! `atone certs`: creates a CA and certificates for nodes and proxies. Works offline and never overwrites a
 //! file.
+//!
+//! Each certificate carries its program's role (`Peer`). A proxy's role may name a *tenant*, a group of proxies that see only
+//! each other's transactions.
 
 use super::files::{self, FileError};
 use atone_protocol::tls::{Peer, day, tenant};
@@ -94,6 +97,8 @@ pub(super) fn run(command: &Certs) -> Result<String, FileError> {
             let local = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
             let mut names = hosts.clone();
             names.extend(local.into_iter().filter(|name| !hosts.contains(name)));
+
+            // A node accepts connections, and also connects to the other nodes.
             let both = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
             let files = leaf(location, &name, &Peer::Node, (names, both), *days)?;
             Ok(format!("{files}\nIn tc.toml of this node:\n\n[tls]\n{}", lines(location, &name)))
@@ -125,6 +130,7 @@ fn valid(params: &mut CertificateParams, days: u16) -> i64 {
     i64::try_from(end.as_secs()).unwrap_or(i64::MAX)
 }
 
+/// Creates the CA's certificate and key, and returns the lines that describe their files.
 fn authority(location: &Location, days: u16) -> Result<String, FileError> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::default();
@@ -132,6 +138,8 @@ fn authority(location: &Location, days: u16) -> Result<String, FileError> {
     params
         .distinguished_name
         .push(DnType::CommonName, format!("Atone authority {:08x}", rand::random::<u32>()));
+
+    // The path length 0 forbids intermediate CAs below this one.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let end = day(valid(&mut params, days));

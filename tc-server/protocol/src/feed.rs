@@ -1,7 +1,9 @@
-//! The feed: the leader tells each proxy of every change to the global locks of its databases.
+//! The feed: the leader tells each proxy of every change to the global locks of its databases. The events travel on the proxy's
+//! *stream*, its one connection to the leader.
 //!
-//! A proxy applies the events to its lock view, and answers lock checks from memory. That is safe only while the view
-//! is *current*: it has every branch whose Register has been answered. A proxy knows that in one of two ways.
+//! A proxy applies the events to its *lock view*, its copy of those locks, and answers lock checks from memory. That is safe only
+//! while the view is *current*: it has every branch whose *Register*, the request for its global locks, has been answered. A
+//! proxy knows that in one of two ways.
 //!
 //! * **It asks.** The leader confirms its leadership, and answers with the number of the stream's newest event.
 //! * **It holds a lease.** The leader then answers another proxy's Register only after this proxy has acknowledged the event,
@@ -9,9 +11,6 @@
 //!
 //! Events describe only applied log entries. On each stream they precede the answers that the leader gives later. So a proxy has
 //! its own branch in its view when its Register returns, and has seen a lock's release when its wait for that lock ends.
-//!
-//! The *lock view* is a proxy's copy of those locks. *Register* is the request by which a branch takes its global locks. A
-//! *reservation* is a statement's place in the queue for a global lock.
 
 use crate::undecided::{TableColumns, UndecidedBranch};
 use crate::{BranchId, LockKey, TxStatus, Xid};
@@ -54,11 +53,13 @@ pub struct Event {
 /// What an [`Event`] says.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EventKind {
-    /// The feed with this id begins. A snapshot of the present locks and reservations follows.
+    /// The feed with this id begins. A snapshot follows, with the present locks and *reservations*, which are statements' places
+    /// in the queues for them.
     Started(u64),
     /// The snapshot is complete.
     Synced,
-    /// Whether another proxy serves one of this proxy's databases.
+    /// Whether another proxy serves one of this proxy's databases. If so, this proxy must send the leader the reservations that
+    /// it has granted by itself.
     Peers(bool),
     /// A Register waits until this proxy acknowledges this event.
     AckRequest,
@@ -83,9 +84,10 @@ pub enum Change {
     Unreserved(u64),
     /// Part of the snapshot: how many branches had released their locks by then.
     Counted(Releases),
-    /// An XA branch is about to be prepared. The bytes describe its writes, and are empty if those are not known.
+    /// An XA branch is about to be prepared. The bytes describe its writes, and are empty if those are not known. The database
+    /// hides those writes until the decision, so a proxy fails a statement of the same global transaction that may miss them.
     XaRegistered((Xid, BranchId), Vec<u8>),
-    /// A transaction with XA branches is decided.
+    /// A transaction with XA branches is decided, so the proxies drop the descriptions of its writes.
     XaDecided(Xid),
 }
 

@@ -1,11 +1,14 @@
 //! Recognizes an UPDATE that only adds to columns, in either dialect.
 //!
-//! An example is `UPDATE stock SET sold = sold + 1`. Such additions can be undone in any order, so the rows of a declared counter
-//! need no exclusive global lock.
+//! An example is `UPDATE stock SET sold = sold + 1`. Such additions can be undone in any order. So they need no exclusive global
+//! lock if the configuration declares the column as a *counter*.
 //!
 //! The analysis has two steps. `set_items` reads the SET list once for a statement. `SetItem::assignment` then adds the
 //! parameters of one run, and gives the direction in which each column moves. A sign is an `Ordering` against zero, so `Greater`
 //! is positive.
+//!
+//! A `Cursor` is a range of the statement's tokens. `before(n)` is its first `n` tokens, `skip(n)` is the rest, and `one(n)` is a
+//! single token. A list of words, as in `is(at, "A B")`, means any one of them.
 
 use crate::{
     outline::{self, ClauseKind, Outline, Verb},
@@ -105,7 +108,8 @@ fn column(name: Cursor<'_>) -> Option<String> {
 /// Reads `column ± amount`, where the column is the `assigned` one and may stand in COALESCE or IFNULL. `parameters` has the byte
 /// offset of each parameter of the statement.
 fn addition(assigned: &str, value: Cursor<'_>, parameters: &[usize]) -> Option<Addition> {
-    // Skip opening parentheses, and read the left summand: one call or one dotted name.
+    // Skip opening parentheses, and read the left summand: one call or one dotted name. `next(1)` is the index after the call's
+    // closing parenthesis. `read` becomes the column in that summand.
     let value = value.skip(value.indexes().find(|at| !value.is_punct(*at, b'('))?);
     let summand = value.before(if value.is_call(0) { value.next(1) } else { value.end_of_name(0) + 1 });
     let (read, instead_of_null) = match summand.arguments_of("COALESCE IFNULL").as_deref() {

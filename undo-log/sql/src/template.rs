@@ -82,7 +82,8 @@ pub enum ValueKind {
 pub struct Comment {
     /// Its bytes in the statement's text.
     pub source: Range<usize>,
-    /// What the template has in its place: whitespace, or nothing at either end.
+    /// The bytes of the template that stand in its place. Between tokens they are whitespace, or an optimizer hint as it is. At
+    /// either end of the text there are none, except for an empty comment after a final semicolon.
     replacement: Range<usize>,
 }
 
@@ -154,6 +155,7 @@ struct Builder<'a> {
     sql: &'a [u8],
     dialect: Dialect,
     lexed: Lexed,
+    /// Sees every token, and decides which literals become markers.
     operands: Operands,
     /// The text up to this offset is in the template already.
     copied: usize,
@@ -179,15 +181,16 @@ impl<'a> Builder<'a> {
         }
     }
 
+    /// Takes the statement's next token.
     #[inline(always)]
     fn push(&mut self, token: Token) {
-        // Most tokens follow the last one after one space or none.
+        // Most tokens follow the last one after one space or none. Such a gap is too short for a comment, and needs no look.
         let is_semicolon = token.is_punct(self.sql, b';');
         if token.start > self.end + 1 || self.place != Place::Within {
             self.cross_gap(token.start, is_semicolon);
         }
 
-        // The token is in one of MySQL's version comments (`/*! … */`).
+        // The token is in one of MySQL's version comments (`/*! … */`), which the server may or may not run.
         if token.conditional {
             self.give_up();
         }
@@ -277,6 +280,8 @@ impl<'a> Builder<'a> {
         } else {
             template.push(b'?');
         }
+
+        // A statement without values allocates no list. Any other starts with room for a typical number of them.
         if number == 1 {
             self.lexed.values = Vec::with_capacity(12);
         }
@@ -299,7 +304,7 @@ impl<'a> Builder<'a> {
         start..template.len()
     }
 
-    /// The statement gets no template. The pass goes on, because its tag may come later.
+    /// The statement gets no template. The pass goes on, because a later comment may have the statement's xid.
     fn give_up(&mut self) {
         self.lexed.template = None;
         self.lexed.values = Vec::new();

@@ -42,7 +42,7 @@ enum Range {
     Scalar,
     Json,
     Geometry,
-    /// ENUM, SET, BIT, UUID and the addresses.
+    /// ENUM, SET, BIT, and MariaDB's UUID and IP address types.
     Other,
 }
 
@@ -104,17 +104,18 @@ impl ColumnLimits {
         &self.full_type
     }
 
-    /// Whether an ALTER TABLE can leave a value in the column that no statement could store there.
+    /// Whether an ALTER TABLE can leave a value in the column that no statement could store there. `stores_exactly` finds such
+    /// values.
     pub(crate) fn may_hold_unstorable(&self) -> bool {
         matches!(self.range, Range::Rounded { .. } | Range::Geometry)
     }
 
-    /// Whether a statement that gives the column this image stores it unchanged.
+    /// Whether the server stores this value from a row's image unchanged, when a statement gives it to the column.
     pub(crate) fn stores_exactly(&self, image: &[u8]) -> bool {
         match self.range {
-            // The rows that are older than a NOT NULL column have an empty value in it.
+            // If a NOT NULL spatial column is added to a table, the existing rows get an empty value, which is no valid geometry.
             Range::Geometry => image.len() >= GEOMETRY_HEADER,
-            // The server rounds the fraction, and then limits the number. `Field_real::truncate` has the formula.
+            // The server rounds the fraction, and then limits the number. `Field_real::truncate` in its source has the formula.
             Range::Rounded { digits, scale, is_single } => {
                 let Some(value) = std::str::from_utf8(image).ok().and_then(|text| text.parse::<f64>().ok())
                 else {
@@ -151,7 +152,9 @@ impl ColumnLimits {
     /// Whether this column can hold any text of `length` characters that is made of the values of the columns `sources`.
     pub(crate) fn holds_text<'c>(&self, length: u64, mut sources: impl Iterator<Item = &'c Self>) -> bool {
         let Range::Length(own) = self.range else { return false };
-        // TEXT and binary strings count bytes, of which a character has up to four.
+
+        // TEXT and binary strings count bytes, of which a character has up to four. LONGTEXT and LONGBLOB (`u32::MAX`) count as
+        // long enough for anything.
         let counts_bytes = !self.full_type.contains("char");
         let is_long_enough = own == u32::MAX || length * if counts_bytes { 4 } else { 1 } <= own.into();
         is_long_enough && sources.all(|source| self.has_characters_of(source))

@@ -49,6 +49,7 @@ use std::{
 /// The cached knowledge of one server's schemas. Sessions use `tables`, and undos use `for_undo`. `forget` clears `tables`,
 /// `writers` and `footprint`. It can leave `for_undo`, because each use of that compares the schema version.
 pub struct Catalog {
+    /// The configured schemas that global transactions may write. The entry of a table elsewhere says that it cannot be captured.
     pub(super) schemas: WritableSchemas,
     mariadb: bool,
     tables: TableCache<(String, String), Arc<Entry>>,
@@ -58,7 +59,7 @@ pub struct Catalog {
     pub(super) version: SharedVersion,
     /// The entries that undos have read while they held the table's lock.
     pub(super) for_undo: UndoEntries<(String, String)>,
-    /// Names through which a read may write.
+    /// The names of the stored functions and views through which a read may write or lock rows.
     pub(super) writers: TtlCache<Writers>,
     /// The dependencies between tables, views and routines.
     pub(super) footprint: TtlCache<Footprint>,
@@ -109,7 +110,7 @@ impl Catalog {
         }
 
         // SHOW CREATE TABLE does not show the foreign keys of other tables, so read those again and compare what follows from
-        // them.
+        // them. `link` handles those on stored columns, and `has_links` checks that the description has those on generated ones.
         let keys = of_table(conn, self.mariadb, named).await?;
         let mut now = table.clone();
         link(&mut now, &keys);
@@ -121,8 +122,8 @@ impl Catalog {
         self.tables.recent(&NameRef(schema, table))
     }
 
-    /// Whether an unchanged schema version may renew the cached entry. The entry of a refused table is read again, because a
-    /// grant may be the fix.
+    /// Whether an unchanged schema version may renew the cached entry. The entry of a table whose writes are refused is read
+    /// again, because a grant may be the fix, and that does not change the version.
     pub(super) fn is_renewable(&self, schema: &str, table: &str) -> bool {
         let known = self.tables.renewable(&(schema.to_owned(), table.to_owned()));
         known.is_some_and(|(entry, _)| entry.protectable().is_ok())
@@ -153,7 +154,7 @@ impl Catalog {
         self.generation.load(Ordering::Relaxed)
     }
 
-    /// Whether the last load found views that write or lock. True if there was no load yet.
+    /// Whether `writers` had views that write or lock, when it was last read. True if it was never read.
     pub fn had_writing_views(&self) -> bool {
         self.writers.last().is_none_or(|known| known.has_views())
     }
@@ -261,8 +262,8 @@ pub(super) async fn read(
         }
     }
 
-    // Analyse its generated columns, index expressions and CHECKs. `zoned` gets those whose results may depend on the session,
-    // mostly on its time zone.
+    // Analyse its generated columns, index expressions and CHECKs. `related_by_check` gets the columns that a CHECK relates to
+    // another column. `zoned` gets the expressions whose results may depend on the session, mostly on its time zone.
     let mut related_by_check = Vec::new();
     let mut zoned = Vec::new();
     let table = table.and_then(|table| {
@@ -293,9 +294,12 @@ pub(super) async fn read(
         cascades,
         parents,
         suppressible_foreign_keys: checkable.then_some(keys_across),
+        // The caller sets the schema version in `confirmed`. The first undo record of the table fills in `shape`.
         confirmed: Default::default(),
         shape: Default::default(),
         specific: DialectEntry::MySql(MySqlEntry {
+            // The reason to refuse all writes: the definition has something that is not listed as safe, or a generated column
+            // that MariaDB would store wrongly in an undo.
             unlisted: super::plain::unlisted_property(&created)
                 .or_else(|| super::plain::recomputed_long_column(&created).filter(|_| mariadb)),
             may_hold_unstorable: limits.values().any(ColumnLimits::may_hold_unstorable),
@@ -319,7 +323,8 @@ fn cascades(keys: &ForeignKeys) -> Vec<Reference> {
     keys.children.iter().filter(|r| r.on_delete || r.on_update).cloned().collect()
 }
 
-/// Adds the table's referencing and referenced keys. [`derived::links`] handles those on generated columns.
+/// Adds the keys that foreign keys need locks on: `referenced` for those that reference this table, and `parents` for its own.
+/// [`derived::links`] handles those on generated columns.
 fn link(table: &mut Table, keys: &ForeignKeys) {
     let place = |own: &String| table.columns.iter().position(|c| c.name.to_lowercase() == own.to_lowercase());
 
@@ -425,7 +430,11 @@ fn describe(
     // A session cannot name every instant in its local time, so a key with a TIMESTAMP is the last choice.
     let chosen =
         [false, true].into_iter().find_map(|zoned| uniques.iter().position(|key| names_rows(key, zoned)));
+
+    // Without such a key, a row is identified by all of its values.
     let key = chosen.map_or_else(Key::whole_row, |at| uniques.remove(at));
+
+    // `insert_order` has the columns that an INSERT without a column list fills.
     let visible = |extra: &str| !extra.to_uppercase().contains("INVISIBLE");
     let insert_order = rows.iter().filter(|r| visible(&r.3)).map(|r| r.0.clone()).collect();
     Ok(Table {
@@ -441,6 +450,7 @@ fn describe(
         insert_order,
         defaults,
         storage,
+        // This is for PostgreSQL's inheritance. The caller fills in `builtins`.
         only: false,
         builtins: Default::default(),
     })
@@ -516,7 +526,8 @@ fn default_of(kind: &ColumnKind, text: &str, extra: &str, mariadb: bool) -> Opti
     Some(ColumnDefault::Expression(expression))
 }
 
-/// What IGNORE, or a mode that is not strict, stores in a NOT NULL column without a default.
+/// What IGNORE, or a mode that is not strict, stores in a NOT NULL column without a default. `Ordinal` is BIT. For an ENUM, `1`
+/// is its first label.
 fn implicit_default(kind: &ColumnKind, full_type: &str) -> Option<ColumnDefault> {
     let value = match kind {
         ColumnKind::Number | ColumnKind::Ordinal => "0",

@@ -4,8 +4,11 @@
 //! by SHOW CREATE, which gives its exact text, its parameters and its `sql_mode`.
 //!
 //! A routine's writes are not captured. So an *AT branch*, one that commits with an undo record, may call it only if it writes
-//! and locks nothing but *excluded* tables, which need no undo. `RoutineEffects` lists the tables and calls in one body.
-//! `Writers` knows the server's stored functions, and the views that call them or lock rows.
+//! and locks nothing but *excluded* tables, which the configuration exempts from locks and undo.
+//!
+//! `RoutineEffects` lists the tables and procedure calls in one body, and all its `names`. The text does not show which of those
+//! names are stored functions or views. `Writers` tells that: it knows the server's stored functions, and the views that call
+//! them or lock rows.
 
 use super::{MySql, definitions::lexer_mode, writers::Writers};
 use crate::BackendError;
@@ -55,6 +58,7 @@ impl MySql {
         writers: &Writers,
         rules: &WriteRules,
     ) -> Result<Option<String>, BackendError> {
+        // `open` has the routines that are still to be examined. `seen` ends a recursion.
         let mut open = Routine::called_by(statement, schema, writers);
         let mut seen = BTreeSet::new();
         while let Some(routine) = open.pop() {
@@ -62,6 +66,8 @@ impl MySql {
                 continue;
             }
             let Routine { kind, schema, name } = &routine;
+
+            // `in_time` gives the query a timeout.
             let why = match effects_of(self.in_time(self.show_create(&routine)).await?) {
                 Ok(effects) => {
                     open.extend(Routine::called_by(&effects, schema, writers));
@@ -116,7 +122,8 @@ impl MySql {
         Ok(None)
     }
 
-    /// `None` if the service account sees no such routine.
+    /// The row of SHOW CREATE for a routine. `None` if the service account sees no such routine, or if neither the call nor the
+    /// session names a schema.
     async fn show_create(&self, routine: &Routine) -> Result<Option<Row>, BackendError> {
         let Routine { kind, schema, name } = routine;
         if schema.is_empty() {

@@ -21,8 +21,8 @@ const ABOUT: &str = "SELECT pg_catalog.current_setting('server_version'), \
 const OWNER_READS: &str = "SELECT pg_has_role(datdba, current_user, 'USAGE') OR pg_has_role(datdba, 'pg_read_all_data', 'USAGE') \
     FROM pg_database WHERE datname = current_database()";
 
-/// The OID and the size in bytes of each table of an application. Partitions count toward their root. Tables that belong to an
-/// extension are left out.
+/// The OID and the size in bytes of each table of an application. Partitions count toward their root. Temporary tables, built-in
+/// ones (OIDs below 16384) and those that belong to an extension are left out.
 pub(super) const TABLES: &str = "SELECT c.oid, \
     coalesce((SELECT sum(pg_relation_size(relid))::int8 FROM pg_partition_tree(c.oid)), pg_relation_size(c.oid)) \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
@@ -41,6 +41,9 @@ impl Postgres {
         let database = |error| BackendError::database(name, error);
         let connector = Connector::new(name, account);
         let client = connector.connect().await?;
+
+        // The catalog's methods need a pooled connection. A pool belongs to one server, so it needs that server's identity.
+        // `None` leaves the server's limit on the account's connections out of the pools' sizes.
         let identity_query = IdentityQuery::choose(&client).await.map_err(database)?;
         let identity = identity_query.identify(&client).await.map_err(database)?;
         let pools =
@@ -48,8 +51,9 @@ impl Postgres {
         let (mut session, mut entries) = (pools.queries.get().await?, Vec::new());
         for table in session.query(TABLES, &[]).await? {
             if let Some(mut entry) = session.describe(table.try_get(0).map_err(database)?).await? {
-                // Each of these three may mark the table as one that cannot be captured: for its schema, for code that may not
-                // run in its undo, or because the server cannot plan a query of it.
+                // Each of these three may mark the table as one that cannot be captured. `limit_to` does so if the key `schemas`
+                // does not list its schema. `check_owner` does so if its undo would run code that no role may run. `check_code`
+                // does so if the server cannot plan a query of it.
                 entry.limit_to(&account.schemas);
                 session.check_owner(&mut entry, &account.trusted_owners).await?;
                 session.check_code(&mut entry, &account.trusted_owners).await?;
@@ -132,7 +136,8 @@ impl Postgres {
             ),
         ];
 
-        // Check replication, backups, the connection limit, the tables' owners, the optional rights and XA.
+        // Check replication: whether commits wait for a standby, whether the server's restarts and failovers can be detected, and
+        // whether a publication includes the schema `atone`.
         if let Ok(row) = client.query_typed_one(STANDBYS, &[]).await {
             let (standbys, is_synchronous): (i64, bool) =
                 (row.try_get(0).map_err(database)?, row.try_get(1).map_err(database)?);
@@ -143,6 +148,8 @@ impl Postgres {
             Ok(publications) => publications.finding(name, account.allow_publication),
             Err(error) => Finding::Fail(error.to_string()),
         });
+
+        // Check backups, the connection limit, the tables' owners, the optional rights and XA.
         found.push(owners_dump(&client, name).await?);
         let allowed = requirements::connection_limit(&client).await.map_err(database)?;
         found.extend(PoolLimits::diagnose_connection_limit(name, account, allowed));

@@ -5,8 +5,11 @@
 //! those of `crate::Tx`.
 //!
 //! A `Parent` is a foreign key of the row's own table, and a `Reference` is one of another table that references it. Both have
-//! pairs of the referencing and the referenced column. `Tx::runner` locks a table, and gives the role under which its statements
-//! run. A `Query` lists the types of its result in `columns`.
+//! pairs of the referencing and the referenced column. `entry` is the catalog's description of the row's table. Its `table` and
+//! its `layout`, the binary row format, are missing if the table cannot be captured.
+//!
+//! `Tx::runner` locks a table, and gives the role under which its statements run. A `Query` lists the types of its result in
+//! `columns`.
 
 use super::{
     BackendError, Entry,
@@ -44,6 +47,9 @@ impl Tx {
                 else {
                     continue;
                 };
+
+                // `Raw` sends the image's bytes as they are. `equals` gives the type's own `=`, which an extension may have in a
+                // schema outside the search path.
                 params.push((Raw(Some(value)), type_of(layout, at)));
                 conditions.push(format!("{} {} ${}::{kind}", quote(theirs), equals(kind), params.len()));
             }
@@ -75,7 +81,8 @@ impl Tx {
         Ok(!self.pointing(("1", "int4"), "LIMIT 1", entry, reference, row).await?.is_empty())
     }
 
-    /// Whether a row of the child table references one of these rows. It is true if that cannot be determined.
+    /// Whether a row of the child table references one of these rows. If so, one such row is locked. It is also true if `entry`
+    /// lacks the table's description or a referenced column.
     pub(crate) async fn any_is_referenced(
         &mut self,
         entry: &Entry,
@@ -104,7 +111,8 @@ impl Tx {
         Ok(false)
     }
 
-    /// The rows of `child` that reference `row` through this foreign key. It locks them.
+    /// The rows of `child` that reference `row` through this foreign key. It locks them. `None` if they no longer match the
+    /// layout in `child`.
     pub async fn children(
         &mut self,
         entry: &Entry,

@@ -1,11 +1,16 @@
 //! A transaction of the service account on PostgreSQL, and reading rows.
 //!
-//! The undo fires no triggers. It runs with `session_replication_role = replica`. That disables foreign keys, so it
-//! checks them itself, under row locks. Deferrable unique constraints depend on triggers too, so it also checks those.
+//! The undo must not fire a table's triggers, so its statements on such a table are *quiet*: they run with
+//! `session_replication_role = replica`. That disables foreign keys, so the undo checks them itself, under row locks. Deferrable
+//! unique constraints depend on triggers too, so it also checks those.
 //!
 //! The methods of `Tx` implement those of `crate::Tx`, which documents them for both dialects. A *step* is one reverse statement.
-//! A `Runner` says as whom a table's statements run, which may be its owner. A *hold* is a short row lock for SKIP LOCKED reads
-//! (`crate::hold`).
+//! A *hold* is a short row lock for SKIP LOCKED reads (`crate::hold`). A large undo record has several *parts*, each a row of the
+//! undo table.
+//!
+//! A `Runner` says as whom a table's statements run. If that is the table's owner, each is a *call* of a temporary function that
+//! has the owner's rights (`super::as_owner`). `session.ask` lends the driver's connection, and `session.finish` marks it idle
+//! again and converts the driver's error.
 //!
 //! The functions before `Tx` size queries and build their parameters, also for other modules. An `Entry` is the catalog's
 //! description of a table, and its `Layout` is the table's binary row format. `Raw` is a value in that format. Many rows *travel
@@ -150,12 +155,13 @@ pub struct Tx {
     quiet: bool,
     /// Steps with the same SQL are prepared once.
     prepared: HashMap<String, Statement>,
+    /// The roles whose tables' code may run with the rights of the service account.
     pub(super) trusted_owners: Arc<TrustedOwners>,
     /// The table entries that earlier undos have read. One is used again while its table's version is the same.
     entries: Arc<UndoEntries<u32>>,
     /// For each table that it has locked: how its statements run.
     runners: HashMap<String, Runner>,
-    /// The writer's settings, from the undo record.
+    /// The settings of the client's session that wrote the branch, from the undo record.
     environment: Environment,
     /// The role whose code may have queued deferred triggers.
     pub(super) last_owner: Option<String>,
@@ -236,6 +242,8 @@ impl Tx {
             "SELECT status, CASE parts WHEN 1 THEN record END FROM {UNDO_LOG} \
              WHERE xid = $1 AND branch_id = $2 AND part = 0 FOR UPDATE"
         ));
+
+        // The batch sends BEGIN, so the session must know that a transaction is open even if the batch fails.
         self.session.expect_transaction();
         let Some(row) = self.session.batch(&[Request::command(BEGIN), insert, read]).await?.concat().pop()
         else {
@@ -278,6 +286,8 @@ impl Tx {
         // Look up the OID again, because the name may have passed to another table during the wait for the lock.
         match self.session.number(schema, table).await? {
             Some(oid) => {
+                // `entries` reuses an earlier description only at the same version. Without a version, the table is described
+                // anew.
                 let version = if self.reading { None } else { self.session.schema_version(oid).await? };
                 self.entries.get((oid, version), Box::pin(self.session.describe(oid))).await
             }
@@ -455,7 +465,7 @@ impl Tx {
             .await
     }
 
-    /// Runs a step in a savepoint, because an error would abort the transaction. A `quiet` step fires no
+    /// Takes one step of the undo. It runs in a savepoint, because an error would abort the transaction. A `quiet` step fires no
     /// triggers.
     pub async fn take(&mut self, entry: &Entry, step: &Reverse<'_>, quiet: bool) -> Result<(), BackendError> {
         let Ok(table) = &entry.table else { return Ok(()) };
@@ -539,6 +549,7 @@ impl Tx {
         Ok(None)
     }
 
+    /// Deletes those of these large objects that still exist.
     pub(crate) async fn delete_large_objects(&mut self, oids: &[u32]) -> Result<(), BackendError> {
         let sql = "SELECT lo_unlink(oid) FROM pg_largeobject_metadata WHERE oid = ANY ($1)";
         self.session.query(sql, &[(&oids, Type::OID_ARRAY)]).await.map(drop)

@@ -1,4 +1,7 @@
-//! Metrics of one database. Every label value is listed here, so cardinality is bounded.
+//! The proxy's metrics of one database. Label values are fixed in this file, so that their number is bounded. The exceptions are
+//! the database's name, and the targets and states of undelivered messages.
+//!
+//! A *phase-two task* is the work on one branch that the coordinator assigns to a proxy, such as its undo.
 
 use crate::plan_cache::PlanMetrics;
 use atone_protocol::targets::Backlog;
@@ -44,7 +47,7 @@ pub enum RetryReason {
     Database,
     /// Connecting timed out.
     NoConnection,
-    /// The server is not the primary, or is refused.
+    /// The server is not the primary any more, or the proxy refuses to use it because of its setup.
     NotPrimary,
     /// This proxy is running too many tasks.
     Busy,
@@ -73,6 +76,10 @@ const RETRY_REASONS: [(RetryReason, &str); 4] = [
 ];
 
 /// The label values for the kinds of phase-two task. Related kinds share one.
+///
+/// `resolve` finds out whether a branch has committed locally, and `forget` deletes its undo record after a global commit.
+/// `restore` and `keep` are an operator's choices for a blocked rollback, and `look` is an operator's other requests. `messages`
+/// releases or discards the messages that a transaction has published.
 const KINDS: [&str; 8] = ["resolve", "roll back", "restore", "keep", "forget", "look", "messages", "xa"];
 
 /// The index of a task's label in `KINDS`.
@@ -112,11 +119,12 @@ pub struct DatabaseMetrics {
     pub commit: Latency,
     /// Time for the whole local commit.
     pub whole: Latency,
-    /// Writes that ran as local ones. Their xid came only with a trace context, as in background work, and its transaction had
-    /// already committed.
+    /// Writes that ran outside a global transaction, because theirs had already committed. Their xid came only with the
+    /// application's distributed-tracing context, which background work may inherit from a finished request.
     pub late_writes: Counter,
     /// Writes outside global transactions to *enlisted* tables, which a global transaction has used lately.
     pub untagged_writes: Counter,
+    /// Statements that the proxy has refused because they cannot be undone, or lack a required xid.
     pub refused_statements: Counter,
     /// Reads at `read_committed` that no undecided change has concerned.
     pub relayed_reads: Counter,
@@ -138,10 +146,12 @@ pub struct DatabaseMetrics {
     tasks: [Latency; KINDS.len()],
     /// The phase-two tasks that must be retried, by `RetryReason`.
     again: [Counter; RETRY_REASONS.len()],
+    /// `None` before the first query of the undo table, and after one that has failed.
     undo: Mutex<Option<UndoTableStats>>,
-    /// The undelivered messages in the *outbox*, the table that `atone_publish` writes, by target and state.
+    /// The undelivered messages in the *outbox*, the table that `atone_publish` writes. They are grouped by their state and their
+    /// *target*, which is the service or broker that gets them.
     backlog: Mutex<Vec<Backlog>>,
-    /// The service account's last probe of the database has failed.
+    /// The service account's last attempt to log in and identify the server has failed.
     unreachable: AtomicBool,
 }
 
@@ -150,12 +160,12 @@ impl DatabaseMetrics {
         *self.backlog.lock().unwrap_or_else(PoisonError::into_inner) = backlog;
     }
 
-    /// Records whether the service account's probe has reached the database.
+    /// Records whether the service account has reached the database.
     pub fn reached(&self, reached: bool) {
         self.unreachable.store(!reached, Relaxed);
     }
 
-    /// Records the end of a local commit.
+    /// Counts the end of a local commit. Only a successful one adds its duration to `whole`.
     pub fn ended(&self, how: BranchOutcome, begun: Instant) {
         self.ended[how as usize].inc();
         if how == BranchOutcome::Committed {

@@ -1,10 +1,13 @@
 //! The parts of the leader's memory, behind one lock. Each part has its own file.
 //!
 //! This file has the steps that involve several parts, and lets the lock queues read the global locks of the replicated `State`.
-//! A *task* tells a proxy to run phase two of one branch, and a *job* is the leader's record of it. A `SessionId` names a proxy's
-//! stream, and not a client's session. A *fence key* stands for a whole table, or for the whole resource if its table is `FENCE`.
-//! A *resource* is a database. A `TaskTarget` is a branch's database and tenant, which decide the proxies that may run its task.
-//! The *targets* in `calling` are something else: the HTTP services and brokers that the leader calls.
+//!
+//! * A *resource* is a database. A *fence key* stands for a whole table, or for the whole resource if its table is `FENCE`.
+//! * A *task* tells a proxy to run phase two of one branch, and a *job* is the leader's record of it.
+//! * A *session* is a proxy's stream to the leader, and not a client's session. Its `outbox` is the queue of messages to that
+//!   proxy.
+//! * A `TaskTarget` is a branch's database and tenant, which decide the proxies that may run its task. A *tenant* is a group of
+//!   proxies that see only their own transactions.
 
 pub(super) mod changes;
 pub(super) mod feed;
@@ -66,10 +69,11 @@ pub(super) struct Memory {
     pub readers: Readers,
     /// The columns that each branch has changed.
     pub changes: Changes,
-    /// What each undecided XA branch has written.
+    /// What each undecided XA branch has written. The proxies need that to fail a statement that would miss such a write of its
+    /// own global transaction.
     pub xa_writes: xa_writes::XaWrites,
-    /// The tables that registering branches are about to lock. They keep Seata's clients and the proxies out of each other's
-    /// tables.
+    /// The tables that registering branches are about to lock. They keep the proxies and Seata's clients, which write to a
+    /// database without a proxy, out of each other's tables.
     pub table_claims: table_claims::TableClaims,
     /// The tables that both Seata's clients and the proxies write, for operators.
     pub table_writers: table_writers::TableWriters,
@@ -82,11 +86,12 @@ pub(super) struct Memory {
     pub jobs: Jobs,
     /// Operators' requests for the rows of a branch, which wait for a proxy's reply.
     pub inspections: Inspections,
-    /// This and the next two fields have operators' other requests that wait for the proxies' replies.
+    /// This and the next two fields have operators' other requests that wait for the proxies' replies. They ask for client
+    /// sessions, for the counts of writes with and without an xid, and for undelivered messages.
     pub session_requests: Replies<Vec<SessionInfo>>,
     pub coverage_requests: Replies<Vec<CoverageEntry>>,
     pub outbox_requests: Replies<OutboxList>,
-    /// Transactions in which calls to targets have become due.
+    /// Transactions in which calls to HTTP services or brokers have become due. The leader makes those calls itself.
     pub calling: BTreeSet<Xid>,
     /// Transactions with a pending commit request, and the number of such requests.
     pub committing: BTreeMap<Xid, usize>,
@@ -101,7 +106,8 @@ pub(super) struct Memory {
 impl LockTable for State {
     /// The holders of keys in the table or resource that this fence key stands for, each with its status and its first key.
     fn holders_in(&self, Lock { resource, key }: &Lock) -> Vec<(Xid, TxStatus, Lock)> {
-        // For the whole resource, look through the transactions. For one table, look through its locks.
+        // For the whole resource, look through the transactions: the undecided ones (`active`), and the decided ones that are
+        // still in phase two (`unfinished`). For one table, look through its locks.
         if key.table() == FENCE {
             let first = |(xid, tx): (Xid, &Transaction)| {
                 let branches = tx.branches.values().filter(|branch| branch.resource == **resource);
@@ -192,11 +198,13 @@ impl Memory {
         let tx = state.transaction(xid);
         let tasks = match tx {
             Some(tx) => {
-                // Its *steps* are the calls that are due for its TCC branches or saga. The leader makes those itself, without a
-                // task.
+                // Its *steps* are the calls that are due to services, such as to confirm or compensate their part of the
+                // transaction. The leader makes those itself, without a task.
                 if !tx.steps().is_empty() {
                     self.calling.insert(xid);
                 }
+
+                // `is_committed` says whether a proxy has reported the branch's local commit on the current primary.
                 let committing = self.committing.contains_key(&xid);
                 wanted(tx, committing, |id, resource| self.proxies.is_committed(xid, id, resource))
             }
@@ -297,23 +305,26 @@ impl Memory {
         true
     }
 
-    /// Whether there are reports, and all are deletions of undo records after a commit.
+    /// Whether there are reports, and all are deletions of undo records after a commit. No caller waits for those, so they need
+    /// not be logged at once.
     pub(crate) fn only_forgets(&self) -> bool {
         let forgets = |key| self.jobs.table.get(key).is_none_or(|job| job.kind == TaskKind::Forget);
         !self.reports.is_empty() && self.reports.iter().all(|(_, key)| forgets(key))
     }
 
-    /// Whether a queued task has a connected proxy.
+    /// Whether a connected proxy could run one of the queued tasks.
     pub(crate) fn can_assign(&self) -> bool {
         self.jobs.ready_targets().iter().any(|target| self.proxies.reach(target))
     }
 
-    /// Requeues the tasks of a disconnected proxy at once, and returns their number.
+    /// Removes a disconnected proxy from all parts. Requeues its tasks at once, and returns their number.
     pub(crate) fn disconnect(&mut self, id: SessionId) -> usize {
         self.waiters.graph.forget(id);
         self.inspections.disconnect(id);
         self.open.disconnect(id);
         self.owners.disconnect(id);
+
+        // A commit may be waiting for an open local transaction of this proxy, so the watchers must look again.
         self.notify_all();
         let Some(outstanding) = self.proxies.disconnect(id) else { return 0 };
         self.feed.update_peers(&self.proxies);
@@ -330,7 +341,8 @@ impl Memory {
         left
     }
 
-    /// Requeues the tasks of unhealthy proxies, and returns their number. Tasks are idempotent, and the first report counts.
+    /// Requeues the tasks of slow or unusable proxies that a healthier one could run, and returns their number. Both may then run
+    /// a task. That is safe, because tasks are idempotent and the first report counts.
     pub(crate) fn recall_tasks(&mut self) -> usize {
         let mut recalled = Vec::new();
         for (key, job) in &self.jobs.table {

@@ -1,5 +1,7 @@
-//! The role in a certificate: a URI subject alternative name that any CA can issue. It is `atone://node`,
-//! `atone://proxy` or `atone://proxy/TENANT`.
+//! The role in a certificate, which says whether a coordinator node or a proxy is at the other end of a connection.
+//!
+//! The role is `atone://node`, `atone://proxy` or `atone://proxy/TENANT`. It is a URI among the subject alternative names, so
+//! that an operator's own CA can issue it too. A *tenant* is a group of proxies that see only each other's global transactions.
 
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tonic::{Request, Status};
@@ -35,8 +37,8 @@ impl Peer {
         Holder::of(certificate).map(|holder| holder.peer)
     }
 
-    /// The tenant whose transactions this proxy sees. A tenant in the certificate takes precedence; without
-    /// one, the tenant named in the proxy's configuration applies.
+    /// The tenant whose transactions this proxy sees. `named` is the tenant in the proxy's configuration, or empty. It applies if
+    /// the certificate has none. It is an error if both name a tenant and they differ.
     pub fn effective_tenant(&self, named: &str) -> Result<String, String> {
         match self {
             Self::Proxy { tenant: own } if !own.is_empty() && !named.is_empty() && own != named => {
@@ -83,7 +85,7 @@ pub fn tenant(name: &str) -> Result<String, String> {
     }
 }
 
-/// A gRPC interceptor that rejects proxies.
+/// A gRPC interceptor that rejects proxies. A port without TLS cannot tell the roles apart, so its clients pass.
 pub fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     match Peer::of(&request) {
         Some(Peer::Anonymous | Peer::Node) => Ok(request),
@@ -93,7 +95,7 @@ pub fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     }
 }
 
-/// A gRPC interceptor that rejects nodes.
+/// Like `only_nodes`, but it rejects nodes.
 pub fn only_proxies(request: Request<()>) -> Result<Request<()>, Status> {
     match Peer::of(&request) {
         Some(Peer::Anonymous | Peer::Proxy { .. }) => Ok(request),
@@ -136,7 +138,7 @@ impl Holder {
         Ok(Self { peer, expires: parsed.validity().not_after.timestamp() })
     }
 
-    /// The expiry of a certificate as Unix time.
+    /// The expiry of a certificate as Unix time. Unlike `of`, it accepts one without a role, such as a CA's.
     pub(super) fn end(certificate: &CertificateDer<'_>) -> Result<i64, String> {
         Ok(parse(certificate)?.validity().not_after.timestamp())
     }

@@ -1,5 +1,8 @@
 //! Loads and validates a data directory before the node starts, and checks with its peers that it has lost no
 //! acknowledged entry.
+//!
+//! Raft relies on each node keeping what it has acknowledged. A node that was restored from a backup could otherwise help to
+//! elect a leader that lacks committed entries.
 
 use super::acknowledged::Acknowledged;
 use super::directory::Directory;
@@ -76,9 +79,10 @@ impl LoadedNode {
 
     /// Waits until this node may join its cluster, and fails if its log lacks an entry that it has acknowledged.
     ///
-    /// Each peer knows the last index that this node has acknowledged. A shorter log was restored from an old backup. The node
-    /// waits until the peers that have answered form a majority with it. A report from the leader, which arrives in
-    /// `acknowledged`, is also enough, because all the old peers may have been replaced.
+    /// The leader tells all nodes the last committed index that each has acknowledged. If this node's log is shorter, it was
+    /// restored from an old backup. The node asks its peers for that index, until those that have answered form a majority with
+    /// it. It is also enough if a leader sends the indexes, which arrive in `acknowledged`, because all the old peers may have
+    /// been replaced.
     #[dyn_future]
     pub async fn admitted(
         &self,
@@ -104,6 +108,8 @@ impl LoadedNode {
                     request: PeerRequest::Describe,
                 };
                 if let Ok(PeerReply::Node(there)) = peers.ask(address, &message, PEER_TIMEOUT).await {
+                    // `member_of` is the peer's cluster and node id. `reached` has the acknowledged indexes by node, which mean
+                    // nothing if they are from another cluster.
                     let of_ours = there.member_of.is_some_and(|(cluster, _)| cluster == me.cluster);
                     check_not_stale(me, here, there.reached.get(&me.node).filter(|_| of_ours))?;
                     // A different node at that address knows nothing about this one.

@@ -1,7 +1,8 @@
-//! The enlisted tables of each resource, and the proxies that hold a lease on that set.
+//! The enlisted tables of each resource, which is a database, and the proxies that hold a lease on that set.
 //!
-//! A table is *enlisted* while global transactions use it. A proxy with a *lease* on the set may skip the lock check for a table
-//! that is not in it. So each *holder* of a lease must learn of a new table before its first lock is granted.
+//! A table is *enlisted* while global transactions use it. A proxy with a *lease* on the set lets ordinary writes to other tables
+//! skip the check for global locks. So each *holder* of a lease must learn of a new table before its first lock is granted. This
+//! is not the lease on a proxy's copy of the locks.
 //!
 //! While there are holders, a new table is therefore *pending* until the leader logs that all have acknowledged it. A pending
 //! table cannot be locked.
@@ -19,9 +20,9 @@ pub type Enlistments = BTreeMap<String, Enlistment>;
 pub struct Enlistment {
     /// Grows whenever a table enters or leaves.
     pub version: u64,
-    /// By [`enlisted_name`].
+    /// By [`enlisted_name`], which is in lower case and has no schema.
     pub tables: BTreeMap<String, EnlistedTable>,
-    /// The ids of the lease holders.
+    /// The ids of the proxies that hold a lease.
     pub holders: BTreeSet<u64>,
 }
 
@@ -38,13 +39,13 @@ pub struct EnlistedTable {
 pub enum EnlistmentChange {
     /// Adds these tables.
     Enlist(Vec<String>),
-    /// All holders have acknowledged these tables, each at its pending version.
+    /// All holders have acknowledged these tables, so they are no longer pending. Each comes with the version in its `pending`.
     Acknowledged(Vec<(String, u64)>),
     /// Adds a holder.
     Lease(u64),
     /// A holder's lease has run out.
     LeaseEnded(u64),
-    /// Removes the tables that have had no lock for a long time.
+    /// Removes the tables that have had no lock for `RETIRE_AFTER`.
     Retire,
 }
 

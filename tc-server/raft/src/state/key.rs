@@ -1,7 +1,11 @@
 //! The compact form of a lock key, sized for ten million held locks.
 //!
-//! All keys of an index share the table and index names. The rest of a key is one allocation, shared by the
-//! lock table and the branches.
+//! A lock key is a table, an index and a value in that index. It also has the value's *display form* (`shown`) for operators,
+//! which comparisons ignore. `LockKey` is the key as the protocol sends it, and `Key` is the form that the replicated state
+//! keeps.
+//!
+//! All keys of an index share the table and index names. The rest of a key is one allocation, shared by the lock table and the
+//! branches.
 
 use atone_protocol::LockKey;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser::SerializeSeq};

@@ -1,7 +1,7 @@
 //! The global lock table. A key is held exclusively by one transaction or shared by several. Waiters are not replicated.
 //!
-//! An *existence lock* protects a value that foreign keys reference. A *fence* is a key that covers a whole table or database
-//! (see `fences`).
+//! An *existence lock* protects a value that foreign keys reference. A branch holds it exclusively if it has made that value
+//! appear or disappear. A *fence* is a key that covers a whole table or database (see `fences`).
 //!
 //! Locks belong to transactions, and not to branches. The keys of a resource are sorted by table, index and value, so those of
 //! one table are a range. A *resource* is a database, by its configured name. `dyn Identity` lets that map be searched with any
@@ -81,11 +81,11 @@ impl Hold {
     }
 }
 
-/// All locks, by resource and key. They are derived from the branches and not stored.
+/// All locks, by resource and key. They are derived from the branches, so a Raft snapshot does not store them.
 #[derive(Debug, Clone, Default)]
 pub struct Locks {
     resources: BTreeMap<String, BTreeMap<Key, Hold>>,
-    /// An index of the exclusive existence locks, which are checked by table.
+    /// The existence locks that are held exclusively, by resource. It spares `held_exclusively_in` a scan of all keys of a table.
     existence: BTreeMap<String, BTreeSet<Key>>,
     /// The number of locks of each transaction that has any.
     pub(super) counts: BTreeMap<Xid, usize>,
@@ -171,7 +171,8 @@ impl Locks {
         keys.take_while(move |(key, _)| key.table() == table).filter(|(key, _)| !key.is_fence())
     }
 
-    /// The first existence lock in a table that another transaction holds exclusively.
+    /// The first existence lock in a table that a transaction other than `but` holds exclusively. A write that may reference any
+    /// row of that table must wait for it, because its rollback could remove the parent row.
     pub fn held_exclusively_in(&self, resource: &str, table: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
         let first = first_of(table);
         let from: (Bound<&dyn Identity>, _) = (Bound::Included(&first), Bound::Unbounded);
@@ -289,7 +290,8 @@ impl Locks {
         true
     }
 
-    /// Downgrades `xid`'s exclusive lock to shared. Returns whether it held one.
+    /// Downgrades `xid`'s exclusive lock to shared, for when its remaining branches only share the key. Returns whether it held
+    /// one.
     pub(super) fn share(&mut self, resource: &str, key: &Key, xid: Xid) -> bool {
         let hold = self.resources.get_mut(resource).and_then(|locks| locks.get_mut(key));
         let Some(hold) = hold.filter(|hold| hold.is_by(xid) && !hold.is_shared()) else { return false };

@@ -17,7 +17,8 @@
 //! name and its *lineage*, a random id that its replicas share.
 //!
 //! The state *retains* a finished transaction's branches only for a limited time, mostly in an encoded *archive* (`retention`). A
-//! loss can name only the transactions that are still retained.
+//! loss can name only the transactions that are still retained. The *rows* of a transaction are the first lock keys of its
+//! branches, which tell an operator what to look at.
 
 use super::archive::CommittedRows;
 use super::{BranchStatus, Decision, Effects, EventKind, Key, Kind, Millis, Reply, State, Transaction};
@@ -55,7 +56,7 @@ pub struct Losses {
 /// The past of one database.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct History {
-    /// The identities of former primaries, each with the time at which another machine replaced it.
+    /// The identities of former primaries, each with the time at which another machine replaced it. Oldest first.
     former: Vec<(String, Millis)>,
     /// The time of the last commit that had a branch here and is no longer retained.
     forgotten: Millis,
@@ -155,8 +156,8 @@ impl State {
             .any(|(_, one)| one.resource == resource)
     }
 
-    /// Whether this is a former primary that has come back without any commit of its successor. That is so if its progress is
-    /// older than its replacement, and it lacks commits or may lack some.
+    /// Whether the server with these contents is a former primary that has come back without any commit of its successor. That is
+    /// so if its time in `atone.progress` is from before it was replaced, and it lacks commits or may lack some.
     pub fn is_stale_primary(&self, lineage: Option<Lineage>, contents: &Contents) -> bool {
         let former = self.losses.databases.get(&contents.resource).into_iter().flat_map(|one| &one.former);
 
@@ -168,7 +169,8 @@ impl State {
         }
     }
 
-    /// The committed transactions that a server lacks, and that no earlier loss names.
+    /// Compares a server's contents with the retained transactions. The result lists the committed ones that the server lacks,
+    /// and that no earlier loss names. It may be empty, and is not recorded yet.
     fn compare(&self, lineage: Option<Lineage>, contents: &Contents) -> Loss {
         let (resource, server) = (contents.resource.clone(), contents.server.clone());
         let mut loss = Loss { resource, server, noticed_at: self.clock, ..Loss::default() };
@@ -182,8 +184,8 @@ impl State {
         let covered =
             earlier().filter(|one| one.since <= since).map(|one| one.noticed_at).fold(since, Millis::max);
 
-        // Examine each transaction that has committed since. `is_proven` is set once an undo record or a prepared branch is
-        // missing.
+        // Examine each transaction that has committed since. `kept` has the branches of which the server has a trace. `is_proven`
+        // is set once an undo record or a prepared branch is missing.
         let (kept, mut is_proven) = (BTreeSet::from_iter(&contents.branches), false);
         let archived =
             self.retention.archive.iter().filter(|(_, record)| record.header().committed_at > Some(covered));
@@ -257,13 +259,15 @@ impl State {
     ) -> Reply {
         let mut loss = self.compare(lineage, contents);
 
-        // A record whose branch is already done has come back, so its phase two must run again.
+        // The server may have the undo record of a branch whose phase two is already done. It has then lost that phase two, which
+        // must run again.
         for (xid, branch) in &contents.branches {
             // An archived transaction is encoded, and must be decoded before it can change.
             self.unarchive(*xid);
 
-            // A branch that is not done yet gets its phase two anyway. If only the transaction's outcome is retained, `reopen`
-            // fails, and the loss reports that the changes could not be undone again.
+            // A branch that is not done yet gets its phase two anyway. After a commit, only the record must be deleted again.
+            // After a rollback (`was_undone`), the changes have returned. If only the transaction's outcome is retained, `reopen`
+            // fails, and the loss reports that they could not be undone again.
             let was_undone = match self.transaction(*xid) {
                 Some(tx) if tx.branch(*branch).is_none_or(|one| one.status != BranchStatus::Done) => continue,
                 Some(tx) => tx.decision != Some(Decision::Commit),
@@ -276,6 +280,8 @@ impl State {
                 self.losses.repairs.extend(is_reopened.then_some(*xid));
             }
         }
+
+        // Later reports are compared with this server's time, even if that is older than the one that was known.
         self.restores
             .progress
             .insert((contents.resource.clone(), lineage), contents.progress.unwrap_or_default());
@@ -320,6 +326,8 @@ impl State {
             self.expiries.retain(|(_, other)| *other != xid);
         }
         self.unfinished.insert(xid);
+
+        // This tells the leader to assign the transaction's tasks anew.
         effects.moved.push(xid);
         true
     }

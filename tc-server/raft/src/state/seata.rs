@@ -4,9 +4,12 @@
 //! Seata is another coordinator of distributed transactions. An application with its client library can use Atone instead,
 //! without a proxy. The state keeps its branches and locks, and the leader sends each branch's phase two back to such a client.
 //!
-//! An *AT* branch is a local transaction with an undo record. A *TCC* branch is a reservation that the client confirms or
-//! cancels. A branch is *open* until it has failed or its phase two is done. Its `sequence` is its place in the order of the
-//! transaction's branches.
+//! An *AT* branch is a local transaction with an undo record. A *TCC* (try, confirm, cancel) branch is work that the application
+//! has prepared, and that its own methods confirm or cancel. A branch is *open* until it has failed or its phase two is done. Its
+//! `sequence` is its place in the order of the transaction's branches.
+//!
+//! The state *retains* a finished transaction in full for a while, and then only its outcome. `State::ended` replies for a
+//! transaction that is not retained in full.
 
 use super::apply::invalid;
 use super::callbacks::PAYLOADS_EXCEEDED;
@@ -73,7 +76,8 @@ pub struct SeataRegister {
 pub enum SeataReport {
     /// New application data.
     Data(Arc<str>),
-    /// Phase one has failed. An AT branch may have committed all the same, so it keeps its locks and its rollback.
+    /// Phase one has failed. Only an XA branch is marked as `abandoned`. An AT branch may have committed all the same, so it
+    /// keeps its locks and its rollback.
     Abandoned,
 }
 
@@ -96,7 +100,8 @@ impl Transaction {
         let open = self.branches.iter().filter(|(_, branch)| branch.status.is_open());
         let open = open.filter_map(move |(id, branch)| Some((*id, branch, is_ordered(branch.seata()?.mode))));
 
-        // `next` is the ordered branch whose turn it is. If that one is blocked, it holds up the other ordered ones.
+        // `next` is the ordered branch whose turn it is. A blocked branch is open, but not `Registered`. So it gets no step, and
+        // holds up the other ordered ones.
         let sequences = open.clone().filter(|(.., ordered)| *ordered).map(|(_, branch, _)| branch.sequence);
         let next = if commits { sequences.min() } else { sequences.max() };
         open.filter(move |(_, branch, ordered)| !ordered || Some(branch.sequence) == next)
@@ -122,10 +127,11 @@ impl Transaction {
     }
 
     /// The time at which this finished transaction is reduced to its outcome, if that is earlier than usual. `finished` is the
-    /// number of finished transactions that are retained outside the archive.
+    /// number of finished transactions that are retained outside the encoded archive.
     ///
-    /// A commit of only Seata's branches has no statements or sessions to show. A tenant's transaction stays, because an outcome
-    /// has no tenant.
+    /// A commit of only Seata's branches can go early, because it has no statements or sessions to show to operators. A
+    /// transaction of a *tenant*, a group of proxies that see only their own transactions, stays. An outcome does not record the
+    /// tenant.
     pub(super) fn early_expiry(&self, finished: usize, now: Millis) -> Option<Millis> {
         let only_seata =
             !self.branches.is_empty() && self.branches.values().all(|branch| branch.seata().is_some());
@@ -141,6 +147,8 @@ impl State {
     pub(super) fn register_seata(&mut self, xid: Xid, id: BranchId, new: SeataRegister) -> Reply {
         let Some(tx) = self.transaction(xid) else { return self.ended(xid) };
         let is_new = tx.branch(id).is_none();
+
+        // The application data of all branches counts toward one limit for the transaction.
         if is_new && !tx.has_room_for(new.branch.data.len()) {
             return invalid(PAYLOADS_EXCEEDED);
         }

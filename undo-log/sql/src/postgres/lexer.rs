@@ -13,11 +13,10 @@ use std::borrow::Cow;
 /// The error of the lexer's steps: the name of an unterminated construct, such as "string".
 type Open = &'static str;
 
-/// The tokens of one statement. A list of over [`crate::token::LISTED`] elements is abridged: it may lack elements that differ
-/// from earlier ones only in their literals.
+/// The tokens of one statement. A list in the SQL with over [`crate::token::LISTED`] elements, as in a bulk INSERT, is abridged:
+/// it may lack elements that differ from earlier ones only in their literals.
 ///
-/// `standard` is `standard_conforming_strings`. Leading semicolons are dropped, as the server drops empty
-/// statements.
+/// `standard` is `standard_conforming_strings`. Leading semicolons are dropped, as the server drops empty statements.
 pub fn tokens(sql: &[u8], standard: bool) -> Result<Vec<Token>, LexError> {
     collect(sql, stream(sql, standard))
 }
@@ -84,6 +83,7 @@ impl Lexer<'_> {
         next.map_err(|what| LexError::Malformed { what, at: self.start }).transpose()
     }
 
+    /// The byte this far after the current one, or 0 beyond the end.
     fn peek(&self, ahead: usize) -> u8 {
         self.sql.get(self.at + ahead).copied().unwrap_or(0)
     }
@@ -129,8 +129,12 @@ impl Lexer<'_> {
         Err("comment")
     }
 
+    /// Reads the token that begins at the current byte.
     fn token(&mut self) -> Result<Token, Open> {
         self.begun = true;
+
+        // A string's prefix decides whether a backslash escapes the next byte, which is the argument of `string`. It always does
+        // in `E'…'`, and never in `B'…'`, `X'…'` or `U&'…'`. In `'…'` and `N'…'` it depends on the session.
         let kind = match (self.peek(0), self.peek(1)) {
             (b'\'', _) => self.string(!self.standard)?,
             (b'e' | b'E', b'\'') => {
@@ -170,6 +174,8 @@ impl Lexer<'_> {
                 Kind::Punct
             }
         };
+
+        // `conditional` marks a token in one of MySQL's version comments, which PostgreSQL does not have.
         Ok(Token { kind, start: self.start, end: self.at, conditional: false })
     }
 
@@ -244,6 +250,7 @@ impl Lexer<'_> {
         }
     }
 
+    /// Reads a name in double quotes, from its opening quote on.
     fn quoted(&mut self) -> Result<Kind, Open> {
         self.at += 1;
         while self.at < self.sql.len() {

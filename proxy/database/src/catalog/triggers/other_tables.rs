@@ -4,10 +4,11 @@
 //! It is a *history*, to which triggers only append, or a *copy*, whose rows they also update or delete. An undo fires the
 //! triggers too, so their writes must not make it fail.
 //!
-//! A rule returns an *obstacle*: the reason for refusing the application's write, as a text that can follow "it". `Fired` is one
-//! trigger as one write fires it. Its `firing.by_undo` has the events that the write's undo fires, and is empty for a write
-//! outside a global transaction. `own` is the trigger's own table, and `entry` is that table's cached definition with its
-//! triggers.
+//! A rule returns an *obstacle*: the reason for refusing the application's write, as a text that can follow "it". `own` is the
+//! trigger's own table, and `entry` is a table's cached definition with its triggers.
+//!
+//! `Fired` is one trigger as one write fires it. Its `firing.by_undo` has the events that the write's undo fires, and is empty
+//! for a write outside a global transaction. Its `context.tables` has the entries of the tables that the triggers write.
 
 use super::Fired;
 use crate::catalog::entry::Entry;
@@ -26,6 +27,7 @@ pub(super) fn target(own: &Table, written: &TableName) -> String {
     format!("{}.{}", written.schema.as_ref().unwrap_or(&own.schema), written.name)
 }
 
+/// The `schema.table` of each table that the trigger writes.
 fn written<'a>(trigger: &'a Trigger, own: &'a Table) -> impl Iterator<Item = String> {
     trigger.written(&own.schema).map(|(schema, name)| format!("{schema}.{name}"))
 }
@@ -66,8 +68,10 @@ pub(super) fn unsuitable_table(fired: &Fired<'_>) -> Option<String> {
     })
 }
 
-/// The names of the copies that a trigger writes: those of its targets in which some trigger of its table does more than append.
-/// A copy is right after a rollback only if the undo fires all of its triggers.
+/// The names of the copies that a trigger writes. A written table is a copy if any trigger of `own`, not only this one, does more
+/// to it than insert. For example, an INSERT trigger maintains a copy if the DELETE trigger deletes from the same table.
+///
+/// A copy is right after a rollback only if the undo fires all of the triggers that maintain it.
 pub(super) fn maintained_copies<'a>(
     entry: &'a Entry,
     own: &'a Table,
@@ -78,7 +82,8 @@ pub(super) fn maintained_copies<'a>(
     written(trigger, own).filter(move |name| changes().any(|write| target(own, &write.table) == *name))
 }
 
-/// The values that a trigger inserts into a table, each with its column.
+/// The values that a trigger inserts into a table, each with its column. Without a column list, the table's own order
+/// (`insert_order`) applies.
 pub(super) fn inserted_values<'a>(
     table: &'a Table,
     insert: &'a RowChange,
@@ -112,6 +117,8 @@ pub(super) fn possible_duplicate(fired: &Fired<'_>) -> Option<String> {
         // The keys of a table that cannot be described are not known. A duplicate there blocks the undo, and changes nothing.
         let history = context.tables.get(&*name)?.table.as_ref().ok()?;
         let columns = columns.as_ref().unwrap_or(&history.insert_order);
+
+        // A table without a usable key has a `key` without parts, which no row can violate.
         let mut keys = history.uniques.iter().chain([&history.key]).filter(|key| !key.parts.is_empty());
 
         // A key is safe if one of its columns gets a new value each time.

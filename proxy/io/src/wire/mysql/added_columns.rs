@@ -1,6 +1,8 @@
 //! Takes the last columns out of a result set, so that the rest is what the server would have sent without them.
 //!
 //! The proxy adds columns to a client's locking read, to get the row's image in the same query. The client must not see them.
+//!
+//! A *frame* is one MySQL packet with its header. In a row, `lenenc` is the protocol's length-encoded form of a number or string.
 
 use super::packet::{HEADER, MAX_PAYLOAD, PayloadReader, header, put_lenenc};
 use atone_sql::table::Datum;
@@ -16,7 +18,7 @@ const UNUSED_BITS: usize = 2;
 pub struct Split {
     /// The frames with the first columns only.
     pub frames: Vec<u8>,
-    /// The values of the other columns, for each row.
+    /// The values of the added columns, for each row. `None` is NULL.
     pub added: Vec<Vec<Option<Datum>>>,
     /// The sequence id of the packet after `frames`.
     pub next_sequence: u8,
@@ -103,6 +105,7 @@ impl Split {
         let is_null =
             |column: usize| bitmap[(column + UNUSED_BITS) / 8] >> ((column + UNUSED_BITS) % 8) & 1 == 1;
 
+        // Skip the client's values, to find where the added ones begin.
         let mut reader = PayloadReader(values);
         for column in (0..kept).filter(|column| !is_null(*column)) {
             match fixed_length(types[column]) {
@@ -136,7 +139,8 @@ impl Split {
     }
 }
 
-/// Whether a column definition has a string type. It ends with the type, the flags, the decimals and two unused bytes.
+/// Whether a column definition has a string type. A definition's last six bytes are the type, two of flags, the decimals and two
+/// unused ones.
 pub fn defines_string(definition: &[u8]) -> bool {
     definition.last_chunk::<6>().is_some_and(|end| is_string(end[0]))
 }

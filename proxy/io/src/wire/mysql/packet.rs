@@ -1,5 +1,7 @@
-//! Framing: a three-byte length, a sequence number and the payload. A length of 0xffffff means that the
-//! payload continues.
+//! The packets of MySQL's protocol: their framing, the payloads that the proxy writes itself, and a reader for payloads.
+//!
+//! A *frame* has a three-byte length, a sequence number and the payload. A length of 0xffffff means that the payload continues in
+//! the next frame.
 
 use std::ops::Deref;
 
@@ -31,7 +33,7 @@ pub fn frames(payload: &[u8], mut sequence: u8) -> (Vec<u8>, u8) {
     }
 }
 
-/// An ERR payload. `state` has five characters.
+/// An ERR payload. `state` is the SQLSTATE, which has five characters. A long message is cut off.
 pub fn error(code: u16, state: &str, message: &str) -> Vec<u8> {
     let mut payload = vec![0xff];
     payload.extend(code.to_le_bytes());
@@ -41,7 +43,7 @@ pub fn error(code: u16, state: &str, message: &str) -> Vec<u8> {
     payload
 }
 
-/// A plain OK payload.
+/// An OK payload with these status flags, and without warnings or a message.
 pub fn ok(affected: u64, last_insert_id: u64, status: u16) -> Vec<u8> {
     let mut payload = vec![0];
     put_lenenc(&mut payload, affected);
@@ -51,7 +53,7 @@ pub fn ok(affected: u64, last_insert_id: u64, status: u16) -> Vec<u8> {
     payload
 }
 
-/// A row of text.
+/// The payload of a row in the text protocol. `None` is NULL.
 pub fn text_row(columns: &[Option<impl Deref<Target = [u8]>>]) -> Vec<u8> {
     let mut payload = Vec::new();
     for column in columns {

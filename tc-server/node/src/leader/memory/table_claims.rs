@@ -1,4 +1,5 @@
-//! Keeps Seata's client and the proxies from holding rows of one table at the same time.
+//! Keeps Seata's client and the proxies from holding rows of one table at the same time. Seata is another system for global
+//! transactions. Its client library writes to the database without a proxy, and can use this coordinator.
 //!
 //! The two write their lock keys differently, so the lock table cannot tell whether they mean the same row. The leader therefore
 //! refuses a branch while another transaction holds rows of one of its tables through the other kind of writer. Within one
@@ -7,11 +8,9 @@
 //! A branch has its locks only once its log entry is applied. Until then a *claim* stands for them. Claims are not replicated: a
 //! branch is reported as registered only by the leader that has checked it, and a new leader starts from all applied locks.
 //!
-//! The locks of Seata's clients are under resource names that begin with `SEATA_PREFIX`. So one table has two names, a
-//! `SeataTable` and a `ProxyTable`, and `SeataTable::may_be` decides whether they match.
-//!
-//! Seata is another system for global transactions. Its client library writes to the database without a proxy, and can use this
-//! coordinator.
+//! A *resource* is a database by its name. The locks of Seata's clients are under resource names that begin with `SEATA_PREFIX`.
+//! So one table has two names, a `SeataTable` and a `ProxyTable`. `SeataTable::may_be` decides whether they match, by the table's
+//! name and by the database's JDBC URL and address.
 
 use super::table_writers::{ProxyTable, SeataWriter};
 use crate::leader::proxies::Proxies;
@@ -79,7 +78,8 @@ impl TableClaims {
         let shared_table =
             |resource: &str, table: &str| claim.tables.iter().find_map(|own| pair(own, resource, table));
 
-        // The other kind's locks. Without Seata's clients, a proxy's branch finds no table to compare.
+        // Look through the other kind's locks. A proxy's branch needs only the resources with the prefix, so it has nothing to
+        // compare unless Seata's clients hold locks. A branch of Seata lists all resources, and skips its own kind below.
         let prefix = if is_of_seata { "" } else { SEATA_PREFIX };
         for (resource, table) in state.locks().tables(prefix) {
             // A clash needs a table of the other kind that may be one of the claim's, and another transaction that holds a row
@@ -112,8 +112,8 @@ impl TableClaims {
     }
 }
 
-/// The tables in which these exclusive and shared keys lock rows. A fence covers a whole table and stands for no row, so it is
-/// left out.
+/// The tables in which these exclusive and shared keys lock rows. Two kinds of key are left out. A *fence* covers a whole table
+/// and stands for no row. A shared key for which `is_reference` holds only comes from a write of a child row.
 pub(in crate::leader) fn tables_of(keys: &[LockKey], shared: &[LockKey]) -> Vec<String> {
     let shared = shared.iter().filter(|key| !is_reference(key.index()));
     let tables: BTreeSet<&str> =

@@ -1,8 +1,10 @@
-//! Decides which server of one database is its primary. Replicas and restored copies have the same lineage.
+//! Decides which server of one database is its primary. The proxies' addresses may also lead to its replicas or restored copies,
+//! which have the same *lineage*, an id that is stored in the database.
 //!
-//! The *lineage* is an id that is stored in the database, and a *server* is known by its own identity, which changes when it
-//! restarts. To *probe* is to log in anew and read that identity. A *view* here is what one proxy finds at its address, not its
-//! copy of the locks. A *copy* is a server that was writable at the same time as the primary.
+//! * A *server* is known by its own identity, which changes when it restarts. To *probe* is to log in anew and read that
+//!   identity.
+//! * A *view* here is what one proxy finds at its address, not its copy of the locks. A `SessionId` names that proxy's stream.
+//! * A *copy* is a server that was writable at the same time as the primary.
 //!
 //! Another writable server is a *candidate* if a proxy saw it replace the primary, if it is at an address of the primary, or if
 //! an operator chose it. A candidate starts a *round*, during which no server counts as the primary and every proxy probes. If
@@ -45,13 +47,14 @@ pub(in crate::leader) struct View {
     /// The view is recent enough to act on. The server was probed shortly before the proxy connected, or has been reported since
     /// the last succession.
     fresh: bool,
-    /// The server was probed during the current round, or the address has come back to the primary from another server.
+    /// The view counts as an answer in the current round. Its server was probed during that round, or its address has come back
+    /// to the primary from another server.
     answered: bool,
     /// The address led to the primary before, or an operator chose this server.
     follows_primary: bool,
     /// The address led to a copy before, which may only have restarted.
     follows_copy: bool,
-    /// What the server had during the current round.
+    /// The server's contents, if its proxy has read them since the last round began.
     contents: Option<Contents>,
 }
 
@@ -71,16 +74,17 @@ pub(in crate::leader) struct Succession {
     contested: Option<Instant>,
     /// Whether a proxy has reported the primary to this leader. Until then no result from that server counts.
     reported: bool,
-    /// The server that an operator has chosen.
+    /// The server that an operator has chosen, or empty. It is accepted even if it is a former primary that lacks later commits.
     pub chosen: String,
     /// The newest time that the database is known to have in `atone.progress`, and whether a restore is being checked.
     pub progress: KnownProgress,
-    /// When the database last got a branch, or had an unfinished one.
+    /// When the database last got a branch, or had an unfinished one. Only a database in use gets a proxy assigned for its upkeep
+    /// (`maintainers`).
     pub used_at: Option<Instant>,
 }
 
 impl Succession {
-    /// `round` must be random, so that a probe for another leader does not count.
+    /// Starts from the primary that the log has. `round` must be random, so that a probe for another leader does not count.
     pub(crate) fn new(resource: &Resource, primary: Primary, round: u64) -> Self {
         let name = resource.name.clone();
         let lineage = resource.lineage;
@@ -183,8 +187,9 @@ impl Succession {
         Ok(self.chosen.clone())
     }
 
-    /// Handles a proxy's report on `atone.progress`. A database that has gone back is treated like a new primary: a round starts,
-    /// so its undecided branches are checked again, and nothing is decided on it before its contents are logged.
+    /// Handles a proxy's report of the time in `atone.progress`. `is_lost` says that the time has gone back, as after a restore.
+    /// Such a database is treated like a new primary: a round starts, so its undecided branches are checked again, and nothing is
+    /// decided on it before its contents are logged.
     pub(crate) fn report_progress(&mut self, report: &Progress) {
         if !self.is_primary(&report.server) {
             return;
@@ -244,9 +249,12 @@ impl Succession {
         self.views.values_mut().for_each(|view| (view.answered, view.contents) = (false, None));
     }
 
-    /// Whether this view's server may succeed the primary. It must be writable, and must not be the primary itself. One of three
-    /// things must also hold. The view's address has led to the primary before (`follows_primary`). Or the view is fresh, has one
-    /// of the primary's addresses, and is not that of a copy. Or the view is fresh, and there is no primary yet.
+    /// Whether this view's server may succeed the primary. It must be writable, and must not be the primary itself. The view must
+    /// also be one of these:
+    ///
+    /// * Its address has led to the primary before, or an operator has chosen its server (`follows_primary`).
+    /// * It is fresh, has one of the primary's addresses, and is not that of a copy.
+    /// * It is fresh, and there is no primary yet.
     fn is_candidate(&self, view: &View) -> bool {
         let Primary { server, addresses, copies } = &self.primary;
         let is_copy = view.follows_copy || copies.contains(&view.server);
@@ -261,8 +269,8 @@ impl Succession {
         }
         if let Some(start) = self.contested {
             // End the round. The primary stays if a proxy has found it writable again. Otherwise a proven candidate succeeds,
-            // once no proxy is left at the primary, or the time is up. `incumbents` are the views that still show a writable
-            // primary.
+            // once no proxy is left at the primary, or the time is up. `first` says that there is no primary yet. `incumbents`
+            // are the views that still show a writable primary.
             let first = self.primary.server.is_empty();
             let incumbents = || {
                 self.views
@@ -340,7 +348,7 @@ impl Succession {
             && self.progress.check == RestoreCheck::None
     }
 
-    /// Whether results from this server count.
+    /// Whether results from this server count, such as a proxy's report that a branch has committed or was undone there.
     pub(crate) fn is_primary(&self, server: &str) -> bool {
         self.is_settled() && self.reported && self.primary.server == server
     }

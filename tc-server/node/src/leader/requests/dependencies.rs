@@ -1,10 +1,12 @@
-//! Logs commit dependencies, and makes commits and guarded reads wait for other transactions. See
-//! [`atone_protocol::dependencies`].
+//! Makes commits and sessions wait for the decisions of other transactions. See [`atone_protocol::dependencies`].
 //!
-//! A transaction that has read another's undecided row *depends* on that *writer*: its commit waits for the writer's decision,
-//! and fails after a rollback. If the writer stays undecided, or the two wait for each other, an ordinary dependency lets the
-//! commit go on. A *firm* one makes it fail. A *guarded read* is one that the application has protected, as with an advisory
-//! lock.
+//! A session asks for such a wait with `await_decisions`. For example, it has got an advisory lock that an undecided transaction
+//! held before, and must not read the rows which that lock guards until the decision.
+//!
+//! The other requests concern commit dependencies, which only proxies of release 0.7.0 send. A transaction that has read
+//! another's undecided row *depends* on that *writer*: its commit waits for the writer's decision, and fails after a rollback. If
+//! the writer stays undecided, or the two wait for each other, a *yielding* dependency lets the commit go on. A *firm* one makes
+//! it fail.
 
 use crate::leader::Leader;
 use crate::leader::locks::wait::{Connection, LockRequest, Party, WaitKind, Wakeup};
@@ -103,11 +105,13 @@ fn has_rollback(decisions: &Decisions) -> bool {
 }
 
 impl Leader {
-    /// Logs dependencies ahead of any later Register or commit of their transaction. `firm_wait_ms` is set for firm ones.
+    /// Logs dependencies, so that they precede any later branch or commit of their transaction. `firm_wait_ms` is set for firm
+    /// ones, and says how long the commit may wait for them.
     pub(super) async fn depend(&self, mut dependencies: Dependencies, firm_wait_ms: Option<u64>) -> Answer {
         let xid = dependencies.xid;
 
-        // A writer that has committed meanwhile is no dependency.
+        // A writer that has committed meanwhile is no dependency. `accepted` has the begins that this leader has answered, but
+        // that the state does not know yet.
         let (status, is_accepted) = self.node.read(|state| {
             dependencies.reads.retain(|read| state.writer_state(read.writer) != WriterState::Committed);
             (state.status(xid), self.accepted.tenant_of(xid).is_some())
@@ -119,7 +123,8 @@ impl Leader {
             Some(_) => return Answer::Done,
             // Its begin has been answered, and is ahead of this entry in the log.
             None if is_accepted => {}
-            // A proxy may still bring its begin, and the transaction would commit without waiting.
+            // An earlier leader may have answered its begin without logging it, and the proxy then sends that begin again. The
+            // transaction would commit without waiting, so the proxy must repeat this request.
             None if u128::from(xid.begun_ms().abs_diff(self.now())) < LATE_BEGIN.as_millis() => {
                 return Answer::Unavailable(Refusal::Unknown.to_string());
             }
@@ -132,7 +137,7 @@ impl Leader {
         }
     }
 
-    /// Answers a session that waits before a guarded read, or before its local commit.
+    /// Answers a session that waits for other transactions before a read, or before its local commit.
     pub(super) async fn await_decisions(&self, request: AwaitDecisions) -> Answer {
         let AwaitDecisions { xid, resource, session, writers, wait, before } = request;
         let Some(connection) = Connection::new(resource, session) else {
@@ -174,8 +179,8 @@ impl Leader {
                 return Some(vec![wait(all, Duration::ZERO, NextStep::Commit)]);
             }
 
-            // A firm dependency is awaited for as long as the proxy has asked. The others are *yielding*: the commit goes on
-            // without their decision after `COMMIT_WAIT`, or if they form a cycle.
+            // A firm dependency is awaited for as long as the proxy has asked. The commit goes on without the decision of a
+            // yielding one after `COMMIT_WAIT`, or if they form a cycle.
             let firm =
                 BTreeSet::from_iter(state.undecided_firm_dependencies(xid).filter_map(|read| read.writer));
             let yielding = &all - &firm;
@@ -187,8 +192,8 @@ impl Leader {
             ])
         });
 
-        // Wait for the firm dependencies first. If one of their writers has not committed, the commit fails, and the others do
-        // not matter.
+        // Wait for the firm dependencies first. The result is empty (`default`) only if all their writers have committed.
+        // Otherwise the commit fails, and the others do not matter.
         for wait in waits.unwrap_or_default() {
             if !wait.writers.is_empty()
                 && Box::pin(self.wait_for_writers(&wait)).await != Decisions::default()
@@ -213,10 +218,12 @@ impl Leader {
         }
     }
 
-    /// Waits until each writer has finished, or is in a cycle with the waiter, or until the deadline.
+    /// Waits until each writer has finished, or is in a cycle with the waiter, or until the deadline. Returns the writers that
+    /// have not committed by then. The wait of a commit is also counted in the metrics.
     async fn wait_for_writers(&self, wait: &Wait) -> Decisions {
-        // Enter the wait-for graph, in which deadlocks are found. It is listed as `yielding`, so the deadlock detection breaks a
-        // cycle by dropping a writer from this wait. `memory.readers` wakes the wait when a writer changes.
+        // Enter the wait-for graph, in which deadlocks are found. Every wait of this file is in the graph's list `yielding`, even
+        // a firm one. The deadlock detection breaks a cycle through such a wait by dropping a writer from it. `memory.readers`
+        // wakes the wait when a writer changes.
         let wakeup = Arc::new(Wakeup::default());
         let (id, shown_key) = self.with(|state, memory| {
             let behind: BTreeSet<Xid> =
@@ -230,6 +237,8 @@ impl Leader {
         let _entered = Entered { leader: self, wait, id };
         let kind = if wait.before.is_commit() { WaitKind::Commit } else { WaitKind::Read };
         let xid = if let Party::Global(xid) = wait.who { Some(xid) } else { None };
+
+        // Operators see the wait until this guard is dropped. It has no place in a lock queue (`None`).
         let _shown = shown_key.map(|key| self.show_wait(kind, xid, wait.connection.as_ref(), key, None));
 
         // Look again whenever a writer has changed, or the deadlock detection has dropped one from the wait.

@@ -1,15 +1,16 @@
-//! Cross-checks the analysis of a write with sqlparser: same verb, table, columns and row count.
+//! Cross-checks the proxy's analysis of a write with sqlparser, a third-party SQL parser: same verb, table, columns and row
+//! count. In the comparisons, "ours" is what the proxy's own analysis (`Write`) has found, and "theirs" is sqlparser's.
 //!
-//! sqlparser gets normalized tokens, without comments and with simple literals, so that neither `sql_mode`
-//! nor a string's contents can mislead it. Its rendering and spans are never used.
+//! sqlparser gets normalized tokens, without comments and with simple literals, so that neither `sql_mode` nor a string's
+//! contents can mislead it. Its rendering and spans are never used.
 //!
 //! sqlparser is only a second opinion, because it mistakes modifiers for table names. The write is refused if sqlparser
-//! disagrees. An expression that sqlparser cannot parse does not count as a disagreement. It then gets the statement once more,
-//! without the expressions.
+//! disagrees. An expression that sqlparser cannot parse does not count as a disagreement. It then gets the statement's
+//! *skeleton*, which has no expressions (`super::skeleton`). An `Omission` is a part that the skeleton leaves out, with the text
+//! that replaces it.
 //!
-//! sqlparser is the third-party SQL parser crate. The statement without its expressions is its *skeleton* (`super::skeleton`). An
-//! `Omission` is a part that the skeleton leaves out, with the text that replaces it. In the comparisons, "ours" is what the
-//! proxy's own analysis (`Write`) has found, and "theirs" is sqlparser's.
+//! The caller passes only writes of the basic forms. So a join, IGNORE or a similar clause in sqlparser's tree is a disagreement
+//! too.
 
 use super::{
     skeleton::{Omission, is_small, omissions},

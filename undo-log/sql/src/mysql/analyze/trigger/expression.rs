@@ -1,7 +1,7 @@
 //! Says what an expression in a trigger depends on, and recognizes its common forms.
 //!
-//! Such forms are the current time, `OLD.n + 1`, `IFNULL(NEW.c, …)` and `NEW.c IS NULL`. They decide what a trigger would do to a
-//! row that an undo restores.
+//! The forms decide what a trigger would do to a row that an undo restores. For example, `SET NEW.c = IFNULL(NEW.c, 0)` keeps a
+//! restored value that is not NULL, and `SET NEW.c = NOW()` overwrites it. Other forms are `OLD.n + 1` and `NEW.c IS NULL`.
 //!
 //! `Inputs` grades what an expression depends on. The highest grade of its tokens counts:
 //!
@@ -9,8 +9,9 @@
 //! * `Environment`: also the time, a new UUID, a random number or the session's user.
 //! * `Anything`: all else, such as a variable, a stored function or a column of `OLD`.
 //!
-//! `code` is the expression's tokens, of which `NEW.c` takes three. `unwrapped` removes the parentheses around all of them. A
-//! list of words, as in `is(at, "A B")`, means any one of them.
+//! `code` is the expression's tokens, of which `NEW.c` takes three. `unwrapped` removes the parentheses around all of them.
+//! `outside_cases` gives the indexes of the tokens that are neither in parentheses nor in a CASE. A list of words, as in `is(at,
+//! "A B")`, means any one of them.
 
 use super::super::stability::is_clock;
 use super::Inputs;
@@ -130,6 +131,7 @@ pub(super) fn is_current_time(code: Cursor<'_>) -> bool {
     }
 
     // The clock may have no parentheses, empty ones, or a precision. UNIX_TIMESTAMP may have another clock as its argument.
+    // `tuple` gives the items in the parentheses.
     match code.skip(1).tuple().as_deref() {
         None => code.len() == 1,
         Some([argument]) if argument.is_empty() => true,
@@ -156,7 +158,7 @@ pub(super) fn is_increment_of(code: Cursor<'_>, column: &str) -> bool {
     }
 }
 
-/// Whether an expression is `IFNULL(NEW.column, …)`.
+/// Whether an expression is `IFNULL(NEW.column, …)` or the same with COALESCE, and so keeps any value that the write has given.
 pub(super) fn keeps_given(code: Cursor<'_>, column: &str) -> bool {
     code.unwrapped()
         .arguments_of("IFNULL COALESCE")
