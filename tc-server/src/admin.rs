@@ -1,11 +1,10 @@
 //! The HTTP API for operators and monitoring. The CLI and the console can do only what this API can.
 //!
 //! This file has the routes, the error type and the parsing of parameters. The handlers are in the submodules. Most routes need
-//! the leader, and another node redirects them there. An error is marked *untried* if the request has certainly had no effect.
+//! the leader, and another node redirects them there. The *console* is the web page for operators.
 //!
 //! A `Route` has a path, the name of its operation in the OpenAPI document, and a handler. `query`, `body` and `reply` describe
-//! it for that document, and `reply` lists the status codes that come with the reply's type. *Nacos* is the service registry in
-//! which Seata's clients look for a coordinator.
+//! it for that document, and `reply` lists the status codes that come with the reply's type.
 
 mod access;
 mod activity;
@@ -65,7 +64,9 @@ pub(crate) struct AdminState {
     pub(crate) requests: Arc<Audit>,
     /// Which client has begun each undecided transaction over HTTP.
     pub(crate) begun: Begun,
+    /// This node's service for the clients of Seata, another system for global transactions.
     pub(crate) seata: Arc<Seata>,
+    /// How this node's registration in *Nacos* stands, the service registry in which Seata's clients look for a coordinator.
     /// `None` without `[seata.nacos]`.
     pub(crate) nacos: Option<crate::nacos::Status>,
     pub(crate) spawner: Spawner,
@@ -97,7 +98,8 @@ impl AdminState {
         self.cluster.leader().ok_or_else(ApiError::starting)
     }
 
-    /// Runs `act` to completion even if the client disconnects.
+    /// Runs `act` to completion even if the client disconnects. It serves the changes of the cluster's members and leader, which
+    /// must not stop halfway.
     async fn run_detached<T: Send + 'static>(
         &self,
         act: impl Future<Output = Result<T, ApiError>> + Send + 'static,
@@ -140,7 +142,7 @@ impl ApiError {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "the cluster has no leader; try again")
     }
 
-    /// Marks the request as not attempted, so that the client may send it to another node.
+    /// The response, with a mark that the request has certainly had no effect. So the client may send it to another node.
     fn untried(mut self) -> Response {
         self.1.untried = Some(true);
         self.into_response()
@@ -302,7 +304,8 @@ pub fn openapi_document() -> serde_json::Value {
     openapi::document(&leader_routes(), &node_routes())
 }
 
-/// All routes, behind the access check.
+/// All routes. `access::guard` checks that the request's token has the role that a route needs, and `access::challenge` adds
+/// `WWW-Authenticate` to a 401.
 pub(crate) fn router(admin: Arc<AdminState>, security: &Security) -> Router {
     let led = openapi::router(leader_routes())
         .route_layer(from_fn_with_state(Arc::clone(&admin), redirect_to_leader));
@@ -324,7 +327,8 @@ async fn redirect_to_leader(Shared(admin): Shared<SharedAdmin>, request: Request
     let deadline = Instant::now() + ELECTION;
     loop {
         if let Some(leader) = admin.cluster.leader() {
-            // A begin may have been accepted and not be logged yet. The request must find its transaction in the state.
+            // This node leads. It may have answered the begin of a transaction before logging it. Log such begins first, so that
+            // the request finds its transaction in the state.
             leader.flush_begins().await;
             return next.run(request).await;
         }

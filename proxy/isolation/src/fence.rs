@@ -74,7 +74,8 @@ impl Fence {
 }
 
 impl FenceSite {
-    /// Raises the fence, and lifts it again unless the global transactions with locks in its tables finish within `DRAIN`.
+    /// Raises the fence, and lifts it again unless the global transactions with locks in its tables finish within `DRAIN`. `wait`
+    /// limits the time that the fence itself may wait in the lock queue.
     pub(crate) async fn try_raise(&self, wait: Duration) -> Result<Holder, CallError> {
         let holder = self.take(wait).await?;
         let free = self.await_free(wait.min(DRAIN)).await;
@@ -94,7 +95,8 @@ impl FenceSite {
         Fence { lift, lifted }
     }
 
-    /// Waits until no global transaction holds a lock in these tables.
+    /// Waits until no global transaction holds a lock in these tables. A replica cannot be fenced, so this fails there, as `take`
+    /// does.
     async fn await_free(&self, wait: Duration) -> Result<(), CallError> {
         if self.backend.is_read_only() {
             return Err(read_only(&self.backend));
@@ -106,6 +108,8 @@ impl FenceSite {
 
     /// Renews the fence until `lift` is dropped, and then releases it. Each renewal takes a new fence before it releases the old
     /// one.
+    ///
+    /// `gate` interrupts the fenced statement. It is closed at the end, so that no interrupt hits a later statement.
     async fn keep(
         &self,
         mut holder: Holder,
@@ -156,7 +160,8 @@ impl FenceSite {
             return Err(read_only(backend));
         }
 
-        // The arguments say that the xid is not backdated, and that its transaction is not strict.
+        // The xid is not made to look older, which would favour it in a deadlock. The `false` leaves out the option by which a
+        // failed write prevents the commit.
         let xid = coordinator.new_xid(Duration::ZERO, false);
         let branch = ids::branch();
         coordinator.begin(xid, &format!("fence of connection {}", self.session), LEASE).await?;
@@ -171,6 +176,9 @@ impl FenceSite {
             Reach::Everything => vec![LockKey::fence(FENCE, false)],
         };
         let resource = backend.name().to_owned();
+
+        // The lineage is the random identity of the database. The branch has no undo record and so no key for one, and 0 names no
+        // session.
         let lineage = Some(backend.lineage());
         let register = Register {
             xid,

@@ -14,6 +14,10 @@
 //!
 //! Once images have answered a read, they must answer all later reads too, also after the branch has committed, or the reads
 //! would not repeat. Only the transaction's own change of a row ends that.
+//!
+//! A `SeenBranch` is a branch as the view lists it, with the moments of its registration and its end. It is undecided, undone, or
+//! part of a *split commit*: a committed transaction with several branches, of which the snapshot may have only some.
+//! `UndecidedRows` gives access to the view, and its `mark` is the present moment.
 
 use crate::{
     examine::{Depth, PartKeys, Question, Suspect, rows_met},
@@ -32,9 +36,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// What is known of the snapshot of one local transaction.
 #[derive(Default, Clone)]
 pub struct KeptSnapshot {
-    /// A moment before the first statement that may have taken it.
+    /// A moment before the first statement that may have taken the snapshot. It begins the window.
     since: Option<Moment>,
-    /// Set once a statement has certainly had the snapshot.
+    /// Set once a statement has certainly read from the snapshot, which therefore exists.
     taken: Option<Taken>,
     /// A moment after all statements before the running one.
     statement_began: Option<Moment>,
@@ -77,7 +81,7 @@ impl KeptSnapshot {
         self.taken.is_some()
     }
 
-    /// Closes the window, because the last statement has certainly had the snapshot. `xid` is its global transaction.
+    /// Closes the window, because the last statement has certainly read from the snapshot. `xid` is its global transaction.
     pub fn was_taken(&mut self, undecided: &UndecidedRows, xid: Option<Xid>) {
         if self.taken.is_none() && !self.is_doubtful {
             let view = undecided.view();
@@ -102,7 +106,7 @@ impl KeptSnapshot {
         self.is_doubtful
     }
 
-    /// The window in which the snapshot was taken. It has no end until a statement has certainly had the snapshot.
+    /// The window in which the snapshot was taken. It has no end until `was_taken` is called.
     pub fn window(&self) -> Window {
         Window {
             since: self.since.unwrap_or_default(),
@@ -111,8 +115,11 @@ impl KeptSnapshot {
         }
     }
 
-    /// Whether a later read may have to know which rows the transaction has changed. That is so if the snapshot hides a change
-    /// already, or if a branch of another transaction seems to have been undecided since its window began.
+    /// Whether a later read may have to hide a change. It must then know which rows the transaction has changed itself
+    /// (`rows_changed`).
+    ///
+    /// That is so if the snapshot hides a change already, or if a branch of another transaction seems to have been undecided
+    /// since the window began.
     pub fn may_hide(&self, undecided: &UndecidedRows, xid: Option<Xid>) -> bool {
         self.since.is_some_and(|since| {
             !self.hidden.is_empty() || !undecided.seems_quiet(since, xid, crate::table_uses::any_table())
@@ -129,11 +136,15 @@ impl KeptSnapshot {
         self.changed = KeySet::default();
     }
 
-    /// Whether a read may meet a change that an earlier one has hidden.
+    /// Whether a read may meet a change that an earlier one has hidden. `uses` has the read's tables and conditions, and
+    /// `constants` the values in them.
     pub fn hides_from(&self, uses: &TableUses, constants: &dyn Constants) -> bool {
         if self.hidden.is_empty() {
             return false;
         }
+
+        // Ask about each table that it reads, for rows with any key. Count every change that a reader can see, and compare the
+        // conditions with the images.
         let parts = uses.parts(Role::Read, |_| PartKeys::All);
         let question = Question {
             xid: None,
@@ -150,9 +161,7 @@ impl KeptSnapshot {
         self.examined.extend(asked.iter().map(|branch| (*branch, found.contains(branch))));
     }
 
-    /// Whether the snapshot certainly has no change of this branch. A `SeenBranch` is a branch as the view lists it, with the
-    /// moments of its registration and its end. It is undecided, undone, or part of a *split commit*: a committed transaction
-    /// with several branches, of which the snapshot may have only some.
+    /// Whether the snapshot certainly has no change of this branch, because it lacks the undo record.
     pub(crate) fn lacks(&self, seen: &SeenBranch) -> bool {
         self.examined.get(&seen.branch.id) == Some(&false)
     }

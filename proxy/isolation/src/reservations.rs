@@ -1,12 +1,18 @@
 //! The reservations of a session's local transaction: its places in the leader's queue for keys.
 //!
-//! A statement reserves the keys that it is expected to lock, and waits for them without their row locks. Afterwards
-//! the keys that it did lock take their place. Only a key that another session may want is awaited at the leader. That
-//! wait outlasts an election. In a longer outage the statement runs, and the check after it decides.
+//! A statement that waited for a global lock while it held the row lock would block the holder's undo. So it first reserves the
+//! keys that it is expected to lock, and waits for them without their row locks. Afterwards the keys that it did lock take their
+//! place.
 //!
-//! A statement that waited for a global lock while it held the row lock would block the holder's undo. Reserving first avoids
-//! that. A *ticket* identifies one reservation. To *hold* one is to take it without waiting. The *view* is the proxy's copy of
-//! the global locks. A table is *closed* while DDL waits for it (`closure`), and its *fence key* stands for the whole table.
+//! Only a key that another session may want is awaited at the leader. The *view*, which is the proxy's copy of the global locks,
+//! tells which those are. That wait outlasts an election. In a longer outage the statement runs anyway. That is safe, because the
+//! branch's registration, or the lock check of a local write, still finds a conflict afterwards.
+//!
+//! * A *ticket* identifies one reservation. To *hold* a reservation is to take it without waiting.
+//! * A table is *closed* while DDL waits for it, so that new transactions stay out (`closure`). Its *fence key* stands for the
+//!   whole table. A transaction that has been let in has *entered* it.
+//! * A *counter* is a declared column that several global transactions may add to at once. `Locks` has three sets of keys:
+//!   exclusive, shared, and those of counter updates, which are compatible with each other.
 
 use super::{
     closure::{BRIEF_CLOSURE, Closure, OPTIONAL_WAIT, Users},
@@ -62,7 +68,8 @@ pub struct Reservations {
     closure: Option<Closure>,
     /// The running statement takes the first rows in some order, as the workers of a queue do with `ORDER BY id LIMIT 1`.
     takes_first_rows: bool,
-    /// The next request replaces one for other first rows. See [`Reserve::keeps_turn`].
+    /// The next request replaces one for other rows, and goes ahead of the requests that have not waited yet. Otherwise a worker
+    /// whose first row was taken could be last in the queue of each next row. See [`Reserve::keeps_turn`].
     keeps_turn: bool,
 }
 
@@ -176,12 +183,14 @@ impl Reservations {
         self.takes_first_rows = true;
     }
 
-    /// Marks the start of a statement's requests, for [`Self::supersede`].
+    /// The number of requests so far. A caller notes it before a statement's requests, and can later replace them with
+    /// [`Self::supersede`].
     pub fn position(&self) -> usize {
         self.expected.tickets.len()
     }
 
-    /// Prepares a request for the keys `new`, in place of the requests since `position`, which were for the keys `old`.
+    /// Prepares a request for the keys `new`, in place of the requests since `position`, which were for the keys `old`. The
+    /// caller then sends it with `reserve`.
     ///
     /// If both have keys in common, the old requests last until the new one has been sent and briefly awaited, so that no waiter
     /// gets in between. Otherwise they are released at once.
@@ -279,6 +288,9 @@ impl Reservations {
     #[dyn_future]
     pub async fn close_tables(&mut self, tables: BTreeSet<&str>) {
         let closure = Closure::new(&self.coordinator, &self.resource, self.session, tables.iter().copied());
+
+        // Wait for all present users of the tables, but run the statement even if some remain. The tables open again when it has
+        // finished (`keep`), or after `BRIEF_CLOSURE`.
         if let Err(error) = closure.drain(tables, Users::All, OPTIONAL_WAIT).await {
             tracing::debug!(%error, "a large write runs while rows have global locks");
         }
@@ -314,7 +326,8 @@ impl Reservations {
         if !locked.is_empty() && self.kept.locks.len() < MAX_KEYS && self.are_possible() {
             self.kept.locks.extend(&locked);
 
-            // The statements have locked exactly what they expected, so their tickets stay. Otherwise a new one replaces them.
+            // If the statements have locked exactly what they expected, their tickets stay, and `note_granted` has a new leader
+            // told of them as holds. Otherwise one new hold replaces them.
             if locked == expected.locks {
                 self.coordinator.note_granted(&expected.tickets);
                 return self.kept.tickets.append(&mut expected.tickets);

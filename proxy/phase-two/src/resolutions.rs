@@ -1,11 +1,16 @@
-//! Answers an operator's [`Request`]: the preview of a resolution, the resolution itself, and the lasting record.
+//! Answers an operator's [`Request`] about a blocked rollback: previews a resolution, applies it, or lists past ones.
 //!
-//! An undo is blocked if another session has changed its rows meanwhile. A *resolution* finishes such a transaction with a *remedy* that
-//! the operator chooses, such as to overwrite the rows or to keep them. The preview shows what each branch's rows would become,
-//! and gives a *digest* of the rows as they are. The resolution applies only while that digest still matches.
+//! An undo is blocked if another session has changed its rows meanwhile. A *resolution* finishes such a transaction with a
+//! *remedy* that the operator chooses:
 //!
-//! An *obstacle* is the reason why a remedy would fail for a branch. The *lasting record* is the table `atone.resolutions`, which
-//! keeps an account of each branch whose rows others had changed.
+//! * `Undo` is the normal undo, which fails for a direct change of one of the branch's columns.
+//! * `Restore` overwrites those changes.
+//! * `Difference` subtracts from each numeric column what the branch has added.
+//! * `KeepCurrent` undoes nothing.
+//!
+//! The preview shows what each branch's rows would become, or the *obstacle*, which is the reason why the remedy would fail. It
+//! also gives a *digest* of the rows as they are. The resolution applies only while that digest still matches. The table
+//! `atone.resolutions` keeps a record of each branch whose rows others had changed.
 
 use super::{
     inspect::{self, Found, MAX_BYTES, Selection},
@@ -20,10 +25,11 @@ use atone_sql::table::{Datum, Row};
 use atone_undo_log::reverse::{Verdict, force, reverse, statements};
 use std::{collections::HashMap, sync::Arc};
 
-/// The rows that the newer branches of a preview would leave, by schema, table and canonical key.
+/// The rows that the newer branches of a preview would leave, by schema, table and key. `None` means that there would be no row.
+/// The key is in its *canonical* form, which is equal whenever the database considers two keys equal.
 type LeftRows = HashMap<(String, String, Datum), Option<Row>>;
 
-/// Returns the reply, and the primary's identity.
+/// Returns the reply, and the identity of the database server that it comes from. The leader accepts it only from the primary.
 pub(crate) async fn answer(
     backend: &Backend,
     xid: Xid,
@@ -87,11 +93,11 @@ async fn preview_branch(
     let last = remedies.last().copied().unwrap_or(Remedy::Undo);
     let mut step = Step { branch: signer.branch, remedy: last, digest: String::new() };
 
-    // Read the undo record and the present state of its rows. `dropped` says how the remedy treats columns that were dropped
-    // since.
+    // Read the undo record into `found.record`, and the present state of its rows into `found.current`. `dropped` says whether
+    // the remedy may skip columns that were dropped since. `trouble` says why rows cannot be read or compared.
     let mut found = match Found::read(tx, signer, remedy::dropped(last)).await? {
         Ok(found) => found,
-        // The branch has been undone already, or its record cannot be read.
+        // The record is missing, undone or unreadable. `rows` is the report on that, and has no rows.
         Err(rows) => {
             let obstacle = if last == Remedy::KeepCurrent { String::new() } else { rows.trouble.clone() };
             return Ok(Previewed { step, obstacle, rows });
@@ -138,6 +144,9 @@ fn result_of(backend: &Backend, found: &Found, remedy: Remedy) -> Result<Vec<Opt
     } else if !found.trouble.is_empty() {
         return Err(found.trouble.clone());
     }
+
+    // `entries` describe the tables as the catalog has them. `adjust` rewrites a copy of the record, so that its undo is the
+    // remedy.
     let entries = Vec::from_iter(found.entries.iter().flatten().cloned());
     let tables = Vec::from_iter(entries.iter().flat_map(|entry| entry.table.clone()));
     let mut record = found.record.clone();
@@ -147,6 +156,7 @@ fn result_of(backend: &Backend, found: &Found, remedy: Remedy) -> Result<Vec<Opt
     let plan = if remedy == Remedy::Restore { force } else { reverse };
     match plan(&record, &tables, &found.current) {
         Verdict::Undo(steps) => {
+            // The SQL is built only to see whether that is possible. Each row would return to its first before image.
             statements(&record, &tables, &steps)?;
             Ok(record.first_images().into_iter().map(|row| row.cloned()).collect())
         }
@@ -168,6 +178,8 @@ async fn apply(
         let order =
             Order { remedy: step.remedy, digest: Some(step.digest.clone()), operator: operator.clone() };
         let signer = signer(backend, xid, step.branch, *key);
+
+        // With the default `Turn`, this undo does not give way to queued tasks.
         let (restored, server) = restore(backend, signer, &order, &mut Turn::default()).await?;
         // The leader counts the steps only if all have run on its primary.
         if *primary.get_or_insert_with(|| server.clone()) != server {

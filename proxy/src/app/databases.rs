@@ -1,16 +1,20 @@
 //! The set of served databases, and how a reload changes it.
 //!
-//! Start-up is a change from the empty set. Everything that can fail happens in [`Databases::prepare`],
-//! before anything changes. A database that is down or broken at start-up waits, and is added when it is up. So does one that a
-//! pattern has matched.
+//! A change has two steps. Everything that can fail happens in [`Databases::prepare`], which returns a `Reconfiguration` and
+//! changes nothing. `Databases::change` then applies that. Start-up is a change from the empty set.
 //!
-//! A *pattern* is a section's `also_serve`, which adds the matching databases of the same PostgreSQL server (`discovery`). A
-//! *backend* is the service account's access to one database. A *waiting* database is not served yet (`waiting`).
+//! Each database comes from a *section* of the configuration file. A section's `also_serve` is a *pattern*, which adds the
+//! matching databases of the same PostgreSQL server (`discovery`). `expand` turns the sections and the last listings of those
+//! servers into the wanted databases.
 //!
-//! A *tenant* is a group of databases with its own connection to the coordinator. A database's *lineage* is its random identity,
-//! which its replicas and backups inherit.
+//! A database that is down or broken at start-up *waits* (`waiting`), and so does one that a pattern has just matched. Its own
+//! task tries to open it. When that succeeds, the task sends an `Arrival`, and `admit` starts serving it.
 //!
-//! A section with `read_only` is a replica. It is not announced to the coordinator, and has no phase two.
+//! * A *backend* is the service account's access to one database.
+//! * A *tenant* is a group of databases with its own connection to the coordinator.
+//! * A database's *lineage* is its random identity, which its replicas and backups inherit.
+//! * A section with `read_only` is a replica. It is not announced to the coordinator, and has no phase two, which is the undo or
+//!   clean-up after a decision.
 
 use super::{
     address, bind,
@@ -131,7 +135,8 @@ enum IfDown {
 }
 
 impl Reconfiguration {
-    /// The added databases, by tenant.
+    /// The added databases, by tenant. A replica is left out, but its tenant is listed, because it still needs a connection to
+    /// the coordinator.
     fn joining(&self) -> BTreeMap<String, Backends> {
         let mut joining: BTreeMap<String, Backends> = BTreeMap::new();
         for (ready, _) in &self.new {
@@ -143,7 +148,8 @@ impl Reconfiguration {
         joining
     }
 
-    /// Checks that the coordinator will not drop the running databases because of a new one.
+    /// Asks the coordinator whether it would accept the new databases, and abandons the change if not. One refused database would
+    /// make it refuse the tenant's whole connection, with the running databases.
     async fn accepted_by(self, coordinators: &Coordinators) -> Result<Self, String> {
         for (tenant, backends) in self.joining() {
             if let Err(why) = coordinators.accept(&tenant, &backends).await {
@@ -194,7 +200,8 @@ impl Databases {
         self.prepare(wanted, coordinators.tls.as_deref(), IfDown::Fail).await?.accepted_by(coordinators).await
     }
 
-    /// Opens the wanted databases, and lists the ones to remove. If this fails, nothing has changed.
+    /// Opens the wanted databases, and lists the ones to remove. If this fails, nothing has changed. `certificate` is the proxy's
+    /// certificate for the coordinator, which may decide a database's tenant.
     async fn prepare(
         &self,
         wanted: &[Database],
@@ -240,7 +247,7 @@ impl Databases {
         }
         result?;
 
-        // No server may be served under two names.
+        // No server may be served under two names. `primary` is the identity of the server that a backend has reached.
         let mut seen = BTreeMap::new();
         for database in wanted.iter().filter(|database| !database.read_only) {
             let new =
@@ -495,13 +502,17 @@ impl Databases {
         });
 
         // Start the background tasks. Each ends at `stop`, and is restarted after a panic. The first holds a lease on the list of
-        // tables that global transactions use, so that local writes to other tables need no lock check.
+        // enlisted tables, so that local writes to other tables need no lock check.
         let leasing = resource.clone();
         keep_running("lease", &stop, move || leasing.clone().keep_lease());
 
-        // This one caches the undo records that statements may ask for. The `watch…` tasks below are described in `monitor`.
+        // This one caches the undo records of undecided branches, whose images statements may ask for.
         let reading = resource.clone();
         keep_running("records of rollbacks", &stop, move || reading.clone().keep_records());
+
+        // From here on, each new primary is reported to the coordinator before the proxy uses it. The next tasks, from `monitor`,
+        // watch which server is the primary, whether the database was restored, and whether only this proxy is cut off from the
+        // leader.
         if !backend.is_read_only() {
             backend.announce_to(connection.client.clone());
         }
@@ -521,11 +532,14 @@ impl Databases {
             let discovery = shared.listeners.discovery.clone();
             keep_running("database discovery", &stop, move || discovery.clone().run(served.clone()));
         }
+
+        // Notice DDL that has bypassed the proxy.
         let served = backend.clone();
         keep_running("catalog monitor", &stop, move || watch_catalog(served.clone()));
         let (served, client) = (backend.clone(), connection.client.clone());
 
-        // The health page counts panics by the task name, so this name must stay.
+        // Deliver the messages that transactions have left in the *outbox* table. The health page counts panics by the task name,
+        // so this name must stay.
         keep_running("outbox", &stop, move || {
             let (served, client) = (served.clone(), client.clone());
             async move {
@@ -544,7 +558,7 @@ impl Databases {
         keep_running("deadlock monitor", &stop, move || waits.clone().watch(served.clone()));
         connection.watch(monitor, backend.clone());
 
-        // Accept clients.
+        // Accept clients. The `None` says that this listener replaces no earlier one.
         let accepting =
             shared.listeners.add(&ready.config, resource, sessions.clone(), closing.clone(), None);
         let weak_listener = downgrade(&listener);
@@ -552,7 +566,7 @@ impl Databases {
         ServedDatabase { ready, accepting, listener: weak_listener, connection, sessions, closing, stop }
     }
 
-    /// ` name=address` for each database, in the order of the configuration file.
+    /// ` name=address` for each database, in the order of the configuration file. The proxy prints that when it is ready.
     pub(crate) fn addresses(&self, order: &[Database]) -> Result<String, String> {
         let of = |database: &Database| {
             let served = self.databases.get(&database.name).map(|one| one.ready.address);
@@ -562,8 +576,8 @@ impl Databases {
         order.iter().map(of).collect()
     }
 
-    /// At shutdown, waits until the undo records of committed transactions are deleted. Another cluster of coordinators could not
-    /// take these databases over otherwise.
+    /// At shutdown, waits a limited time until the undo records of committed transactions are deleted. Another cluster of
+    /// coordinators could not take these databases over otherwise, since it would not know those transactions.
     pub(crate) async fn flush_deletions(&self) {
         let writable = self
             .databases

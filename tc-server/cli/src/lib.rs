@@ -1,4 +1,9 @@
-//! The `atone` command: parses arguments, calls the HTTP API and prints the result.
+//! The `atone` command: parses arguments, calls the coordinator's HTTP API and prints the result.
+//!
+//! `Work` lists all subcommands, and `run` runs them. Those that call a coordinator are `Command`, and go through `ask`. The
+//! others work on local files, or run the program `atone-proxy` or `atone-tc` (`doctor`).
+//!
+//! The doc comments on the arguments are the text of `--help`.
 
 mod activity;
 mod certs;
@@ -307,7 +312,7 @@ struct Shown {
     text: String,
 }
 
-/// The path of an action on a transaction.
+/// The URL path of an action on a transaction. `page` names the action, such as `commit`.
 fn path(xid: &str, page: &str) -> String {
     format!("/v1/transactions/{}/{page}", http::segment(xid))
 }
@@ -347,7 +352,8 @@ pub fn run(arguments: &Arguments) -> Result<Output, CommandError> {
         Work::Ask(command) => Ok(ask(arguments, command)?),
         Work::Certs(command) => Ok(certs::run(command)?.into()),
         Work::Token(command) => Ok(token::run(command)?.into()),
-        // `init` and `hand_over` replace this process with the proxy's program. They return only if that fails.
+        // `init` and `hand_over` replace this process with the proxy's program. They return only if that fails. The `Recovery`
+        // commands need that program because they work directly on the databases.
         Work::Init { databases, schemas, config } => Err(doctor::init(databases, schemas, config).into()),
         Work::Check { config, sql, account } => {
             Ok(doctor::check_tables(config, arguments.json, *sql, account.as_deref())?.into())
@@ -370,7 +376,8 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
         Command::Cluster(command) => command.run(&server)?,
         Command::Health => {
             let mut answer = server.get("/v1/health", &[])?;
-            // Unlike the health page, these need a token.
+            // `/v1/health` needs no token, but the verdict and the list of nodes do. If one of those two calls fails, the rest is
+            // still shown.
             let verdict = server.get::<api::HealthVerdict>("/v1/health/verdict", &[]);
             let verdict = verdict.map_or_else(|error| table::unknown_verdict(&error), |answer| answer.body);
             answer.json["verdict"] = serde_json::json!(verdict.verdict);
@@ -411,6 +418,8 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
         Command::Tx(Tx::Show { xid, rows, all, locks }) => {
             let page = format!("/v1/transactions/{}", http::segment(xid));
             let mut answer = server.get(&page, &[("limit", Some(&locks.to_string()))])?;
+
+            // This reads the rows of the branches in further calls, and also adds them to the JSON in `answer`.
             let rows = rows::fetch(&server, &mut answer, *rows, *all);
             answer.show(|details| table::transaction(details, &rows))
         }

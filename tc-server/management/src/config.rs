@@ -40,11 +40,13 @@ pub struct Config {
     pub tokens_file: Option<PathBuf>,
     /// Allows addresses other than loopback without TLS and tokens.
     pub insecure: bool,
-    /// The export of traces. It is off without this section.
+    /// The export of global transactions as OpenTelemetry traces. It is off without this section.
     pub otlp: Option<Otlp>,
-    /// The listener for Seata's clients. It is off without this section.
+    /// The listener for the clients of Seata, another system for global transactions, whose library can use this coordinator. It
+    /// is off without this section.
     pub seata: Option<SeataConfig>,
-    /// The services and brokers that it may call. All nodes need the same ones.
+    /// The HTTP services and message brokers that the coordinator may call, to finish their part of a transaction or to deliver a
+    /// message. All nodes need the same ones.
     #[serde(rename = "target")]
     pub targets: Vec<TargetConfig>,
     /// The coordinator is embedded in a proxy, its only gRPC client, which connects over loopback without
@@ -65,7 +67,7 @@ pub struct Otlp {
     /// The traces' `service.name`.
     #[serde(default = "default_service_name")]
     pub service_name: String,
-    /// The share of transactions without a `traceparent` that are exported.
+    /// The share of transactions that are exported, among those that did not begin in a caller's trace (a `traceparent`).
     #[serde(default = "default_sample_ratio")]
     pub sample_ratio: f64,
 }
@@ -79,7 +81,8 @@ pub struct SeataConfig {
     pub listen: SocketAddr,
     /// The networks that may connect. Required off loopback.
     pub allow_from: Option<Networks>,
-    /// The tenant of their transactions.
+    /// The tenant of the clients' transactions, or empty. A tenant is a group of proxies or databases that sees only its own
+    /// transactions.
     pub tenant: String,
     /// The most connections to this node.
     pub max_connections: NonZeroU32,
@@ -202,7 +205,7 @@ impl Config {
     }
 }
 
-/// A parser's error with its line and key. The rest of the line may hold a secret.
+/// A parser's error with its line number and key. The parser's own text would quote the whole line, which may hold a secret.
 fn describe(error: &toml::de::Error, text: &str) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     let index = before.matches('\n').count();

@@ -76,9 +76,12 @@ use tokio::sync::{Notify, mpsc, watch};
 pub struct Inbox {
     effects: Mutex<Effects>,
     wake: Notify,
+    /// The queue of finished transactions that are exported as OpenTelemetry traces.
     exporter: OnceLock<mpsc::Sender<Finished>>,
-    /// The HTTP services and brokers that receive TCC calls, saga steps and messages.
+    /// The *targets*: the HTTP services and brokers that the coordinator calls. A service confirms or cancels its part of a
+    /// transaction (TCC), or runs one of a series of steps (a saga). Both kinds can receive messages.
     targets: Mutex<Targets>,
+    /// The way to the clients of Seata, another system for global transactions, whose library can use this coordinator.
     seata: OnceLock<SeataTransport>,
 }
 
@@ -116,6 +119,7 @@ impl Inbox {
 /// One period of leadership (a "run"). If this node leads again, it gets a new `Leader` with empty memory.
 pub struct Leader {
     node: Arc<Node>,
+    /// Writes entries to the Raft log, in this term.
     proposer: Proposer,
     /// A channel that is closed when leadership is lost. Raft's number of the term is in `proposer`.
     term: watch::Receiver<()>,
@@ -123,10 +127,11 @@ pub struct Leader {
     memory: Mutex<Memory>,
     /// What is recorded for operators: current waits, rates, and the sessions behind branches.
     activity: Mutex<observations::Observations>,
-    /// The begins that have been answered, and are not in the state yet.
+    /// The requests to begin a transaction that were answered before they were logged, and are not in the state yet.
     accepted: accepted::Accepted,
-    /// Locked for writing while the leadership is transferred.
+    /// Locked for writing while the leadership is transferred. No begin is answered early during that time.
     handover: tokio::sync::RwLock<()>,
+    /// The calls of phase two that keep failing, for the health pages.
     failing_calls: failing_calls::FailingCalls,
     /// The proxies' leases on the sets of *enlisted* tables, in which global transactions may lock rows. The leases on views are
     /// in `memory`.
@@ -135,7 +140,7 @@ pub struct Leader {
     primary_reported: Notify,
     /// Signalled when a round of the succession, which chooses a database's next primary, may have ended.
     round_ended: watch::Sender<()>,
-    /// Signalled when task reports wait to be proposed.
+    /// Signalled when proxies have reported the outcomes of phase-two tasks, and those wait to be written to the log.
     reported: Notify,
     /// Signalled when calls to targets are due.
     due: Notify,
@@ -146,7 +151,7 @@ pub struct Leader {
     clock: Arc<Clock>,
     /// The random id of this run. It tells the runs apart even when the same node leads again.
     run: u64,
-    /// The applied index at the start of this run.
+    /// The index of the last log entry that was applied before this run.
     since: u64,
     /// The earlier runs, as far as they are known, each as its id and the applied index at its start. Proxies get them in the log
     /// position (`reached`).
@@ -189,7 +194,8 @@ impl Leader {
             former,
         });
         leader.with(|state, memory| {
-            // Take over what the log says of earlier runs, and create the tasks of unfinished transactions.
+            // Take over what the log says of earlier runs: which proxies may have local transactions open under an xid, and which
+            // may still have leases. Create the tasks of unfinished transactions. Last, note which tables Seata's clients write.
             memory.open = memory::open_branches::OpenTable::new(state);
             memory.view_leases.inherit(state, tokio::time::Instant::now());
             for (xid, _) in state.unfinished() {
@@ -225,6 +231,7 @@ impl Leader {
             run,
             since: self.since,
             former: self.former.clone(),
+            // The clusters from which this one was rebuilt. The gRPC service fills them in.
             predecessors: Vec::new(),
         }
     }
@@ -254,8 +261,11 @@ impl Leader {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Locks the state and the memory, in that order. The proxies are told of released locks before `act` can use that knowledge,
-    /// and of changed reservations afterwards.
+    /// Locks the state and the memory, in that order, and runs `act`. It also sends what is pending for the proxies.
+    ///
+    /// Before `act`, the feed gets the transactions that applied entries have changed. So the proxies are told of released locks
+    /// before `act` can use that knowledge. After `act`, they are sent the changed reservations, and the queries of deadlock
+    /// detection.
     fn with<T>(&self, act: impl FnOnce(&State, &mut Memory) -> T) -> T {
         self.node.read(|state| {
             let memory = &mut *self.memory();

@@ -1,12 +1,21 @@
-//! Requests that concern targets, the services and brokers named in the coordinator's configuration, and barrier
-//! tokens.
+//! The requests for branches that have no undo record, and for the delivery of messages.
+//!
+//! A *target* is an HTTP service or a message broker that the coordinator's configuration names. The coordinator calls targets
+//! for three kinds of work:
+//!
+//! * A *TCC* branch (try, confirm, cancel) is work in a service. The coordinator calls the service to confirm it on commit, or to
+//!   cancel it on rollback.
+//! * A *saga* is a series of actions, each with a compensation.
+//! * A *message* waits for its delivery in the *outbox*, which is a database table. A proxy reads it there, and asks the
+//!   coordinator to deliver it.
+//!
+//! The registration of an XA branch is here too, although it calls no target.
 //!
 //! A *barrier token* names one operation of one branch, as `xid.branch.operation`. A service records the tokens that it has
 //! handled, and so can ignore a call that is repeated or comes too late.
 //!
-//! A *TCC* branch (try, confirm, cancel) is work in a service, which the coordinator calls to confirm it on commit, or to cancel
-//! it on rollback. A *saga* is a series of actions, each with a compensation. An *outbox* is a database table of messages that
-//! wait for their delivery.
+//! A *resource* is a database, under its name in the proxy's configuration. Its *lineage* is a random identity, which only its
+//! replicas and backups share.
 
 mod headers;
 mod payload;
@@ -28,10 +37,11 @@ pub const MAX_TOKEN: usize = 128;
 /// The most messages that a proxy lists for one database.
 pub const MAX_LISTED: usize = 1_000;
 
-/// How long a message waits in the coordinator for its target's capacity before it is handed back.
+/// How long a message waits in the coordinator while its target has the most concurrent calls that it allows. The attempt then
+/// fails as `Busy`, and the proxy has to repeat it.
 pub const MAX_QUEUE_WAIT: Duration = Duration::from_secs(1);
 
-/// The most bytes in the description of an XA branch's writes.
+/// The most bytes in `writes` of `TargetRequest::Xa`.
 pub const MAX_XA_WRITES: usize = 32 << 10;
 
 /// A proxy's request.
@@ -60,7 +70,9 @@ pub enum TargetRequest {
         lineage: Option<Lineage>,
         /// The database's id of its connection; 0 if unknown.
         session: u64,
-        /// Which rows it has written, in a form that only proxies read. At most [`MAX_XA_WRITES`] bytes, and empty if not known.
+        /// Which rows it has written, in a form that only proxies read. The leader passes it on to them, because the
+        /// transaction's later statements cannot see the rows of a prepared branch. At most [`MAX_XA_WRITES`] bytes, and empty if
+        /// not known.
         writes: Vec<u8>,
     },
     /// Asks for the [`Policy`] of the target with this name.
@@ -109,7 +121,7 @@ pub struct Message {
     pub key: String,
     /// The body, as [`Payload::encode`] gives it.
     pub payload: String,
-    /// The trace in which it was published, or empty.
+    /// The W3C `traceparent` of the distributed trace in which it was published, or empty.
     pub traceparent: String,
     /// Whether an earlier attempt has failed.
     pub is_retry: bool,
@@ -161,6 +173,9 @@ impl Operation {
 
 /// Given the token of a cancel, returns the token of its try. Given that of a compensation, returns that of its action. `None`
 /// for any other token.
+///
+/// A cancel records that token too. If it is new, the try has not run, so there is nothing to cancel, and a try that arrives
+/// later is skipped.
 pub fn reversed_token(token: &str) -> Option<String> {
     let [xid, branch, operation] = token.split('.').collect::<Vec<_>>()[..] else { return None };
     let pairs = [(Operation::Cancel, Operation::Try), (Operation::Compensate, Operation::Action)];

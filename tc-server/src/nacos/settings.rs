@@ -1,6 +1,8 @@
 //! Checks `[seata.nacos]`, and derives the address that this node registers. No error shows a password.
 //!
-//! Nacos is a service registry. Applications that use Seata's client library look their coordinator up in it.
+//! Seata is another system for global transactions, whose client library can use this coordinator. Applications with that library
+//! look their coordinator up in Nacos, which is a service registry. Each node registers there as an *instance* of a service, and
+//! sends heartbeats to stay listed.
 
 use super::api::{Address, Service, Version};
 use atone_tc_server_management::config::{Config, NacosConfig};
@@ -22,8 +24,9 @@ const INTERVAL_MS: RangeInclusive<u64> = 50..=5_000;
 pub(crate) struct Settings {
     /// The URL of each server's API, without a slash at the end.
     pub(super) servers: Vec<String>,
-    /// `None` if the version is detected.
+    /// The major version of the Nacos servers. `None` if it is to be detected.
     pub(super) version: Option<Version>,
+    /// The names under which this node is registered: namespace, group, service and cluster.
     pub(super) service: Service,
     /// Where clients reach this node.
     pub(super) address: Address,
@@ -151,6 +154,7 @@ fn is_made_of(text: &str, punctuation: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
 }
 
+/// Normalizes the path under which Nacos serves its API. The result has no slash at the end, and is empty for the root.
 fn context_path(text: &str) -> Result<String, String> {
     let path = format!("/{}", text.trim_matches('/'));
     if path.contains(['?', '#']) || path.parse::<Uri>().is_err() {

@@ -1,7 +1,14 @@
-//! The services and brokers that the coordinator may call. A client names a target and a path below it, never a URL.
+//! The *targets*: the HTTP services and message brokers that the coordinator may call. A client names a target and a path below
+//! it, never a URL.
 //!
-//! The coordinator calls a *target* to confirm or cancel a TCC (try, confirm, cancel) branch, to run or compensate a saga step,
-//! or to deliver a message. This crate makes single attempts, and its caller repeats them.
+//! The coordinator calls a target for three reasons. This crate makes single attempts, and its caller repeats them.
+//!
+//! * To confirm or cancel a *TCC* branch (try, confirm, cancel), which is a service's part of a global transaction.
+//! * To run or compensate a step of a *saga*, which is a series of actions, each with a compensation.
+//! * To deliver a message.
+//!
+//! Each target belongs to one *tenant*, a group of proxies or databases that sees only its own transactions. Without tenants,
+//! that name is empty.
 
 mod capacity;
 mod config;
@@ -26,10 +33,10 @@ const MAX_PATH: usize = 1_024;
 pub struct Call {
     /// The path below the target's URL. Empty for a message.
     pub path: String,
-    /// The barrier token, which is the same in each attempt, so that a service can ignore a duplicate. For a message it is its
-    /// id.
+    /// Names the operation, as `xid.branch.operation`. This *barrier token* is the same in each attempt, so that a service can
+    /// ignore a duplicate. For a message it is its id.
     pub token: String,
-    /// The key of a message.
+    /// The key of a message. Messages with the same key are delivered in order.
     pub key: String,
     /// The body. `None` is a tombstone, Kafka's message without a value, which only a target with [`Policy::takes_null`] gets.
     pub payload: Option<Arc<[u8]>>,
@@ -111,7 +118,7 @@ impl Target {
 
     /// Makes one attempt, within the target's timeout. The target's own headers take precedence.
     pub async fn call(&self, call: Call) -> Result<Receipt, Failure> {
-        // The target may have changed since the message was published.
+        // A tombstone was allowed when it was published, but the target may have been reconfigured since.
         if call.payload.is_none() && !self.policy.takes_null {
             return Err(Failure::new(FailureKind::Permanent, "the payload is NULL, which only Kafka takes"));
         }
@@ -185,6 +192,7 @@ impl FromIterator<(String, Target)> for Targets {
     }
 }
 
+/// Builds a target from its `[[target]]` section. It does not connect.
 fn open(config: &TargetConfig, open_broker: OpenBroker) -> Result<Target, String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if !(1..=64).contains(&config.name.len()) || !config.name.chars().all(plain) {

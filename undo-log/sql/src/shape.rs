@@ -3,8 +3,8 @@
 //! `UPDATE t SET n = 5 WHERE id IN (1, 2, 3)` has the shape `UPDATE t SET n = ? WHERE id IN (?)`. Reports for operators group
 //! statements by it.
 //!
-//! A list of words, as in `is(at, "A B")`, means any one of them. In a phrase, the words follow each other, and `|` separates
-//! alternatives.
+//! Keywords are tested on a `Cursor`, which is a run of tokens. `is(at, "A B")` tests whether the token at that index is A or B,
+//! and `follows(at, "A B")` tests the token before it. `has_phrase("A B|C")` looks for A followed by B or C.
 
 use crate::token::{Cursor, Dialect, Kind, LexError, Token, TokenList};
 
@@ -76,6 +76,7 @@ impl Shape {
 /// The first table after a verb. `write` starts at that verb. This looks only at the next few words, and does not use the full
 /// analysis of `crate::outline`. A shape only labels a statement, and may have just its first tokens.
 fn written_table(write: Cursor<'_>) -> Option<String> {
+    // The table follows `DELETE … FROM` or `LOAD … TABLE`. After any other verb, only `MODIFIERS` stand before it.
     let keyword = if write.is(0, "LOAD") { "TABLE" } else { "FROM" };
     let before_table = if write.is(0, "DELETE LOAD") { write.find(keyword)? } else { 0 };
     Some(write.skip(before_table + 1).after(MODIFIERS).dotted_name(0).last_name()?.to_lowercase())
@@ -88,6 +89,8 @@ fn text_of(sql: &[u8], tokens: impl Iterator<Item = Token>) -> String {
     let mut text = Vec::with_capacity(sql.len().min(256));
     // Where each open parenthesis is in `text`.
     let mut open = Vec::new();
+
+    // Where the previous token ends in `sql`. Whitespace and comments between two tokens become one space.
     let mut end = 0;
     while let Some(token) = tokens.next().filter(|_| text.len() < MAX_LENGTH) {
         // A minus before a literal is its sign, and is dropped, unless it follows an operand.

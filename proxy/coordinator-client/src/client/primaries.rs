@@ -4,6 +4,10 @@
 //! regularly, and reports the server that it finds. The leader's *verdict* gives that server's *standing*: it is the primary, it
 //! is refused, or that is undecided. While it is undecided, the leader starts a numbered *round*, in which the proxies probe
 //! again. See `atone_protocol::primaries`.
+//!
+//! A *resource* is a database under its configured name. The proxy *checks* it once a second. A check is either a probe, which
+//! logs in anew, or a query on a pooled connection. `probe_begins`, `probe_answered` and `probe_refused` concern both kinds. The
+//! *maintainer* is the proxy that the leader has chosen for a database's background work.
 
 use super::Client;
 use atone_protocol::primaries::{Evidence, Maintainer, Progress, Standing, Verdict};
@@ -38,7 +42,7 @@ struct Served {
     /// The newest time that the primary is known to have in `atone.progress`, or 0. Proxies keep advancing the time in that
     /// table. A server that shows an older one has been restored, or has lost commits in a failover.
     progress: u64,
-    /// The proxy that the leader has chosen for the database's background work.
+    /// Whether this proxy, another one or none is the maintainer.
     maintainer: Maintainer,
 }
 
@@ -102,6 +106,9 @@ impl Primaries {
         let current = |served: &&mut Served| served.resource.address == probed.address;
         let Some(served) = all.get_mut(&probed.name).filter(current) else { return false };
         let Resource { primary, evidence: Evidence { unusable, round, .. }, .. } = &mut served.resource;
+
+        // A probe finds three things: the identity of the server, whether that is unusable, and the round in which the probe
+        // began.
         let found = (probed.primary.clone(), probed.evidence.unusable, probed.evidence.round);
         let report =
             found != (primary.clone(), *unusable, *round) || now - served.reported_at >= REPORT_INTERVAL;
@@ -128,7 +135,8 @@ impl Primaries {
         self.served().values().map(describe).collect()
     }
 
-    /// The resources whose databases do not answer this proxy.
+    /// The resources whose databases do not answer this proxy. The leader gets them with each pong, and prefers other proxies for
+    /// them.
     pub(super) fn unreached(&self) -> Vec<String> {
         let is_unreached =
             |served: &Served| served.unanswered_since.is_some_and(|at| at.elapsed() >= UNREACHED_AFTER);
@@ -140,6 +148,7 @@ impl Primaries {
     }
 
     /// Whether a verdict repeats the last one, with a newer time in `atone.progress`. Those arrive all the time under traffic.
+    /// Any other verdict may mean a failover, and ends the proxy's lease on its copy of the global locks.
     pub(super) fn only_advances_progress(&self, verdict: &Verdict) -> bool {
         let all = self.served();
         let last = all.get(&verdict.resource).and_then(|served| served.verdict.as_ref());
@@ -169,7 +178,7 @@ impl Primaries {
             }
             served.progress = match verdict.standing {
                 Standing::Primary => served.progress.max(verdict.progress),
-                // The leader may accept an older time after this round.
+                // The known time is dropped, because the server that the leader accepts next may have an older one.
                 Standing::Undecided(_) | Standing::Refused(_) => 0,
             };
             served.verdict = Some(verdict);
@@ -183,6 +192,7 @@ impl Client {
     /// call. While disconnected, it is kept for the next hello.
     pub fn report_primary(&self, probed: Resource) {
         if self.shared.primaries.seen(Instant::now(), &probed) && self.connected() {
+            // Only the hello carries the address.
             let report = FromProxy::Primary(Resource { address: String::new(), ..probed });
             // Dropped when the queue is full: the next probe follows soon.
             self.send_or_drop(report);

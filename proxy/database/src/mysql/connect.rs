@@ -1,4 +1,4 @@
-//! How the service account connects to MySQL and MariaDB.
+//! How the service account connects to MySQL and MariaDB: the driver's options, TLS, and the settings of each new connection.
 
 use super::{BackendError, CONNECT_TIMEOUT};
 use atone_proxy_config::{Account, ServerTls, SslMode};
@@ -16,9 +16,15 @@ use std::{
 };
 use tokio::sync::Semaphore;
 
-/// Session settings of a service connection. Values are restored exactly (UTC, no strict mode, zero dates and
-/// zero keys kept), row lock waits are short, and the catalog shows generated invisible keys. On MariaDB a stored
-/// row may violate a CHECK, so the checks are off.
+/// The session settings of a service connection:
+///
+/// * An undo must restore values exactly. So the time zone is UTC, strict mode is off, and zero dates and zero keys are kept. On
+///   MariaDB a stored row may violate a CHECK, so those checks are off.
+/// * Row lock waits are short.
+/// * The catalog shows the primary keys that MySQL generates invisibly (`gipk`).
+/// * The others override defaults that the server may have, such as a limit on the rows of a SELECT.
+///
+/// Only MariaDB runs what is in `/*M! … */`, and only MySQL from 8.0.30 what is in `/*!80030 … */`.
 const SETUP: [&str; 3] = [
     // A reset reverts the connection to the server's character set.
     "SET NAMES utf8mb4 COLLATE utf8mb4_general_ci",
@@ -42,22 +48,24 @@ const ANY_NAME: &str = "NotValidForName";
 /// Opens service connections to one address.
 #[derive(Clone)]
 pub(super) struct Connector {
-    /// The resource's name, for errors.
+    /// The database's name in the configuration, for errors.
     name: String,
     account: Arc<Account>,
+    /// The driver's options without TLS. Neither these nor `encrypted` have the password, which is fetched for each use.
     plain: OptsBuilder,
     encrypted: OptsBuilder,
     /// Whether connections use TLS. The driver has no `sslmode=prefer`, so `connect` tries both ways and keeps the result here.
     uses_tls: Arc<AtomicBool>,
-    /// When the pools are unavailable, a client's login reads its account's rules on an extra connection. This allows one at a
-    /// time.
+    /// A client's login needs the rules of its account from the server. When the pools are unavailable, it reads them on an extra
+    /// connection. This semaphore allows one such connection at a time.
     pub(super) unpooled_lookups: Arc<Semaphore>,
 }
 
 impl Connector {
     pub(crate) fn new(name: &str, account: &Account) -> Self {
         let (plain, mode) = (options(account), account.tls.mode);
-        // A hosted server asks for an IAM token in clear text. Only one whose certificate is verified gets it.
+        // A cloud provider's server asks in clear text for its login token (IAM). Only a server whose certificate is verified
+        // gets it.
         let encrypted = plain
             .clone()
             .ssl_opts(ssl_options(&account.tls))
@@ -154,13 +162,13 @@ pub(super) async fn close_quietly(conn: Conn) {
     let _ = tokio::time::timeout(CONNECT_TIMEOUT, conn.disconnect()).await;
 }
 
-/// Connects with a timeout.
+/// Runs `connect` with a timeout, repeats it if the driver panics, and converts its error. `name` names the database in errors.
 pub(super) async fn connected<F: Future<Output = Result<Conn, Error>>>(
     connect: impl Fn() -> F,
     name: &str,
 ) -> Result<Conn, BackendError> {
-    // The driver drops a final zero byte of the server's random challenge, and then panics for a `parsec` account. That hits
-    // one login of 256, and the next attempt gets another challenge.
+    // The driver drops a final zero byte of the server's random challenge, and then panics if the account uses MariaDB's
+    // authentication plugin `parsec`. That hits one login of 256, and the next attempt gets another challenge.
     const ATTEMPTS: usize = 3;
     let connecting = async {
         for _ in 0..ATTEMPTS {
@@ -186,7 +194,8 @@ pub(super) async fn connected<F: Future<Output = Result<Conn, Error>>>(
     }
 }
 
-/// A new connection reached a different server than expected.
+/// A new connection reached a different server than expected, as after a failover. `super::server` passes this error through the
+/// driver, and `connected` converts it.
 #[derive(Debug, thiserror::Error)]
 #[error("the address now leads to a different server")]
 pub(super) struct ServerChanged;

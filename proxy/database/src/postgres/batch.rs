@@ -1,4 +1,7 @@
-//! Runs several statements in one round trip. They stay prepared on their connection.
+//! Runs several statements of the service account in one round trip. Most stay prepared on their connection.
+//!
+//! A `Connection` is the driver's client with its cache of prepared statements. A `Session` is a connection that has been taken
+//! from a pool. A `Param` is a value with its type.
 
 use super::{
     BackendError,
@@ -39,7 +42,8 @@ impl<'a> Request<'a> {
         Self { sql: sql.into(), params, form: Form::Prepared }
     }
 
-    /// A statement that the server parses only when its turn has come.
+    /// A statement that the server parses only when its turn has come. So it may use a function that an earlier request of the
+    /// batch creates. It does not stay prepared.
     pub(crate) fn once(sql: impl Into<Cow<'a, str>>, params: Vec<Param<'a>>) -> Self {
         Self { sql: sql.into(), params, form: Form::Unnamed }
     }
@@ -102,6 +106,8 @@ async fn execute(
 
 /// Like [`Session::batch`], but the prepared statements stay after an error.
 pub(super) async fn run(client: &Connection, requests: &[Request<'_>]) -> Result<Vec<Vec<Row>>, Error> {
+    // All statements are prepared first, which costs a round trip for each that is not cached. `execute` only makes a future
+    // here.
     let mut running = Vec::with_capacity(requests.len());
     for request in requests {
         running.push(execute(client, request, prepare(client, request).await?));

@@ -6,6 +6,9 @@
 //! An `Extension` is the parser's summary of such a statement: the types of the columns that it adds, the columns that it
 //! redefines, the index or the partition that it creates. It comes with a table name but no schema, so every table of that name
 //! must pass.
+//!
+//! In the queries, `relkind IN ('r', 'p')` selects ordinary and partitioned tables, `relpersistence = 'p'` permanent ones, and an
+//! OID from 16384 on those that users have created. `finish` on a connection converts the driver's error.
 
 use super::plain::is_plain_type;
 use super::{BackendError, Postgres};
@@ -110,7 +113,8 @@ impl Postgres {
         let Extension { changes_columns, redefined, added_types, indexed, index_method, adds_partition } =
             extension;
 
-        // A new partition or index must not reject a row that an undo brings back.
+        // A new partition or index must not reject a row that an undo brings back. Without `changes_columns`, the statement only
+        // adds indexes.
         if *adds_partition {
             return Ok(session.query(HAS_DEFAULT_PARTITION, &[(&table, Type::TEXT)]).await?.is_empty());
         } else if !changes_columns {
@@ -125,7 +129,8 @@ impl Postgres {
             });
         }
 
-        // A new column must have a type that `super::plain` lists as safe, whichever type of that name is meant.
+        // A new column must have a type with which an undo is known to work (`super::plain`), whichever type of that name is
+        // meant.
         for word in added_types {
             let name = TYPE_KEYWORDS
                 .iter()
@@ -139,19 +144,16 @@ impl Postgres {
             }
         }
 
-        // The table must pass the first test of `COLUMN`, which above all needs a primary key. Each redefined column must only
-        // become wider. `old` is empty for a column in a key, and such a column fails too. The last round, with `None`, checks
-        // only the table, because there may be no redefined column.
+        // `has_key` is the whole first result of `COLUMN`, which above all needs a primary key. Each redefined column must only
+        // become wider. The last round, with `None`, checks only the table, because there may be no redefined column.
         for new in redefined.iter().map(Some).chain([None]) {
-            // `old` is the column's current type. The first `true` below lexes it with standard strings, and the second selects
-            // PostgreSQL's rules for widening.
             let column = new.map_or("", |new| &new.column);
             for row in session.query(COLUMN, &[(&table, Type::TEXT), (&column, Type::TEXT)]).await? {
                 let has_key: bool = session.finish(row.try_get(0))?;
                 let old = session.finish(row.try_get::<_, Option<&str>>(1))?.unwrap_or_default().as_bytes();
 
-                // Both `true` arguments stand for PostgreSQL's syntax: standard strings for the lexer, and its type names for
-                // `widens`.
+                // `old` is the column's current type. It is empty for a column in a key, so such a column fails. Both `true`
+                // arguments stand for PostgreSQL's syntax: standard strings for the lexer, and its type names for `widens`.
                 if !has_key
                     || new.is_some_and(|new| !tokens(old, true).is_ok_and(|all| new.widens(old, &all, true)))
                 {
@@ -162,9 +164,11 @@ impl Postgres {
         Ok(true)
     }
 
-    /// The virtual ids of the open transactions that use one of `tables`, or any table if `tables` is empty. `session` is the
-    /// process id of a server connection. Its own transaction is left out, and so are those that wait for it, since they cannot
-    /// end before it does.
+    /// The virtual ids of the open transactions that use one of `tables`, or any table if `tables` is empty. DDL waits for them,
+    /// and asks the server because the coordinator does not know a transaction that has only read.
+    ///
+    /// `session` is the process id of the DDL's server connection. Its own transaction is left out, and so are those that wait
+    /// for it, since they cannot end before it does.
     #[dyn_future]
     pub async fn transactions_using(
         &self,
@@ -197,6 +201,8 @@ impl Postgres {
             let all = |row: &Row| Ok::<_, Error>([row.try_get(0)?, row.try_get(1)?, row.try_get(2)?]);
             session.finish(rows.first().map(all).transpose())?.unwrap_or_default()
         };
+
+        // `locked_as` gives the names that the tables have in lock keys.
         let names =
             async |oids: &[u32]| Ok::<_, BackendError>(self.locked_as(oids).await?.into_iter().collect());
         Ok(Family {

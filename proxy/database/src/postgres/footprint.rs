@@ -20,8 +20,9 @@ use tokio_postgres::{Error, Row, types::Type};
 ///
 /// * `rel` has the users' tables and views. `locked` is the lock name of a table, and `space` the OID of its schema.
 /// * `named` has those relations and the users' routines, with the schema and name by which SQL would name them.
-/// * `routine` has routines with their bodies. A compiled procedure has no readable body, and may write and commit anything. So
-///   it gets the body `EXECUTE COMMIT`, which has the words that stand for both.
+/// * `routine` has routines with their bodies. `others_functions!` is `pg_proc` without the proxies' own temporary functions. A
+///   compiled procedure has no readable body, and may write and commit anything. So it gets the body `EXECUTE COMMIT`, which has
+///   the words that stand for both.
 const WITH: &str = concat!(
     "WITH rel AS (SELECT c.oid, c.relnamespace AS space, c.relname AS name, \
         CASE WHEN c.relkind IN ('r', 'p') THEN n.nspname || '.' || r.relname END AS locked \
@@ -71,7 +72,8 @@ const PARTS: &str = "SELECT space, name, locked, NULL, '' FROM rel \
 const SCHEMAS: &str =
     "SELECT space, n.nspname, locked, NULL, '' FROM rel JOIN pg_namespace n ON n.oid = space";
 
-/// How the words of a statement lead to tables.
+/// How the words of a statement lead to tables. `Writes` is for a statement that runs code. The other two are for DDL on a table,
+/// index or type, and on a schema.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Follow {
     /// All tables that running it may write.
@@ -103,8 +105,9 @@ impl Postgres {
     /// a procedure that it reaches.
     #[dyn_future]
     pub async fn commits(&self, text: &str) -> Result<bool, BackendError> {
-        // The called name is the last word before the first parenthesis. If no cached procedure has it, the cache is reloaded.
-        // Otherwise the `false` below lets the cache answer until it expires.
+        // The called name is the last word before the first parenthesis. The list of procedures is cached. It is loaded again if
+        // it has expired, or if `missing` returns a name that the cache has not been asked for before. The `false` means that no
+        // reload is forced.
         let called = text.split_once('(').and_then(|(head, _)| each_word(head).last());
         let missing = |all: &Vec<CatalogObject>| {
             called
@@ -145,6 +148,7 @@ impl Postgres {
         session.finish(rows.first().map_or_else(|| Ok("EXECUTE".into()), |row| row.try_get(0)))
     }
 
+    /// Runs one of the four queries above. `finish` converts an error of the driver.
     async fn objects(&self, query: &str) -> Result<Vec<CatalogObject>, BackendError> {
         let query = format!(
             "{WITH} SELECT n.nspname AS schema, n.nspname IN (SELECT rolname FROM pg_roles) AS is_personal, t.name, t.written, t.referred, t.body \

@@ -1,13 +1,17 @@
-//! The role and the settings under which a statement on a table runs.
+//! `Runner`: the role and the settings under which the proxy's own statements on a table run, such as those of an undo.
 //!
-//! A table's code may name a function without its schema, as the usual wrapper of `unaccent` does. The writer's `search_path`
-//! would let the writer choose what runs with the owner's rights. So the code gets a path of its own: `pg_catalog`, then the
-//! schemas in which only roles that have those rights already may create objects, and `pg_temp` last.
+//! Such a statement may run the table's *code*, which is the user functions that its constraints, indexes, generated columns and
+//! types call. That code must not get the service account's rights unless its owner is *trusted*: the owner could get those
+//! rights anyway, or is listed in `trusted_owners`.
 //!
-//! A table's *code* is the user functions that its constraints, indexes, generated columns and types call. `super::owners`
-//! decides who may run it. Its answer, a `RunAs`, is the service account, the table's owner, or no role at all. `Dependence` says
-//! whether the table's expressions depend only on the row, also on the session's settings, or on code. A `Runner` is made from
-//! these two.
+//! A `Runner` is made from two answers of `super::owners`. `RunAs` says who runs the statements: the service account, the table's
+//! owner, or no role at all. `Dependence` says whether the table's expressions depend only on the row, also on the session's
+//! settings, or on code.
+//!
+//! The code may name a function without its schema, as the usual wrapper of `unaccent` does. The *writer* is the client whose
+//! change is captured or undone. Its `search_path` would let it choose what runs with the owner's rights. So the code gets a path
+//! of its own: `pg_catalog`, then the schemas in which only roles that have those rights already may create objects, and
+//! `pg_temp` last.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -41,20 +45,21 @@ const SAFE_SCHEMAS: &str = "WITH t AS (SELECT relowner, relnamespace FROM pg_cla
 /// Takes back the settings of a [`Runner`].
 const RESTORE: &str = "SET search_path = pg_catalog; SET TimeZone = 'UTC'; RESET DateStyle; SET DateStyle = 'ISO'; RESET IntervalStyle";
 
-/// The way out if a table's code fails for the proxy.
+/// The advice in the error message if a table's code fails for the proxy.
 pub(super) const CODE_REMEDY: &str = "Give its functions their own path with ALTER FUNCTION … SET search_path, or let only the table's \
     owner create in the schemas that they need. Of the writer's settings they get only TimeZone, DateStyle and IntervalStyle";
 
 /// How statements on one table run. The default is the service account with its usual settings.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Runner {
-    /// `None` stands for the service account.
+    /// The role that runs the statements. `None` stands for the service account.
     pub owner: Option<String>,
     /// The statements that give the session the writer's settings, each with its semicolon.
     pub settings: String,
     /// The SET statement for the path of the table's code, if it has code. It is also a clause of CREATE FUNCTION.
     pub search_path: String,
-    /// The table's name, if the statements may run its code.
+    /// The table's name, if its expressions depend on more than the row. An error message then names its code as the likely
+    /// cause.
     pub code_of: Option<String>,
 }
 
@@ -106,7 +111,8 @@ impl Session {
         (schema, table): (&str, &str),
         trusted: &TrustedOwners,
     ) -> Result<Runner, BackendError> {
-        // The entry may be a second old. Even a trusted owner may have given the table away since, so it is examined again.
+        // `entry` is the cached description of the table, and may be a second old. Even a trusted owner may have given the table
+        // away since, so it is examined again.
         let name = qualified(schema, table);
         if !self.in_transaction() {
             self.begin("").await?;
@@ -141,6 +147,8 @@ impl Session {
         // Only a table with code gets a path, and only if its owner is trusted or runs the statements. The service account must
         // not look into the schemas of an owner that it does not trust.
         let gets_path = dependence == Dependence::Code && matches!(run_as, RunAs::Trusted | RunAs::Owner(_));
+
+        // `role` fails if no role may run the statements.
         let mut runner = Runner { owner: run_as.role(shown)?, ..Runner::default() };
         if gets_path {
             let rows = self

@@ -109,13 +109,16 @@ pub(super) struct TableFacts {
     pub trigger_bodies: Vec<String>,
     /// The catalog shows that the service account may suppress triggers.
     pub may_set_replication_role: bool,
-    /// It has no rules or heirs, and no user's function in its types, defaults, constraints or indexes.
+    /// Only its triggers can run a user's code. It has no rules or heirs, and no user's function in its types, defaults,
+    /// constraints or indexes.
     pub has_code_only_in_triggers: bool,
-    /// Suppressing triggers would turn off a deferrable constraint that the undo cannot check by itself.
+    /// It has a deferrable exclusion constraint, or a deferrable unique constraint on a generated column. PostgreSQL checks those
+    /// with triggers, so suppressing triggers would turn them off, and the undo cannot check them by itself.
     pub has_unverifiable_constraint: bool,
     /// A CHECK or NOT NULL is `NOT VALID`, so an old row may violate it.
     pub has_unvalidated_constraint: bool,
-    /// The stored columns that a CHECK relates to another column.
+    /// The stored columns that a CHECK relates to another column, as `CHECK (low <= high)` does. A generated column stands for
+    /// those that it is computed from.
     pub related_by_check: Vec<String>,
     /// For each column with a nondeterministic collation: the collation's OID, a space, and the column's name.
     pub nondeterministic_collations: Vec<String>,
@@ -190,13 +193,14 @@ impl TableFacts {
         matches!(self.schema.as_str(), "pg_catalog" | "information_schema" | "pg_toast")
     }
 
-    /// Whether not even an XA branch may write it.
+    /// Whether no global transaction may write it, not even in an XA branch, which needs no undo.
     pub(super) fn is_non_transactional(&self) -> bool {
         let is_table = self.is_ordinary() || self.is_partitioned();
         !is_table || self.is_unlogged() || self.schema == "atone" || self.is_system_catalog()
     }
 
-    /// Why the table cannot be captured, regardless of its columns.
+    /// Why the proxy cannot capture and undo the writes of this table, regardless of its columns. `None` if nothing here prevents
+    /// that.
     pub(super) fn obstacle(&self) -> Option<String> {
         let why = match self.kind.as_str() {
             "r" | "p" if self.schema == "atone" => "it belongs to the proxy",

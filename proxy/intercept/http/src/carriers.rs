@@ -1,4 +1,14 @@
-//! The request headers that carry an xid: `Atone-Xid`, Seata's `TX_XID`, and the W3C `tracestate` and `baggage`.
+//! The request headers that carry an xid, for the HTTP gateway, which runs requests in global transactions.
+//!
+//! The gateway takes every xid out of an incoming request (`take_xids`), and puts that of the request's transaction in before it
+//! forwards the request (`put_xid`). Applications pass different headers on, so there are several:
+//!
+//! * `Atone-Xid` is Atone's own. `TX_XID` is that of Seata, another system for global transactions.
+//! * `tracestate` and `baggage` are W3C headers for distributed tracing. An application's OpenTelemetry *SDK* passes them on to
+//!   further services, and may copy them into SQL comments, where the proxy finds the xid.
+//!
+//! A `tracestate` belongs to a `traceparent`, which reads `version-trace-span-flags`. Its flag *sampled* says that the trace is
+//! recorded.
 
 use atone_protocol::{Xid, activity::TraceParent};
 use hyper::{
@@ -67,7 +77,8 @@ pub(crate) fn single_xid(sent: &[String]) -> Result<Option<Xid>, String> {
 pub(crate) fn put_xid(headers: &mut HeaderMap, xid: Xid) {
     let mut state = format!("atone={xid}");
     let parent = sampled_parent(headers).unwrap_or_else(|| {
-        // A `tracestate` belongs to its `traceparent`.
+        // There is no valid `traceparent`, so its `tracestate` is dropped too. Begin a sampled trace whose id comes from the xid,
+        // with a random span id, which must not be zero.
         headers.remove(TRACESTATE);
         format!("00-{:032x}-{:016x}-01", xid.prefix().trace_id(), rand::random::<u64>().max(1))
     });

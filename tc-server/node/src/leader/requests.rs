@@ -1,15 +1,18 @@
-//! Handlers for the requests of proxies and operators. Answers come only from Raft log entries that have been applied to the
-//! state.
+//! Dispatches the requests of proxies and operators, and handles the two that wait for global locks. Answers come only from Raft
+//! log entries that have been applied to the *state*, the replicated state machine. To *propose* an entry is to write it to the
+//! log and wait for its result.
 //!
-//! This file dispatches them, and handles the two that wait for global locks. A *Register* takes the locks of a branch before its
-//! local commit. A *check* takes none, and only waits until its keys are free. A *fence* is a shared lock on a whole table or
-//! resource, which keeps other transactions from locking rows there.
+//! * A *Register* takes the locks of a branch before its local commit. If they are not free, it waits in the *lock queue*
+//!   (`memory.waiters`).
+//! * A *check* takes no lock, and only waits until its keys are free (`memory.checks`). A proxy sends one for a local write or a
+//!   locking read.
 //!
-//! `Leader::with` locks the replicated state and the leader's memory. `linearize` confirms that this node still leads, so that a
-//! read of the state after it is current. A transaction is *rollback-only* if it is undecided, but can no longer commit.
+//! Both name a *resource*, which is a database, with exclusive `keys` and `shared` keys in it. Both enter the *wait-for graph*,
+//! in which the leader finds deadlocks. A *fence* is a shared lock on a whole table or resource, which keeps other transactions
+//! from locking rows there. A transaction is *rollback-only* if it is undecided, but can no longer commit.
 //!
-//! A table must be *enlisted* before a branch can lock rows in it, so that all proxies check ordinary writes to it.
-//! `State::others` gives the holders that conflict with a request. In a request, `keys` are exclusive and `shared` are shared.
+//! `Leader::with` locks the state and the leader's memory. `linearize` confirms that this node still leads, so that a read of the
+//! state after it is current, or *linearizable*. `State::others` gives the holders that conflict with a request.
 
 pub(super) mod begin;
 pub(super) mod callbacks;
@@ -63,6 +66,7 @@ const MAX_DECIDER: usize = 256;
 /// A shared handle on the leader.
 pub type LeaderRef = Arc<Leader>;
 
+/// The answer for an entry that this node could not get into the log.
 pub(super) fn unavailable(error: ProposeError) -> Answer {
     match error {
         ProposeError::NotLeader(leader) => Answer::NotLeader(leader),
@@ -80,6 +84,7 @@ pub(super) fn plain(reply: Reply) -> Answer {
         Reply::BranchesChanged => {
             Answer::Unavailable("branches kept registering during the commit".to_owned())
         }
+        // A branch can lock rows in a table only once all proxies know that it is enlisted, and check ordinary writes to it.
         Reply::Unenlisted(_, tables) => {
             Answer::Unavailable(format!("{} is being enlisted", tables.join(", ")))
         }
@@ -187,12 +192,14 @@ impl Leader {
                 failpoint::reach("tc.after_register").await;
                 answer
             }
-            // `start_request` queues a stream's reservations. One that gets here could not be queued, and is granted, because a
-            // reservation only avoids errors.
+            // A reservation is normally queued before this point, by `start_request` on the proxy's gRPC stream. One that gets
+            // here could not be queued, and is granted, because a reservation only avoids errors.
             Request::Reserve(_) => Answer::Reserved { waited: false },
             Request::Check(check) => self.check(check).await,
             Request::CheckRead(check) => self.check_read(check).await,
+            // The feed updates a proxy's copy of the global locks. `answer_later` in `streams` handles its requests.
             Request::Feed(_) => Answer::Refused(Refusal::Invalid("only a stream has a feed".to_owned())),
+            // A registered branch has failed to commit locally.
             Request::Failed { xid, branch } => {
                 let answer = self.propose(Entry::Failed { xid, branch }).await;
                 // The transaction is now rollback-only, so fail the lock waits of its other sessions.
@@ -220,6 +227,8 @@ impl Leader {
             }
             Request::Commit { xid, by, .. } => self.commit(xid, &by).await,
             Request::Rollback { xid, reason, by, wait } => self.rollback(xid, reason, &by, wait).await,
+            // The empty string stands for no tenant. `answer_for` handles this request for a tenant, which is a group of
+            // databases with its own transactions.
             Request::Target(request) => self.answer_target("", request).await,
             // A session that joins a transaction needs no linearizable read for "active". If that is outdated, its Register fails
             // later.
@@ -237,7 +246,7 @@ impl Leader {
     }
 
     /// The status of a transaction and the reason for its rollback, as this node knows them. A later leader may have changed
-    /// them. A begin that is accepted but not logged yet counts as active.
+    /// them. `accepted` has the begins that were answered before they were logged, and such a transaction counts as active.
     fn known_status(&self, xid: Xid) -> Option<(TxStatus, String)> {
         let accepted = || self.accepted.tenant_of(xid).map(|_| (TxStatus::Active, String::new()));
         self.node.read(|state| state.status(xid).or_else(accepted))
@@ -295,7 +304,8 @@ impl Leader {
         let connection = Connection::new(&*resource, session);
         let wants = || wants(resource.as_str().into(), &keys, &shared).collect();
 
-        // Build the log entry. Its kind depends on whether the branch has a signed undo record, and a known lineage.
+        // Build the log entry. Its kind depends on which of two optional values the branch has: `undo_key`, the secret that signs
+        // its undo record, and `lineage`, the random identity of its database.
         let at = (resource.clone(), keys.clone(), shared.clone());
         let entry = match (undo_key, lineage, at) {
             (Some(undo_key), _, (resource, keys, shared)) => {
@@ -309,9 +319,10 @@ impl Leader {
             }
         };
 
-        // Propose the entry at once, unless that would overtake a waiter. It goes to the lock queue in two cases: it must wait
-        // `behind` an earlier request for its keys, or the proposal meets an active holder. `queued` says whether any request is
-        // in the queue at all.
+        // Propose the entry at once, unless that would overtake a waiter. The request goes to the lock queue in two cases: it
+        // must wait `behind` an earlier request for its keys, or the proposal meets an active holder. A holder that is rolling
+        // back is not awaited, because its undo may need the row locks of this branch. `queued` says whether any request is in
+        // the queue at all.
         let queued = self.memory().waiters.len() > 0;
 
         // The renewal of a fence, which is a request for it without a wait, must not queue behind the requests that the fence
@@ -385,6 +396,8 @@ impl Leader {
             }
             Err(refusal) => return Answer::Refused(*refusal),
         };
+
+        // Operators see the wait until `_shown` is dropped.
         let _shown = first.map(|want| {
             self.show_wait(
                 WaitKind::Lock,
@@ -431,8 +444,9 @@ impl Leader {
         let deadline = Instant::now() + check.wait.min(MAX_WAIT_WITH_ROW_LOCKS);
         let connection = Connection::new(&*check.resource, check.session);
 
-        // A check can name whole `tables`, with `everything` the whole resource, and as `referred` the tables that hold the
-        // parents of its rows. `more` says that it covers more than one key, so that any rollback must wake it.
+        // Besides keys, a check can name whole `tables`, with `everything` the whole resource, and as `referred` the tables that
+        // its rows reference through foreign keys. `more` says that it covers more than one key. It waits for one key at a time,
+        // but a rollback on any of the others may need its row locks. So any rollback must wake it.
         let tables = check.everything || !check.tables.is_empty() || !check.referred.is_empty();
         let more = tables || count > 1;
         loop {
@@ -462,8 +476,9 @@ impl Leader {
                 }
                 let waiting = memory.checks.join(want, check.xid, more, state)?;
 
-                // In the wait-for graph, the check of a global transaction is a locking read. A local transaction has only row
-                // locks, so it can be in a cycle only if some statement waits in a database.
+                // In the wait-for graph, the check of a global transaction is a locking read (`locks`), which waits `behind` the
+                // key's holders and fails with `refusal` if it is a deadlock's victim. A local transaction has only row locks, so
+                // it can be in a cycle only if some statement waits in a database.
                 if let Some(xid) = check.xid {
                     let want = &waiting.want;
                     let reading = WaitingRead {
@@ -578,7 +593,8 @@ pub(super) fn obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid
 }
 
 /// The first conflicting key and its holder. It looks at the check's keys, then at its whole tables, and last at the `referred`
-/// tables. Those hold the parents of the caller's rows, and only an exclusive lock on a parent's existence conflicts there.
+/// tables, which hold the parents of the caller's rows. Only an exclusive lock on a parent's existence conflicts there, since its
+/// holder's rollback could remove that parent.
 fn first_obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
     let conflicting = |key: &LockKey, shared| {
         state.locks().hold(&check.resource, key)?.conflicting(check.xid, shared).next()
@@ -599,6 +615,8 @@ fn first_obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
         };
         let referred =
             || check.referred.iter().find_map(|table| locks.held_exclusively_in(at, table, check.xid));
+
+        // The `bool` says whether the check needs the key only in shared mode.
         let held = held.map(|held| (held, false)).or_else(|| Some((referred()?, true)));
         held.map(|((key, who), shared)| (want(key.to_lock_key(), shared), who))
     })

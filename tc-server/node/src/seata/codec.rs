@@ -1,12 +1,13 @@
-//! Seata's wire format: frame version 1 with the default codec. Big-endian, and without I/O. Seata is another coordinator of
-//! distributed transactions, whose clients can connect to this one.
-//!
-//! A frame's head has 16 bytes: the magic number with the version (3), the frame's length (4), the head's length (2), the kind of
-//! frame, the codec and the compressor (1 each), and the id (4). The body begins with the type of its message.
+//! Seata's wire format: frame version 1 with the default codec. Big-endian, and without I/O.
 //!
 //! Seata is another system for global transactions, whose clients can use this coordinator. A client acts as a *transaction
 //! manager* (TM), which begins and decides transactions, or as a *resource manager* (RM), which registers and finishes branches.
-//! The coordinator sends it a `Command`. A *merged* request packs several requests into one frame.
+//! A *resource* is usually a database. *Phase two* is the commit or rollback of a branch after the decision, which the
+//! coordinator asks of an RM with a `Command`.
+//!
+//! A frame's head has 16 bytes: the magic number with the version (3), the frame's length (4), the head's length (2), the kind of
+//! frame, the codec and the compressor (1 each), and the id (4). The body begins with the type of its message. A *merged* request
+//! packs several requests into one frame.
 
 /// The length of a frame's fixed head.
 const HEAD: usize = 16;
@@ -74,13 +75,15 @@ pub(crate) enum Message {
     Request(Request),
     /// Several requests, with an id for each or for none.
     Merged(Vec<Request>, Vec<u32>),
-    /// The response to phase two. Its error text is dropped, because it may quote a URL with its password, or rows.
+    /// The response to phase two, as Seata's code for the branch's new status. Its error text is dropped, because it may quote a
+    /// URL with its password, or rows.
     BranchStatus(u8),
 }
 
 /// The registration of a transaction manager (TM) or resource manager (RM).
 #[derive(Debug, PartialEq)]
 pub(crate) struct Hello {
+    /// `kind::HELLO_TM` or `kind::HELLO_RM`.
     pub kind: u16,
     pub version: String,
     pub application: String,
@@ -90,6 +93,9 @@ pub(crate) struct Hello {
 }
 
 /// A client's request. The string of `Commit`, `Rollback` and `Status` is the xid.
+///
+/// `LockQuery` asks whether keys are free, and takes no lock. `Report` gives the outcome of a branch's local work. `SagaReport`
+/// belongs to Seata's saga mode, and is read only to be refused.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Request {
     Begin { timeout_ms: i32, name: String },
@@ -102,12 +108,11 @@ pub(crate) enum Request {
     Report { xid: String, branch: u64, status: u8, data: String },
 }
 
-/// A branch that is registered, or whose keys are queried. `mode` is Seata's number of the branch type, such as AT or TCC. `keys`
-/// are the lock keys in Seata's text form, and `data` is the client's own data for phase two.
+/// A branch that is registered, or whose keys are queried.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Branch {
     pub xid: String,
-    /// Seata's code for the branch's mode: 0 for AT, 1 for TCC and 3 for XA.
+    /// Seata's code for the branch's mode: 0 for AT (with an undo record), 1 for TCC (try, confirm, cancel) and 3 for XA.
     pub mode: u8,
     pub resource: String,
     /// The rows to lock, such as `stock:1,2`. See `names::lock_keys`.
@@ -380,6 +385,7 @@ impl Writer {
             }),
             Command::Purge { resource, days } => {
                 self.frame(ONE_WAY, id, |out| {
+                    // The 0 is the mode AT, and `days` is the age up to which records are kept.
                     out.u16(kind::PURGE).put(&[0]).text(resource).put(&days.to_be_bytes())
                 });
             }

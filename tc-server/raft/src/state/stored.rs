@@ -1,9 +1,14 @@
-//! The state as a snapshot stores it: its [`Core`], and then its [`Sections`]. The lock table is rebuilt from the branches.
+//! Converts between the coordinator's replicated `State` and the form in which a Raft snapshot stores it: its [`Core`], and then
+//! its [`Sections`]. The lock table is rebuilt from the branches.
 //!
-//! Both are stored with postcard, so the order of their fields must not change. [`super::migrate`] decodes them.
+//! Both are stored with postcard, which writes no field names, so the order of their fields must not change. [`super::migrate`]
+//! decodes them.
 //!
-//! The core is the state as format 4 has stored it. Each later feature has appended a section, which is why some fields of a
-//! branch are stored apart from it. `State` documents the fields.
+//! A *format* is a numbered version of what the nodes store. The core is the state as format 4 has stored it. Each later feature
+//! has appended a section, which is why some fields of a branch are stored apart from it.
+//!
+//! This file only moves the fields, and does not depend on their meaning. A field without a comment is documented on the field of
+//! the same name in `State`.
 
 use super::callbacks::{CallbackData, StoredKinds};
 use super::losses::Restores;
@@ -38,9 +43,12 @@ pub(super) struct Core {
 #[derive(Serialize)]
 pub(super) struct Sections<'s> {
     pub format: u8,
+    /// The secrets that sign the branches' undo records.
     pub undo_keys: Vec<(Xid, BranchId, UndoKey)>,
+    /// The sessions that ran the branches of slow or blocked transactions.
     pub origins: Vec<(Xid, BranchId, Arc<Origin>)>,
-    /// The kinds of the branches that are not AT, such as XA or TCC, and the ids of sagas.
+    /// The kinds of the branches that are not a proxy's ordinary ones with an undo record, such as XA branches. It also has the
+    /// ids of sagas, which are series of calls to services.
     pub kinds: StoredKinds,
     pub enlistments: Cow<'s, Enlistments>,
     pub topology: Cow<'s, Topology>,
@@ -119,7 +127,7 @@ impl State {
             firm_dependencies: sections.firm_dependencies.into_owned(),
         };
 
-        // Complete the branches.
+        // Put back the fields that are stored apart from their branches. `add_kinds` also fills `sagas`.
         for (xid, id, key) in sections.undo_keys {
             if let Some(branch) = state.branch_mut(xid, id) {
                 branch.undo_key = Some(key);

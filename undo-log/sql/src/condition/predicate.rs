@@ -2,6 +2,9 @@
 //!
 //! `WHERE shop = 7 AND (nr IN (1, 2) OR lower(name) = 'a')` becomes `shop = 7 AND (nr IN (1, 2) OR ?)`. The `?` is
 //! [`Predicate::Unknown`], which may be true for any row. The tree has no NOT, so a row for which it is false fails the condition too.
+//!
+//! The proxy evaluates the predicate on the images of an undecided change. If it is false for them, the change cannot affect the
+//! statement.
 
 use super::ValueType;
 use std::fmt;
@@ -54,15 +57,18 @@ pub enum Comparator {
 /// What a column is compared with.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operand {
-    /// An expression that the dialect may know as a constant, such as `5`, `$1::int` or `UNHEX('00')`.
+    /// An expression that looks like a constant, such as `5`, `$1::int` or `UNHEX('00')`. The code for the dialect decides later
+    /// whether it can tell the value.
     Constant {
         /// Its SQL. It keeps the statement's markers, such as `$1`, in place of the values of one run.
         text: String,
-        /// The types of the parameters through which the constant has reached a routine or trigger. The comparison counts only if
-        /// each of these types holds the value unchanged.
+        /// The types of the parameters through which the constant has reached a routine or trigger. A type may change it, as an
+        /// `INT` parameter does with the argument `1.5`. So the comparison counts only if each of these types holds the value
+        /// unchanged.
         passed_as: Vec<ValueType>,
     },
-    /// A parameter of stored code, or a trigger's `new.column`, to which no constant was given.
+    /// The name of a routine's parameter, or a trigger's `new.column`, whose value is not known. `Predicate::given` replaces it
+    /// with a constant.
     Variable(String),
 }
 

@@ -1,11 +1,19 @@
 //! Reads one SELECT, TABLE, VALUES, UPDATE, DELETE or MERGE: splits it into its clauses, and reads each.
 //!
-//! The *outline* is the structure of a statement: its query blocks, with their tables, conditions and clauses (`crate::outline`).
-//! `is(at, "A B")` on a `Cursor`, which is a run of tokens, tests whether the token at that index is one of those keywords.
-//! `is_phrase(at, "A B|C")` tests for A followed by B or C. `top_level` skips what is in parentheses.
+//! The result is a `Block` of the *outline*, which is the structure of a statement: its query blocks, with their tables,
+//! conditions and clauses (`crate::outline`). `K` is short for `ClauseKind`.
 //!
-//! `K` is short for `ClauseKind`. The `BlockReader` collects the blocks of the whole text, and `reader.expression(…)` hands it
-//! the subqueries of an expression. `Unknown` is the error for syntax that is not understood.
+//! The code works on a `Cursor`, which is a run of tokens with indexes from 0:
+//!
+//! * `is(at, "A B")` tests whether the token at that index is one of those keywords, and `follows` tests the token before it.
+//!   `is_phrase(at, "A B|C")` tests for A followed by B or C.
+//! * `part`, `before` and `skip` give a shorter cursor. `span` gives its place among the tokens of the whole text, which is what
+//!   the outline stores.
+//! * `top_level` and `find` skip what is in parentheses. `next(at)` is the index of the following token, or of the one after the
+//!   closing parenthesis if `at` opens one.
+//!
+//! The `BlockReader` collects the blocks of the whole text, and `reader.expression(…)` hands it the subqueries of an expression.
+//! `Unknown` is the error for syntax that is not understood.
 
 use super::{
     Assignment, Block, Clause, ClauseKind, LockClause, LockStrength, LockWait, Unknown, Verb,
@@ -95,7 +103,8 @@ fn split(tokens: Cursor<'_>, first: usize, grammar: &[&[ClauseKind]]) -> Result<
             tokens.is(at, "USING") && tokens.is(0, "DELETE") && current == Some(K::From) && !has_join;
         let Some(kind) = clause_at(tokens, at, current).or(is_using.then_some(K::Using)) else { continue };
 
-        // INTO may stand anywhere in a query. In a routine it also follows RETURNING.
+        // INTO may stand anywhere in a query, which is a block whose grammar has `LAST_CLAUSES`. In a routine it also follows
+        // RETURNING.
         let is_free = kind == K::Into && (grammar.contains(&LAST_CLAUSES) || current == Some(K::Returning));
 
         // Only a locking clause may occur twice. Every clause but INTO must be in the current group or a later one.
@@ -106,7 +115,7 @@ fn split(tokens: Cursor<'_>, first: usize, grammar: &[&[ClauseKind]]) -> Result<
             Some(_) | None => return Err(Unknown::at(tokens.skip(at), "a clause in an unexpected place")),
         }
 
-        // The previous clause ends where this one begins.
+        // The previous clause ends where this one begins. A clause's `span` includes its keywords, and its `body` does not.
         let span = tokens.skip(at).span();
         if let Some(previous) = clauses.last_mut() {
             previous.span.end = span.start;
@@ -147,7 +156,8 @@ pub(super) fn block<'a>(
     block.modifiers = modifiers.span();
     reader.expression(modifiers)?;
 
-    // The actions of a MERGE have clauses of their own, which do not concern its choice of rows.
+    // The search for clauses begins at the index `last_clauses`. In a MERGE it passes over the actions, whose own clauses do not
+    // concern its choice of rows.
     let last_clauses =
         if verb == Verb::Merge { tokens.find("RETURNING").unwrap_or(tokens.len()) } else { first };
     block.clauses = split(tokens, last_clauses, grammar(verb, tokens.dialect()))?;
@@ -310,6 +320,8 @@ fn lock_clause(tokens: Cursor<'_>) -> Result<LockClause, Unknown> {
         b"KEY" => (LockStrength::KeyShare, 3),
         _ => return Err(Unknown::at(tokens, "a malformed locking clause")),
     };
+
+    // The first table follows OF, and each further one a comma.
     let mut tables = Vec::new();
     while (if tables.is_empty() { tokens.is(at, "OF") } else { tokens.is_punct(at, b',') })
         && tokens.is_name(at + 1)

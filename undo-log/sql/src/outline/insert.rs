@@ -1,10 +1,17 @@
-//! Reads an INSERT or REPLACE.
+//! Reads an INSERT or REPLACE into a `Block` of the *outline*, which is the structure of a statement: its query blocks, with
+//! their tables, conditions and clauses (`crate::outline`).
 //!
-//! The *outline* is the structure of a statement: its query blocks, with their tables, conditions and clauses (`crate::outline`).
-//! `is(at, "A B")` on a `Cursor`, which is a run of tokens, tests whether the token at that index is one of those keywords.
+//! The code works on a `Cursor`, which is a run of tokens with indexes from 0:
 //!
-//! `next(at)` is the index of the following token. If `at` opens a parenthesis, it is the index after the closing one. The error
-//! `Unknown` names a part that the outline cannot read.
+//! * `is(at, "A B")` tests whether the token at that index is one of those keywords, and `follows` tests the token before it.
+//!   `is_phrase(at, "A B|C")` tests for A followed by B or C.
+//! * `part`, `before` and `skip` give a shorter cursor. `span` gives its place among the tokens of the whole text, which is what
+//!   the outline stores.
+//! * `top_level` and `find` skip what is in parentheses. `next(at)` is the index of the following token, or of the one after the
+//!   closing parenthesis if `at` opens one.
+//!
+//! The `BlockReader` collects the blocks of the whole text, and `reader.expression(…)` hands it the subqueries of an expression.
+//! `Unknown` is the error for syntax that is not understood.
 
 use super::{
     Block, Insert, InsertedRows, OnConflict, Unknown, Verb,
@@ -122,10 +129,12 @@ fn on_conflict<'a>(
     block: &mut Block,
 ) -> Result<OnConflict, Unknown> {
     if clause.dialect() == Dialect::MySql {
-        // Skip the four words `ON DUPLICATE KEY UPDATE`.
+        // Skip the four words `ON DUPLICATE KEY UPDATE`. MySQL has no conflict target, so that span is empty.
         block.assignments = assignments(reader, clause.skip(4))?;
         return Ok(OnConflict { target: clause.before(0).span(), updates: true, is_conditional: false });
     }
+
+    // The target is what stands between `ON CONFLICT` and `DO`, such as `(id)`.
     let word = clause.find("DO").unwrap_or(clause.len());
     let target = clause.part(2..word);
     reader.expression(target)?;

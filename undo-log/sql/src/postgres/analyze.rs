@@ -1,10 +1,11 @@
-//! Classifies a statement by its outline, and finds where a write's RETURNING clause goes.
+//! Classifies a PostgreSQL statement: what it does to rows and to the local transaction, and so how a global transaction must run
+//! it. The class of a plain write also says where its RETURNING clause goes.
 //!
-//! Nothing is inferred about rows or tables. The server reports the target table, and its counters of changed
-//! rows reveal any other writes. So a statement that may write, and whose outline has an unknown part, is [`Class::Counted`].
+//! The input is the *outline*, which is the structure of a statement: its query blocks, with their tables, conditions and clauses
+//! (`crate::outline`).
 //!
-//! The *counters* are the server's counts of changed rows for each table. The *outline* is the structure of a statement: its
-//! query blocks, with their tables, conditions and clauses (`crate::outline`).
+//! Nothing is inferred about rows or tables. The server reports the target table, and its *counters* of changed rows for each
+//! table reveal any other writes. So a statement that may write, and whose outline has an unknown part, is [`Class::Counted`].
 //!
 //! `standard` is always the session's `standard_conforming_strings`. A list of words, as in `is(at, "A B")` or `has("A B")`,
 //! means any one of them.
@@ -31,7 +32,7 @@ pub enum Class {
     Empty,
     /// A read. If a function writes anyway, the server's counters reveal it.
     Read,
-    /// A locking read or cursor. None if its rows cannot be determined.
+    /// A query or cursor with a clause such as `FOR UPDATE`. It holds `None` if the proxy cannot determine which rows it locks.
     Locking(Option<Locking>),
     /// Changes settings, cursors or names of the session, and takes no snapshot.
     Session,
@@ -62,9 +63,9 @@ pub enum Class {
     DiscardAll,
     /// RESET ALL, which pools send when they release a session.
     ResetAll,
-    /// A control statement, which the proxy executes.
+    /// A control statement, such as `SELECT atone_commit(…)`, which the proxy executes itself.
     Control(Control),
-    /// May make changes that cannot be undone.
+    /// A global transaction refuses it, mostly because it may make changes that cannot be undone.
     Unsupported(Unsupported),
 }
 
@@ -82,7 +83,8 @@ pub enum Counted {
     Execute(String),
 }
 
-/// Classifies when `standard_conforming_strings` is unknown. Both settings must agree.
+/// Classifies when `standard_conforming_strings` is unknown. That setting matters only for a text with a backslash. Such a text
+/// is unsupported unless both settings give the same class.
 pub fn classify_either_way(sql: &[u8]) -> Class {
     let class = classify(sql, true);
     if sql.contains(&b'\\') && class != classify(sql, false) {
@@ -93,6 +95,7 @@ pub fn classify_either_way(sql: &[u8]) -> Class {
 
 const COUNTED: Class = Class::Counted(Counted::Plain);
 
+/// `what` becomes the subject of the error message, so a relative clause in it ends with a comma.
 fn unsupported(what: impl Into<String>) -> Class {
     Class::Unsupported(Unsupported::new(what))
 }
@@ -116,7 +119,7 @@ impl Class {
             return control.map_or_else(Self::Unsupported, Self::Control);
         }
         match statement.kind {
-            // Its WITH clause cannot be read, so it may write.
+            // The outline has found no verb behind a WITH clause that it cannot read, so the statement may write.
             StatementKind::Query if statement.verb.is_none() => COUNTED,
             StatementKind::Query => query(outline, || locking(outline)),
             // Only MySQL has REPLACE, so it is an unknown command here.

@@ -8,9 +8,12 @@
 //! follows the call with `wanted = 7`, and finds a search of `bill` with `id = 7`. The parent module has an example with a
 //! trigger and a view.
 //!
-//! A `Code` is what one body does: its searches, reads, calls and writes. The walk keeps a list of *runs*. Each is a `Code` with
-//! the constants that its caller or the written row gives to its variables. A run adds its searches to the result, and its calls
-//! and writes start further runs.
+//! A `Code` is what one body does. It has *searches*, by which it chooses the rows to write or lock, and *reads*, whose rows it
+//! may return or copy without a lock. A walk collects one of these two kinds, and both have the type `Search`. A `Code` also has
+//! its calls, its writes, and the variables that it may assign.
+//!
+//! The walk keeps a list of *runs*. Each is a `Code` with the constants that its caller or the written row gives to its
+//! variables. A run adds its searches to the result, and its calls and writes start further runs.
 
 use super::code::Qualifier;
 use super::{
@@ -32,7 +35,8 @@ const MAX_PASSES: usize = 8;
 pub struct Parameter {
     /// As the server compares it: in lower case on MySQL. It may be empty.
     pub name: String,
-    /// `None` if the type may change a constant.
+    /// Its type, which decides whether a constant arrives unchanged. `None` if the type is not understood, so that no constant is
+    /// followed through it.
     pub value_type: Option<ValueType>,
 }
 
@@ -45,7 +49,7 @@ pub struct Routine {
     pub parameters: Vec<Parameter>,
     /// It may assign the variables that its caller passes.
     pub has_outputs: bool,
-    /// How it resolves names.
+    /// Whether it resolves names with the session's `search_path` or with its own.
     pub origin: Origin,
 }
 
@@ -125,7 +129,8 @@ enum Wanted {
     Reads,
 }
 
-/// The definitions of one database, by their names in lower case. Each has the lower-case name of its schema.
+/// The definitions of one database, by their names in lower case. A name may have several, each paired with the lower-case name
+/// of its schema.
 #[derive(Debug, Default)]
 pub struct StoredCode(HashMap<String, Vec<(String, Definition)>>);
 
@@ -169,9 +174,11 @@ impl StoredCode {
             .any(|(_, definition)| matches!(definition, Definition::Routine(_)))
     }
 
-    /// The searches of a statement, and of all that it may run. `may_mean` tells, by its schema and its name, whether the statement
-    /// can reach a definition at all. `path` has the lower-case schemas of a PostgreSQL session's `search_path`. Without it, a routine or
-    /// a table may be that of any schema.
+    /// The searches of a statement, and of all that it may run.
+    ///
+    /// Two arguments narrow down what a name may mean. `may_mean` tells, by its schema and its name, whether the statement can
+    /// reach a definition at all. `path` has the lower-case schemas of a PostgreSQL session's `search_path`. Without it, a
+    /// routine or a table may be that of any schema.
     pub fn reach(
         &self,
         statement: &Code,
@@ -250,7 +257,7 @@ struct Walk<'c> {
     seen: BTreeSet<(*const Code, Constants, Origin)>,
     /// The result so far.
     found: BTreeSet<Search>,
-    /// A routine or trigger that it has met reads a table.
+    /// A routine or trigger that the walk has met reads a table. It becomes `Reads::has_later_snapshots`.
     runs_routine: bool,
 }
 
@@ -312,6 +319,9 @@ impl<'c> Walk<'c> {
     fn forget_outputs(&self, run: &mut Run<'_>) {
         let has_outputs =
             |one: &&Definition| matches!(one, Definition::Routine(routine) if routine.has_outputs);
+
+        // `call.passed` has the variables among the arguments of a CALL. `new` is a trigger's whole row, whose constants are
+        // named `new.column`.
         let passes_constant =
             |call: &&Call| call.passed.iter().any(|name| name == "new" || run.constants.contains_key(name));
         if run
@@ -411,8 +421,9 @@ impl<'c> Walk<'c> {
                     Definition::Trigger(_) | Definition::Routine(_) => {}
                 }
             }
-            // Every trigger sees what a BEFORE trigger has made of the row. So collect the names that those triggers may change.
-            // The row's constants hold only if none assigns all of `new`, or returns another row.
+            // Every trigger sees what a BEFORE trigger has made of the row. So collect the names that those triggers may change,
+            // by an assignment or through a CALL. The row's constants hold only if none changes all of `new`, and none returns
+            // another row, which the special name `RETURNED_ROW` stands for.
             let before = triggers
                 .iter()
                 .filter(|trigger| trigger.timing == Timing::Before)
@@ -425,7 +436,9 @@ impl<'c> Walk<'c> {
             }));
             let keeps_row = !changed.contains("new") && !changed.contains(RETURNED_ROW);
 
-            // Run each trigger once for each listed row, with that row's constants as `new.column` and `old.column`.
+            // Run each trigger once for each row of `values`, with that row's constants as `new.column` and `old.column`. An
+            // INSERT has its listed rows there. An UPDATE or DELETE has one row, with the columns that its condition fixes and
+            // that it does not assign.
             for Trigger { routine, .. } in triggers {
                 let origin = routine.origin.max(caller);
                 self.runs_routine |= !routine.code.reads.is_empty();

@@ -34,7 +34,8 @@ impl Datum {
         }
     }
 
-    /// If it is stored in place: numbers that sort like its bytes, and are compared without a call. The unused bytes are zero.
+    /// For a datum that is stored in place: numbers that sort like its bytes. Comparing them needs no call of `memcmp`. That
+    /// works because the unused bytes are zero.
     ///
     /// The two numbers are the first and the last 16 of the 30 bytes. The length comes last, and orders `a` before `a\0`.
     #[inline]

@@ -1,9 +1,10 @@
-//! Decides which literals of a statement are operands, which a marker may replace.
+//! Decides which literals of a statement are left out of its template.
+//!
+//! A *template* is a statement's text with a *marker*, such as `?`, in place of each value (see the parent module). A marker may
+//! replace only an *operand*, which is a literal that is just a value, like the `5` in `WHERE n = 5`. The `2` in `ORDER BY 2` is
+//! none, since it decides what the statement means.
 //!
 //! There is no parse. The decision rests on the tokens before the literal, and errs on one side: in doubt, a literal is kept.
-//!
-//! A *template* is a statement's text with a *marker*, such as `?`, in place of each value (see the parent module). The `5` in
-//! `WHERE n = 5` is an operand. The `2` in `ORDER BY 2` is not, since it decides what the statement means.
 
 use super::{Dialect, ValueKind, literal_kind};
 use crate::token::{Kind, Token};
@@ -46,7 +47,7 @@ pub(super) enum Position {
     Kept,
     /// The token is a literal, which a marker replaces. `start` is its own offset, or that of its sign.
     Operand { start: usize, kind: ValueKind },
-    /// The token is a parameter.
+    /// The token is the client's own placeholder, such as `?` or `$1`.
     Parameter,
     /// The statement must not have a template.
     Unsuitable,
@@ -71,7 +72,7 @@ enum Verb {
     Unknown,
     /// INSERT or REPLACE. A literal in its select list is an operand, since the names of the selected columns do not matter.
     Insert,
-    /// Any other of [`VERBS`].
+    /// Any other of [`VERBS`], so also UPDATE, DELETE and MERGE.
     Query,
     /// A statement that keeps all its literals.
     Other,
@@ -166,6 +167,8 @@ impl Operands {
     /// Decides what a literal becomes.
     #[inline(always)]
     fn literal(&self, sql: &[u8], token: Token, kind: ValueKind) -> Position {
+        // `previous` is the token before the literal, and `before` the one before that. A text that begins with a literal gets no
+        // template.
         let [Some(previous), before] = self.previous else { return Position::Unsuitable };
         if matches!(self.verb, Verb::Unknown | Verb::Other) {
             // In a command such as SET or CREATE USER, a string may be a password, which must not stay in a cached template.

@@ -8,6 +8,10 @@
 //! 3. A byte that is 1 if types follow, and 0 if those of the statement's last execution apply.
 //! 4. For each value, two bytes for its type, and its name.
 //! 5. The values, except for NULLs and *long data*, which the client has sent ahead with COM_STMT_SEND_LONG_DATA.
+//!
+//! MySQL splits a payload of `MAX_PAYLOAD` bytes or more into several *frames*. A shortened command must keep their number,
+//! because the sequence ids of the server's reply continue from the last frame. `lenenc` reads one of the protocol's
+//! length-encoded integers.
 
 use super::{
     packet::{MAX_PAYLOAD, PayloadReader},
@@ -47,6 +51,8 @@ pub fn of_query(payload: &[u8]) -> Option<(Vec<Attribute<'_>>, usize)> {
 /// The attributes of a COM_STMT_EXECUTE. `long` has one entry per parameter: whether it was sent as long data.
 pub fn of_execution<'a>(payload: &'a [u8], long: &[bool]) -> Option<Vec<Attribute<'a>>> {
     let (mut reader, sent) = counted(payload, long.len())?;
+
+    // All values are the statement's own parameters.
     if sent <= long.len() {
         return Some(Vec::new());
     }
@@ -130,6 +136,7 @@ fn values<'a>(reader: &mut PayloadReader<'a>, count: usize, long: &[bool]) -> Op
     Some(values)
 }
 
+/// The names and bytes of those values that are in the payload. A NULL is not.
 fn attributes<'a>(values: &[Value<'a>]) -> Vec<Attribute<'a>> {
     values.iter().filter(|value| !value.encoded.is_empty()).map(|value| (value.name, value.bytes)).collect()
 }

@@ -1,4 +1,7 @@
-//! Message framing, and decoders for the few messages that the proxy needs. Every length is checked.
+//! PostgreSQL's wire protocol: message framing, and decoders for the few messages that the proxy needs. Every length is checked.
+//!
+//! A message has a *tag* of one byte for its type, a length of four bytes that counts itself but not the tag, and a body. A
+//! *command tag* is something else: the text in a CommandComplete, such as `UPDATE 3`.
 
 use crate::wire::text::fields;
 use bytes::Bytes;
@@ -46,6 +49,8 @@ pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
 
 /// The SQL of a Query or Parse, or the statement name of a Bind.
 pub fn subject(tag: u8, body: &[u8]) -> &[u8] {
+    // `fields` gives the zero-terminated strings. A Query's SQL is its first. A Parse begins with the statement's name, and a
+    // Bind with the portal's.
     fields(body).nth(usize::from(tag != b'Q')).unwrap_or_default()
 }
 

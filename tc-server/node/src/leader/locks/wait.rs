@@ -3,6 +3,9 @@
 //! A *waiter* is a request that the leader holds back, usually until a global lock is free. A *resource* is one database. A
 //! *fence key* is a lock key that stands for a whole table or resource. DDL, for example, takes one to keep global transactions
 //! out.
+//!
+//! The *wait-for graph* says who waits for whom. A cycle in it is a deadlock. `Wait`, `WaitKind` and `Actor` describe waits for
+//! operators.
 
 use atone_protocol::{Refusal, TxStatus, Xid};
 use atone_tc_server_raft::state::Lock;
@@ -30,7 +33,8 @@ pub(in crate::leader) trait LockTable {
     /// there.
     fn holders_in(&self, fence: &Lock) -> Vec<(Xid, TxStatus, Lock)>;
 
-    /// The transactions with an XA branch in this resource that is not finished. Its tables are not known.
+    /// The transactions with an unfinished XA branch in this resource. Such a branch takes no global locks, so its tables are not
+    /// known, and DDL must take all of them into account.
     fn prepared_in(&self, resource: &str) -> Vec<(Xid, TxStatus)>;
 }
 
@@ -96,7 +100,7 @@ impl Wakeup {
     }
 }
 
-/// The refusal for a lock that `holder` has.
+/// The refusal for a lock that `holder` has. It names no deadlock cycle, and has no remark on the holder (`blocked`).
 pub(in crate::leader) fn conflict(lock: &Lock, holder: Xid, holder_status: TxStatus) -> Refusal {
     Refusal::Conflict {
         key: lock.key.clone(),
@@ -125,7 +129,8 @@ pub enum WaitKind {
     Lock,
     /// A local write or a locking read needs the key to be free.
     Check,
-    /// A read needs the holder's decision: at `read_committed`, or under a guard such as an advisory lock.
+    /// A read needs the holder's decision. That is so at `read_committed`, and for a read that guards a later write, such as one
+    /// under an advisory lock.
     Read,
     /// A commit needs the decision of a transaction whose row it has read.
     Commit,

@@ -7,10 +7,11 @@
 //! There are two kinds of evidence:
 //!
 //! * One asks to register a branch on the table while the other holds a lock in it.
-//! * A proxy writes the table after an application with Seata's client, and that application is still connected to the same
-//!   database. Its connections may be at other nodes, so the table is a suspect until those have answered.
+//! * A proxy writes the table after an application with Seata's client has written it, and that application is still connected to
+//!   the same database. Its connections may be at other nodes, so the table is a *suspect* until those have listed their clients.
 //!
-//! No decision depends on this. A new leader knows only the writers of unfinished branches.
+//! The result only serves a warning, and no lock or transaction depends on it. A new leader knows only the writers of unfinished
+//! branches.
 //!
 //! One table has two names: a `SeataTable` for Seata's client, and a `ProxyTable` for the proxies. `SeataTable::may_be` decides
 //! whether they match.
@@ -81,8 +82,9 @@ impl TableWriters {
         let Some(branch) = state.transaction(xid).and_then(|tx| tx.branch(id)) else { return };
         let now = Instant::now();
         for writer in seata_writers(branch) {
-            // Look for the first kind of evidence: a proxy's branch holds a written row in a table that may be this one. The
-            // empty prefix lists the locked tables of all resources.
+            // Look for the first kind of evidence: a proxy's branch holds a written row in a table that may be this one.
+            // `tables("")` lists the locked tables of all resources, which are the databases. Those of Seata's clients have names
+            // with `SEATA_PREFIX`.
             for (resource, table) in state.locks().tables("") {
                 if !resource.starts_with(SEATA_PREFIX)
                     && writer.table.may_be(table, proxies.address_of(resource))
@@ -127,7 +129,8 @@ impl TableWriters {
         !self.suspects.is_empty()
     }
 
-    /// Reports the suspects whose applications are among the `connected` ones, which were listed after `asked_at`.
+    /// Decides the suspects with a list of the `connected` clients, which the nodes were asked for at `asked_at`. A suspect is
+    /// reported if its application is on the list, and dropped if that is gone. It stays if the list cannot tell.
     pub(crate) fn resolve_suspects(&mut self, connected: &SeataClients, asked_at: Instant) {
         for ((table, writer), written_at) in std::mem::take(&mut self.suspects) {
             let is_connected = connected.clients.iter().any(|client| {
@@ -179,7 +182,7 @@ impl TableWriters {
     }
 }
 
-/// One writer for each table of a branch of Seata's client. Only its AT branches have keys.
+/// One writer for each table of a branch of Seata's client. Only its branches with an undo record (the mode AT) have keys.
 fn seata_writers(branch: &Branch) -> Vec<SeataWriter> {
     let Some(seata) = branch.seata() else { return Vec::new() };
     let writer = |table: &str| SeataWriter {

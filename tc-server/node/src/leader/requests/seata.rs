@@ -1,8 +1,11 @@
 //! The leader's part for Seata's clients: their requests, and the retries of their phase two.
 //!
 //! Seata is another transaction coordinator, and Atone can serve its clients. Such a client writes its database itself, without a
-//! proxy, and also carries out phase two. Its branches are of the mode AT (with an undo record), TCC or XA. The *transport* takes
-//! a task to a suitable client, through any node.
+//! proxy. It also carries out *phase two*, the commit or rollback of a branch after the decision. The leader asks for that with a
+//! *task*, which the *transport* takes to a suitable client, through any node.
+//!
+//! A branch has one of three modes: AT (with an undo record), TCC (the application's own confirm and cancel steps) or XA
+//! (prepared in the database). A *tenant* is a group of clients and databases that sees only its own transactions.
 
 use super::{obstacle, rollback::truncate_reason, unavailable};
 use crate::leader::{
@@ -26,10 +29,14 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// AT commits only delete undo records. They are sent at this interval, so that they share packets and log writes.
 const CLEAN_UP_MS: u64 = 100;
-/// An XA branch that its database does not know may not be prepared yet. It is retried for at least this long after its deadline.
+/// An XA branch that its database does not know may be finished, or not prepared yet. It is retried for at least this long after
+/// its transaction's deadline.
 const UNKNOWN_XA_MS: u64 = 60_000;
 
 /// A client's request. It is idempotent, because the node that the client is connected to has chosen the ids.
+///
+/// `by` names who decides. `Report` gives the outcome of a branch's local work. `Check` is a *lock query*, which asks whether
+/// keys are free and takes no lock.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum SeataCall {
     Begin { xid: Xid, name: String, timeout: Duration },
@@ -105,8 +112,9 @@ impl Leader {
 
     /// Registers a client's branch and takes its locks. A conflict is refused at once, without a wait.
     async fn register_seata(&self, xid: Xid, id: BranchId, new: SeataRegister) -> Answer {
-        // Clients retry a conflict every 10 ms, so it must not cost a log write. But if the holder's commit is ahead in the
-        // log, the lock is free by the time that this entry is applied.
+        // Clients retry a conflict every 10 ms, so a conflict is found in the state, without a log write. The exception is a
+        // holder whose commit has been proposed. That commit is ahead in the log, so the lock is free by the time that this entry
+        // is applied.
         let check = lock_check(Some(xid), new.resource, new.keys);
         let refusal = self.node.read(|state| {
             let (want, holder) = obstacle(state, &check)?;
@@ -134,7 +142,8 @@ impl Leader {
         let new = SeataRegister { resource: check.resource, keys: check.keys, branch: new.branch };
         let answer = self.propose(Entry::SeataRegister(xid, id, new)).await;
         // Send the branch to the proxies' copies of the locks, with 0 for "no session". These rows are not written through a
-        // proxy, so the answer does not wait until the proxies have acknowledged it.
+        // proxy, so the answer does not wait until the proxies have acknowledged it. `table_writers` tells operators of tables
+        // that both kinds of writer use.
         self.with(|state, memory| {
             memory.feed.registered(state, &memory.changes, xid, id, 0);
             memory.table_writers.seata_registered(state, &memory.proxies, xid, id);
@@ -182,6 +191,7 @@ impl Leader {
                 return Answer::Unavailable("this node serves no Seata clients".to_owned());
             };
             let why = match transport(task).await {
+                // No client waits for this entry, so it may wait to share a log write.
                 SeataOutcome::Done if is_clean_up => {
                     return self
                         .proposer
@@ -203,6 +213,9 @@ impl Leader {
                     return self.propose(Entry::Blocked { xid, branch, reason }).await;
                 }
             };
+
+            // Record the failure for operators, and pause. Their records name a commit `Confirm` and a rollback `Cancel`, in any
+            // mode.
             attempts = attempts.saturating_add(1);
             self.record_attempt(
                 xid,

@@ -36,7 +36,7 @@ pub(super) struct TableConflict {
     table: String,
     holder: Xid,
     holder_status: TxStatus,
-    /// The holder's kind of writer.
+    /// The holder's kind of writer, in words for the error message.
     writer: &'static str,
 }
 
@@ -51,7 +51,9 @@ impl TableConflict {
         Self { table: table.clone(), holder, holder_status, writer }
     }
 
-    /// The refusal of a branch with these keys. It names one of them, because the holder's keys mean nothing to its sender.
+    /// The refusal of a branch with these keys. It names one of its row keys in that table, because the holder's keys mean
+    /// nothing to its sender. If there is none, it makes up a key that reads "a row". `blocked` is the refusal's remark on the
+    /// holder.
     pub(super) fn refusal<'k>(self, keys: impl IntoIterator<Item = &'k LockKey>) -> Refusal {
         let Self { table, holder, holder_status, writer } = self;
         let own = keys.into_iter().find(|key| key.table() == table && !key.is_fence());
@@ -79,13 +81,15 @@ impl Leader {
         Ok(ClaimGuard { leader: self, id })
     }
 
-    /// The conflict of a lock query of Seata's client with the tables in which proxies hold rows.
+    /// Refuses a *lock query* if proxies hold rows in one of its tables. With such a query, Seata's client only asks whether keys
+    /// are free, so no claim is taken.
     pub(super) fn proxy_in_tables_of(&self, query: &Check) -> Option<Refusal> {
         let claim = Claim {
             xid: query.xid,
             resource: query.resource.clone(),
             tables: tables_of(&query.keys, &[]),
-            // A lock query does not name its application, so its conflict is not reported to operators.
+            // `Some` marks the claim as that of Seata's client. A lock query does not name its application, so its conflict is
+            // not reported to operators.
             seata_application: Some(String::new()),
         };
         self.node.read(|state| {
@@ -105,6 +109,8 @@ impl Leader {
         deadline: Instant,
     ) -> Result<ClaimGuard<'a>, Refusal> {
         let earliest = Instant::now() + MIN_WAIT;
+
+        // A subscription to the changes of the transaction that is in the way.
         let mut watched: Option<Watch> = None;
         loop {
             let tables = tables_of(keys, shared);

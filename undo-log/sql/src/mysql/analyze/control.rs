@@ -1,4 +1,5 @@
-//! Parses control statements: `SELECT atone_begin(…)` and the other functions, and `SET @atone_xid = …`.
+//! Parses MySQL's control statements, which the proxy executes itself: `SELECT atone_begin(…)` and the other functions, and `SET
+//! @atone_xid = …`, with which a session joins a global transaction.
 //!
 //! A function must be alone in its SELECT, with literals or `?` as arguments. Any other use is refused, so
 //! that a mistyped call never passes silently.
@@ -30,8 +31,9 @@ pub(super) fn control(tokens: Cursor<'_>, mode: SqlMode) -> Option<Result<Contro
         let what = "assigning @atone_xid outside a SET statement";
         return tokens.indexes().any(may_assign).then(|| Err(Unsupported::control(what)));
     };
-    // The statement names a function. `read` reads one argument, which is one token, or `_binary` and one token. `takes_bytes`
-    // says that the function accepts binary data in that place.
+    // The statement names a function. `Control::of_call` checks the form of the SELECT, and uses the two closures below. `read`
+    // reads one argument, which is one token, or `_binary` and one token. `takes_bytes` says that the function accepts binary
+    // data in that place, as only the payload of `atone_publish` does. `alias` reads the name of the result column.
     let sql = tokens.sql();
     let mut params = 0;
     let read = |item: Cursor<'_>, takes_bytes: bool| match item.tokens() {
@@ -46,6 +48,8 @@ pub(super) fn control(tokens: Cursor<'_>, mode: SqlMode) -> Option<Result<Contro
     let alias = |name: Cursor<'_>| {
         if name.kind(0)? == Kind::String { string(name.spelling(0)) } else { name.name(0) }
     };
+
+    // Without a parenthesis after it, the name is no call, and the statement is an ordinary one.
     tokens.is_call(at).then(|| Control::of_call(tokens, (at, function), read, alias))
 }
 
@@ -97,6 +101,9 @@ pub fn control_with_values(
     for (at, argument) in control.arguments.iter_mut().enumerate() {
         let Argument::Param(marker) = *argument else { continue };
         let Some(value) = values.get(marker) else { continue };
+
+        // Read the literal from the client's text, as if it had been parsed there. `conditional` would mean a token inside a
+        // version comment.
         let literal = |kind| {
             let token = Token { kind, start: value.source.start, end: value.source.end, conditional: false };
             call_argument(sql, mode, &token, control.function.takes_bytes(at), &mut 0)
