@@ -2,6 +2,9 @@
 //!
 //! Each session has an `Activity`, and the proxy's `Registry` lists them all. An `Origin` describes a session to the coordinator:
 //! its account, client address and connection id, and the trace and statements of its current local transaction.
+//!
+//! The *trace* is the application's OpenTelemetry trace, which a `traceparent` in W3C's format names. A *resource* is a database,
+//! by its configured name.
 
 use atone_protocol::{
     BranchId, WhenWoken, Xid,
@@ -104,7 +107,7 @@ impl Activity {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the account from a user name, which may be followed by a NUL and more.
+    /// Sets the account from a user name. In MySQL's packets, a NUL and further fields follow the name, and are ignored.
     pub fn set_account(&self, user: &[u8]) {
         let name = user.split(|byte| *byte == 0).next().unwrap_or_default();
         self.state().origin.account = truncate(String::from_utf8_lossy(name).into_owned());
@@ -114,7 +117,7 @@ impl Activity {
         self.state().origin.account.clone()
     }
 
-    /// Records that the running statement is `atone_own`.
+    /// Records that the running statement is `atone_own`. See `Registry::announcing`.
     pub fn note_announcement(&self) {
         self.state().has_announced = true;
     }
@@ -123,6 +126,7 @@ impl Activity {
     pub fn set_phase(&self, phase: Phase, xid: Option<Xid>) {
         let mut state = self.state();
         if state.phase == Phase::Idle && phase != Phase::Idle {
+            // A new statement begins, so `atone_own` is no longer the last one.
             state.has_announced = false;
         }
         (state.phase, state.xid) = (phase, xid);
@@ -191,10 +195,12 @@ impl Activity {
         Details { xid, branch: Some(branch), origin, elapsed: elapsed.unwrap_or_default() }
     }
 
-    /// Runs the session. `None`: an operator has killed it. Like a crash of the proxy, that is safe at any point.
+    /// Runs the session. Returns `None` if an operator has killed it, which drops its future. Like a crash of the proxy, that is
+    /// safe at any point.
     pub async fn until_killed<F: Future>(&self, session: Pin<Box<F>>) -> Option<F::Output> {
         tokio::select! {
             biased;
+            // `WhenWoken` saves polling the token each time that the session wakes.
             () = WhenWoken::new(self.killed.cancelled()) => None,
             end = session => Some(end),
         }
@@ -260,7 +266,8 @@ impl Registry {
     }
 
     /// Answers a coordinator's request to list the sessions, or to kill one and describe it. The coordinator may belong to a
-    /// single tenant, so it sees only the sessions of the databases that it `serves`.
+    /// single *tenant*, a group of databases that sees only its own transactions. The reply therefore has only the sessions of
+    /// the databases that this coordinator `serves`.
     pub fn answer(&self, request: &SessionRequest, serves: impl Fn(&str) -> bool) -> Vec<SessionInfo> {
         let mut sessions: Vec<_> = self.listed().sessions.values().cloned().collect();
         sessions.retain(|session| serves(&session.resource));

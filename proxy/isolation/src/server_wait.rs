@@ -8,7 +8,11 @@
 //! 2. The session runs a statement that waits for that lock. The server treats it like any statement that waits.
 //! 3. When the real wait ends, the service account releases the lock, and that statement returns.
 //!
-//! If the statement fails first, the real wait ends with its error. If no wait lock can be had, the session waits in the proxy alone.
+//! If the statement fails first, the real wait ends with its error. If no wait lock can be had, the session waits in the proxy
+//! alone.
+//!
+//! The *real wait* is the caller's `request`, a future such as the coordinator's answer. `Packets` is a buffered connection to
+//! the client or to the server, and `Backend` is the service account's access to the database.
 
 use atone_protocol::dyn_future;
 use atone_proxy_database::{Backend, WaitLockId};
@@ -64,7 +68,8 @@ pub trait ServerWait: Send {
     /// Reads the reply to that statement.
     fn end_wait(&mut self) -> BoxFuture<'_, Result<(), Stopped>>;
 
-    /// Completes once the client has sent a cancel request through a proxy, since its statement has `begun` or at least from now on.
+    /// Completes once the client has sent a cancel request through a proxy. On MySQL, a request since the statement has `begun`
+    /// counts. On PostgreSQL, it is the client's next request.
     fn cancel_request(&self, begun: Instant) -> BoxFuture<'static, ()>;
 
     /// The error with which the server has closed the connection, as a message for the client.
@@ -72,6 +77,7 @@ pub trait ServerWait: Send {
         None
     }
 
+    /// The connection itself.
     fn packets(&mut self) -> &mut Packets;
 }
 
@@ -126,6 +132,8 @@ impl Waiter<'_> {
     ) -> Result<(), Stopped> {
         let Self { backend, client, server } = self;
         let cancelled = server.cancel_request(begun);
+
+        // `end` completes when the wait is over for any reason that the proxy sees itself.
         let mut end = pin!(async {
             tokio::select! {
                 biased;
@@ -136,7 +144,7 @@ impl Waiter<'_> {
         });
         let mut pause = BRIEF_WAIT.saturating_sub(begun.elapsed());
         loop {
-            // Wait in the proxy at first.
+            // Wait in the proxy at first. If no wait lock can be taken, try again after another `BRIEF_WAIT`.
             let take_lock = async {
                 tokio::time::sleep(std::mem::replace(&mut pause, BRIEF_WAIT)).await;
                 backend.wait_lock().await
@@ -157,7 +165,8 @@ impl Waiter<'_> {
             // `Some` if the real wait ends first, and `None` if the server replies first.
             let ended = tokio::select! {
                 ended = &mut end => Some(ended),
-                // An error of the connection comes again below.
+                // This waits for the first byte of the reply, and consumes nothing. If the connection fails, `end_wait` gets that
+                // error again.
                 _ = server.packets().fill_to(1) => None,
             };
             drop(lock);

@@ -73,8 +73,11 @@ pub(crate) async fn inspect(
 }
 
 impl Found {
-    /// Reads a branch's record and its current rows. `dropped` says what to do about a column that the table no longer has. The
-    /// inner error is the inspection of a branch without rows to show: its record is missing, a guard, undone or unreadable.
+    /// Reads a branch's record and its current rows. `dropped` says whether a column that the table no longer has is left out, or
+    /// makes the table's rows `unknown`.
+    ///
+    /// The inner error is the inspection of a branch without rows to show. Its record is then missing or unreadable, or has
+    /// another status than `NORMAL`: it is a guard row, or has been undone.
     pub(crate) async fn read(
         tx: &mut Tx,
         signer: Signer<'_>,
@@ -95,6 +98,9 @@ impl Found {
         let mut current = vec![None; record.rows.len()];
         let mut entries = Vec::new();
         let mut troubles = Vec::new();
+
+        // `adapt_table` converts the record's rows to the table's present definition, and `rows_of` reads them into `current`.
+        // Their inner errors say why the table's rows cannot be compared.
         for at in 0..record.tables.len() {
             let read = match adapt_table(tx, &mut record, at, dropped).await? {
                 Ok(entry) => rows_of(tx, &record, (at, &entry), &mut current).await?.map(|()| entry),
@@ -130,7 +136,8 @@ impl Found {
         let mut inspection =
             Inspection { record: "normal".into(), trouble: trouble.clone(), ..Inspection::default() };
 
-        // Count the rows in each state. `asked` gets the dirty and unknown ones, so that they come first.
+        // Count the rows in each state, where `in_the_way` counts the dirty ones. `asked` collects the rows to show. It gets the
+        // dirty and unknown ones, so that they come first.
         let (mut asked, mut others) = (Vec::new(), Vec::new());
         for (at, (row_entry, before)) in record.rows.iter().zip(record.first_images()).enumerate() {
             let is_known = entries[row_entry.table as usize].is_some();
@@ -177,7 +184,8 @@ impl Found {
     }
 }
 
-/// Leaves out the rows that come after this many bytes.
+/// Leaves out the rows that come after this many bytes. `more` counts the rows that are not shown. Callers use this to fit
+/// several inspections into one reply.
 pub(crate) fn cut(inspection: &mut Inspection, max_bytes: usize) {
     let mut bytes = 0;
     let fits = |row: &&InspectedRow| {

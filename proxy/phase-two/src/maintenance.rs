@@ -9,7 +9,7 @@
 //! waits until this proxy has such work. `await_wake` waits while the database is *dormant*, because nobody uses it.
 //!
 //! `on_each_primary` starts a loop anew whenever the database's primary changes. `on_this_primary` abandons its work at such a
-//! change, and returns `None`.
+//! change, and returns `None`. A `Backend` is the service account's access to the database.
 
 use super::{
     LIMIT, forget,
@@ -30,7 +30,8 @@ use tokio::{sync::mpsc, task::JoinSet};
 
 /// Maximum queued deletions. The coordinator resends the rest later.
 const MAX_QUEUED: usize = 10_000;
-/// The most tasks that run at once in each queue of a database. An unresponsive database thus delays no other.
+/// The most tasks that run at once in each queue of a database. An unresponsive database thus delays no other. A queue is an
+/// `InFlight`, which also merges the repeats of a task.
 const MAX_CONCURRENT: usize = 16;
 /// The same for the undos that have been postponed.
 const MAX_CONCURRENT_SLOW: usize = 8;
@@ -90,6 +91,8 @@ impl Maintenance {
         tasks.spawn(async move {
             while needs_restart("log position record", record_position_loop(&served, &client)).await {}
         });
+
+        // The next loop needs the table `atone.resolutions`, and the one after it a mode that allows XA branches.
         if backend.records_resolutions() {
             let served = backend.clone();
             tasks.spawn(
@@ -118,7 +121,7 @@ impl Maintenance {
         }
     }
 
-    /// The queue in which a task takes its turn, and whether it must give way there if it is slow.
+    /// The queue in which a task takes its turn, and whether it is postponed if it is slow while others wait.
     pub(crate) fn queue_for(&self, work: Work) -> (&InFlight, bool) {
         if matches!(work.2, TaskKind::ResolveXa | TaskKind::CommitXa | TaskKind::RollBackXa) {
             (&self.xa_tasks, false)
@@ -137,7 +140,8 @@ impl Maintenance {
         self.deletions.try_send((Some(task.id), task.xid, task.branch)).is_ok()
     }
 
-    /// A function that queues the deletion of a committed XA branch's row. If the queue is full, the XA sweep deletes it.
+    /// Returns a function that queues the deletion of a committed XA branch's row in the undo table. That row is an empty undo
+    /// record, which the branch has inserted before it was prepared. If the queue is full, the XA sweep deletes it.
     pub(crate) fn forget_later(&self, xid: Xid, branch: BranchId) -> impl FnOnce() + use<> {
         let deletions = self.deletions.clone();
         move || {
@@ -147,7 +151,8 @@ impl Maintenance {
 }
 
 /// Deletes queued undo records in batches. No client waits for them, and each batch costs the database a write of
-/// `atone.progress`. So a batch takes everything that has been queued since the last one began.
+/// `atone.progress`. So a batch takes everything that has been queued since the last one began. That table has the cluster's time
+/// of the last deletion, by which lost commits are recognized after a failover.
 async fn delete(backend: &Backend, coordinator: &Client, waiting: &mut mpsc::Receiver<Deletion>) {
     let mut batch = Vec::new();
     let mut next_batch = Instant::now();

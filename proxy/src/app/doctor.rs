@@ -1,5 +1,9 @@
 //! `atone-proxy --check`: runs the start-up checks against the real environment and reports what to fix. It
 //! changes nothing, and may run beside a proxy that uses the same file.
+//!
+//! A *gateway* is an HTTP listener of the proxy that runs an application's requests in global transactions. That application is
+//! its *upstream*. An *embedded* coordinator runs inside the proxy's process. A *tenant* is a group of proxies or databases that
+//! sees only its own global transactions.
 
 use super::{discovery, embedded, listener::Listeners};
 use crate::checks::{diagnose_database, examine_accounts};
@@ -27,6 +31,8 @@ pub async fn run(config: Result<Config, String>) -> bool {
             found.push(Listeners::diagnose_certificate(&config));
             found.extend(ports(&config).await);
             found.extend(weak_settings(&config));
+
+            // Check the configured databases, and also those that their `also_serve` patterns match.
             let databases = discovery::all_sections(&config).await.unwrap_or_else(|error| {
                 found.push(Finding::Fail(error));
                 config.databases.clone()
@@ -160,8 +166,8 @@ async fn coordinators(config: &Config) -> Vec<Finding> {
             vec![Finding::Pass("the coordinator is embedded, because coordinators is not set".into())];
         found.extend(examined.into_iter().map(|one| one.map_or_else(Finding::Fail, Finding::Pass)));
 
-        // Nacos is a registry in which Seata's clients find the coordinator. The targets are the services and brokers that the
-        // coordinator calls. An unreachable target is only a note.
+        // Nacos is a registry in which the clients of Seata, another transaction manager, find the coordinator. The targets are
+        // the services and brokers that the coordinator calls. An unreachable target is only a note.
         let nacos = embedded::probe_nacos(config).await;
         found.extend(nacos.into_iter().map(|one| one.map_or_else(Finding::Fail, Finding::Pass)));
         let probed = embedded::probe_targets(config).await;
@@ -172,6 +178,8 @@ async fn coordinators(config: &Config) -> Vec<Finding> {
         Ok(certificate) => certificate,
         Err(error) => return vec![Finding::Fail(error)],
     };
+
+    // A database's tenant is an error if the configuration and the proxy's certificate name different ones.
     let tenant_errors = config.databases.iter().filter_map(|d| d.tenant(certificate.as_deref()).err());
     let mut found: Vec<Finding> = tenant_errors.map(Finding::Fail).collect();
 
@@ -181,7 +189,8 @@ async fn coordinators(config: &Config) -> Vec<Finding> {
         let tenant = config.databases.first().and_then(|d| d.tenant(certificate.as_deref()).ok());
         match probe(address, certificate.clone(), &tenant.unwrap_or_default()).await {
             Ok(Probed { leader, ahead, blocked, .. }) => {
-                // Only a follower names a leader. That name is empty if it knows none.
+                // Only a follower names a leader. That name is empty if it knows none. `blocked` is the leader's number of the
+                // tenant's blocked rollbacks, and `ahead` is the node's clock skew in seconds.
                 let leads = leader.is_none();
                 led |= leads || leader.is_some_and(|leader| !leader.is_empty());
                 let how = if leads { "leader, accepts this proxy" } else { "follower, reachable" };

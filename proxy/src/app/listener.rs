@@ -5,6 +5,9 @@
 //!
 //! A `Resource` is the state that all sessions of one database share, and a *frontend* logs its clients in. A *section* is one
 //! `[[database]]` of the configuration, and its *pattern* (`also_serve`) matches further databases of the same server.
+//!
+//! An `Account` is a database's address with the service account's login. A `Route` has what the logins of one database need: the
+//! access rules, the connection limits, TLS and the way to the server.
 
 use super::discovery::Discovery;
 use atone_protocol::socket;
@@ -41,6 +44,7 @@ const NEW_DATABASE_WAIT: Duration = Duration::from_secs(10);
 /// What the listeners of all databases share.
 pub(crate) struct Listeners {
     pub tls: Option<Arc<ClientTls>>,
+    /// The RSA key with which a MySQL client without TLS encrypts its password for the proxy.
     password_key: Arc<PasswordKey>,
     /// Counts the sessions of the whole proxy.
     all_sessions: Arc<SessionCounter>,
@@ -105,7 +109,7 @@ impl Listeners {
         self.tls.as_deref().map_or(Ok(()), ClientTls::renew)
     }
 
-    /// Stops expecting the databases that a reload has removed.
+    /// Takes over the patterns of a reloaded configuration, and stops expecting the databases that it has removed.
     pub(crate) fn reloaded(&self, databases: &[Database]) {
         self.directory().patterns = with_patterns(databases);
         self.directory().expected.retain(|(name, _)| databases.iter().any(|database| database.name == *name));
@@ -261,9 +265,13 @@ impl Listener {
     /// Logs a client in, and runs its session to the end. `None`: there was no session.
     async fn connection(self: Arc<Self>, mut client: TcpStream) -> Option<()> {
         socket::configure(&client);
+
+        // Both describe the client's address, which a load balancer's PROXY header may give. The login uses `origin`, and
+        // operators see `peer`.
         let (origin, peer) = self.route().origin(&mut client).await?;
         match &self.frontend {
             Frontend::MySql(frontend) => {
+                // `_ticket` counts the session against the connection limits until it ends.
                 let (session, _ticket) = frontend.accept(client, origin).await?;
                 self.run(session.activity().clone(), peer, session.run(self.stop.clone())).await;
                 Some(())
@@ -273,7 +281,8 @@ impl Listener {
     }
 
     /// Serves a PostgreSQL client. One that names another configured database of this server is served as that resource.
-    /// Otherwise its writes would pass that resource's global locks.
+    /// Otherwise its writes would bypass that resource's global locks. A database that is neither configured nor matched stays
+    /// with the entry.
     async fn postgres(
         self: &Arc<Self>,
         entry: &Arc<postgres::Frontend>,
@@ -281,6 +290,8 @@ impl Listener {
         origin: Origin,
         peer: SocketAddr,
     ) -> Option<()> {
+        // The client's first message is a cancel request, or asks for a session. The `applicant` is such a client before its
+        // login.
         let (request, arrival) = entry.request(client, origin).await?;
         let applicant = match request {
             Request::Session(applicant) => applicant,

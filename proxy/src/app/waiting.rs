@@ -3,6 +3,9 @@
 //!
 //! A *pattern* is the key `also_serve` in a database's configuration. It adds further databases of the same PostgreSQL server
 //! (`discovery`), which are the *matched* databases.
+//!
+//! A `Database` is the configuration of one database, and an `Account` is its address with the service account's login. A
+//! `Backend` is the service account's access to a database that has passed its start-up checks.
 
 use super::coordinators::keep_running;
 use atone_proxy_config::{Account, Database, Dialect};
@@ -42,6 +45,7 @@ pub(crate) async fn open(config: &Database, account: &Account) -> Result<Backend
     opened.unwrap_or_else(|_| Err(BackendError::Timeout(config.name.clone())))
 }
 
+/// A database that is not served yet.
 pub(crate) struct WaitingDatabase {
     pub config: Database,
     pub account: Account,
@@ -69,6 +73,8 @@ impl WaitingDatabase {
         stop: CancellationToken,
     ) -> Arc<Self> {
         let metrics = DatabaseMetrics::default();
+
+        // The metrics show it as unreachable.
         metrics.reached(false);
         Arc::new(Self { config, account, address, metrics, reason: Mutex::new(reason), stop })
     }
@@ -94,6 +100,8 @@ impl WaitingDatabase {
 
     /// Opens the database again and again, and offers it to the proxy as an `Arrival`, until that is accepted.
     async fn retry(self: Arc<Self>, arrivals: mpsc::Sender<Arrival>) {
+        // A matched database is tried at once, because a newly matched one has not been opened yet. Any other has just failed its
+        // first attempt.
         let mut pause = if self.config.matched_database.is_some() { Duration::ZERO } else { RETRY_INTERVAL };
         loop {
             tokio::time::sleep(pause).await;
@@ -111,6 +119,8 @@ impl WaitingDatabase {
                 Err(error) => (error.to_string(), error.is_unreachable()),
             };
             pause = if down { RETRY_INTERVAL } else { REFUSED_INTERVAL };
+
+            // Log a fault that an operator must fix, once for each new reason. `down` means that the server was not reached.
             if !down && reason != self.reason() {
                 tracing::error!(resource = self.config.name, "{reason}; it is not served yet");
             }

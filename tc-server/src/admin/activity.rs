@@ -1,7 +1,11 @@
 //! Handlers for what is going on now: waits, sessions and the overview.
 //!
 //! A *wait* is a session's wait for a lock. An *origin* describes the session that has run a branch. A *sample* is the leader's
-//! reading of its counters at one moment, and rates are the differences between samples.
+//! reading of its counters at one moment, and rates are the differences between samples. A *resource* is a database, by its
+//! configured name.
+//!
+//! `Shared` is axum's `State` extractor. `parameters` parses a query string, and refuses any name that is not in the given list,
+//! such as `WAITS_QUERY`. The number passed to `limit` is its default. `show` converts values to the API's types.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -23,7 +27,7 @@ const RATE_WINDOW: usize = 5;
 
 pub(super) const WAITS_QUERY: &[&str] = &["limit"];
 
-/// Lists the lock waits with the transactions involved, and the undos that are delayed.
+/// Lists the lock waits with the transactions involved, and the undos that have been postponed, each with its reason.
 pub(super) async fn waits(
     Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,
@@ -62,6 +66,8 @@ pub(super) async fn sessions(
     let limit = limit(&parameters, 1_000)?;
     let bound = parameters.get("xid").map(|text| xid(&admin, text)).transpose()?;
     let is = |name: &str, value: &str| parameters.get(name).is_none_or(|wanted| wanted == value);
+
+    // With `None`, `sessions` ends no session, and lists all. `missing` has the proxies that have not replied.
     let FromProxies { mut found, missing } = leader.sessions(None).await;
     found.retain(|one| is("database", &one.resource) && is("account", &one.origin.account));
     found.retain(|one| bound.is_none() || one.xid == bound);
@@ -112,10 +118,11 @@ pub(super) async fn kill(
     }
     let DecideBody { reason, by } = body(&bytes)?;
 
-    // The audit event concerns no transaction, so its xid is empty. `audited` stores it before `act` runs.
+    // `by` is the operator's name for the audit log, and `principal` is the request's client. The audit event concerns no
+    // transaction, so its xid is empty. `audited` stores it before `act` runs.
     let event = event(&format!("kill session {resource} {id}"), String::new(), (&by, &reason), &principal)?;
     let act = async {
-        // With an argument, `sessions` ends that session, and lists only it. `missing` has the proxies that have not replied.
+        // With an argument, `sessions` ends that session, and lists only it.
         let FromProxies { found, missing } = leader.sessions(Some((resource.clone(), id))).await;
         match (found.first(), missing.first()) {
             (Some(killed), _) => {
@@ -134,7 +141,8 @@ pub(super) async fn kill(
     Ok(Json(audited(&admin.audit, event, act, |_| "killed".to_owned()).await?))
 }
 
-/// The current rates and their history, the blocked and the oldest transactions, and the rows with the most contention.
+/// The current rates and their history, the blocked and the oldest transactions, and the rows with the most contention. It also
+/// lists the leader's problems. *Delivery problems* are those of the calls and messages for HTTP services and brokers.
 pub(super) async fn overview(
     Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,
@@ -200,7 +208,8 @@ fn interval(from: &Sample, to: &Sample, clock: show::Now) -> api::Interval {
     }
 }
 
-/// Lists the clients of Seata that are connected to any node.
+/// Lists the clients of Seata that are connected to any node. Seata is another transaction manager, whose client library can use
+/// this coordinator as its server.
 pub(super) async fn seata_clients(
     Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,

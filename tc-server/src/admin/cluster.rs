@@ -1,7 +1,8 @@
 //! Handlers for cluster status, membership changes and leadership transfer.
 //!
-//! Each change builds an audit `event`, whose empty string says that it concerns no xid. `audited` writes the event to the audit
-//! log, runs the action, and logs its outcome. `run_detached` lets the action finish even if the client disconnects.
+//! Each change builds an audit `event`, whose empty string says that it concerns no xid. `by` is the operator's name from the
+//! request's body, and `principal` is the client with its address and token. `audited` writes the event to the audit log, runs
+//! the action, and logs its outcome. `run_detached` lets the action finish even if the client disconnects.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -22,7 +23,7 @@ use std::time::Duration;
 
 /// How long the first node of a new cluster may take to become leader.
 const LEAD: Duration = Duration::from_secs(10);
-/// How often `init` continues after a new election.
+/// How many times `init` continues after a new election.
 const MAX_REELECTIONS: usize = 3;
 /// How long after a failure to wait for a loss of leadership that explains it.
 const DEPOSED: Duration = Duration::from_millis(500);
@@ -70,7 +71,7 @@ pub(super) async fn show(Shared(admin): Shared<SharedAdmin>) -> JsonResult<api::
     let leads = admin.cluster.leader().is_some();
     members.iter_mut().filter(|member| member.node == me.node).for_each(|member| member.leads &= leads);
     let description = join_all(members.iter().map(|member| async {
-        // An embedded coordinator answers no peer requests.
+        // This node describes itself directly, because a coordinator that is embedded in a proxy answers no peer requests.
         if member.node == me.node {
             Ok(admin.cluster.describe())
         } else {
@@ -163,6 +164,8 @@ pub(super) async fn add(
     let act = admin.run_detached(async move { add_node(&adding, &at).await });
     let node = audited(&admin.audit, event, act, |node| format!("node {node}")).await?;
     let after = leader.node().members();
+
+    // A node that has lost its data is added under a new id. Its old id is then no member any more.
     let replaced = before.iter().map(|old| old.node).find(|old| after.iter().all(|new| new.node != *old));
     Ok(Json(api::NodeAdded { node, address: address.to_owned(), replaced }))
 }
@@ -185,6 +188,8 @@ pub(super) async fn remove(
         audited(&admin.audit, event, act, |()| format!("redirected to the new leader, node {successor}"))
             .await?;
         let next = admin.cluster.leader_http().await.map_err(|_| ApiError::starting())?;
+
+        // `to` redirects the client to the same path, `page`, on the new leader.
         return Ok(to(&next, &page));
     }
     let act = admin.run_detached(async move { Ok(leader.node().remove(node).await?) });

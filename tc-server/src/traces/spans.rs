@@ -1,8 +1,12 @@
-//! The spans of a finished transaction: its own, and one for each branch, lock wait and undo. This module does no I/O.
+//! Turns a finished transaction into an OpenTelemetry trace, in the JSON form of the protocol OTLP. This module does no I/O.
 //!
-//! A trace has only the prefix of the xid, as errors do, because the whole xid would let its reader decide the transaction. The
-//! `record` is what the leader's memory knows of the transaction: its waits, and the *origin* of each branch, which is the
-//! session that ran it.
+//! A *trace* is a tree of *spans*, each of which is a timed operation. The transaction gets one span, and so does each branch,
+//! lock wait and undo. A `traceparent` is the W3C header by which an application names its own trace and span, and says whether
+//! that trace is *sampled*, which means recorded.
+//!
+//! A trace has only the prefix of the xid, as error messages do, because the whole xid would let its reader decide the
+//! transaction. The `record` is what the leader's memory knows of the transaction: its waits, and the *origin* of each branch,
+//! which is the session that ran it. The transaction's `timeline` lists its logged events, oldest first.
 
 use atone_protocol::activity::{Origin, TraceParent};
 use atone_tc_server_node::leader::Finished;
@@ -94,7 +98,7 @@ pub(super) fn of(Finished { xid, transaction: tx, record }: &Finished, ratio: f6
     // span.
     let unknown = Origin::default();
 
-    // A branch without a resource has failed before it was registered, and gets no span.
+    // A branch without a `resource`, the name of its database, has failed before it was registered, and gets no span.
     for (id, branch) in tx.branches.iter().filter(|(_, branch)| !branch.resource.is_empty()) {
         let origin = record.origin(*id, branch).unwrap_or(&unknown);
         let times = record
@@ -129,6 +133,8 @@ pub(super) fn of(Finished { xid, transaction: tx, record }: &Finished, ratio: f6
             let times = (start.map_or(tx.begun_at, |event| event.at), tx.timeline[done].at);
             let blocked =
                 tx.timeline.iter().find(own(EventKind::Blocked)).map_or("", |_| "the undo was blocked");
+
+            // An undo has no session, so it gets only the first three attributes: xid, branch and resource.
             spans.add(root, &format!("undo {}", branch.resource), times, &pairs[..3], blocked);
         }
     }

@@ -23,7 +23,7 @@ pub fn lexer_passes() -> u64 {
     LEXER_PASSES.load(Relaxed)
 }
 
-/// A lexer starts on a text.
+/// Counts that a lexer starts on a text.
 pub(crate) fn count_lexer_pass() {
     LEXER_PASSES.fetch_add(1, Relaxed);
 }
@@ -46,8 +46,9 @@ pub(crate) fn is_word_byte(byte: u8) -> bool {
     IS_WORD_BYTE[usize::from(byte)]
 }
 
-/// The next token from this offset on, if it is one that both dialects read alike under all settings: an ordinary word, a
-/// decimal integer, or a sign such as a comma. Nine tokens in ten are. `None` leaves the text to the dialect's own rules.
+/// The lexers' fast path. It skips at most one space at this offset, and returns the next token if it is one that both dialects
+/// read alike under all settings: an ordinary word, a decimal integer, or a sign such as a comma. Nine tokens in ten are of those
+/// kinds. `None` leaves the text to the dialect's own rules.
 #[inline(always)]
 pub(crate) fn common_token(sql: &[u8], at: usize) -> Option<Token> {
     let start = at + usize::from(*sql.get(at)? == b' ');
@@ -106,8 +107,8 @@ impl Dialect {
         self == Self::Postgres
     }
 
-    /// Whether a constant still compares in the same way when it comes from a derived table, as in `(SELECT 'a' AS id) s`. On
-    /// MySQL it then has a collation of its own.
+    /// Whether a constant still compares in the same way when it comes from a derived table, as in `(SELECT 'a' AS id) s`. The
+    /// analysis may then treat `s.id` as that constant. On MySQL it has a collation of its own there.
     pub(crate) fn keeps_listed_constants(self) -> bool {
         self == Self::Postgres
     }

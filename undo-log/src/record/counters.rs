@@ -9,7 +9,9 @@
 //! is one that optimistic locks compare. The undo advances it and never sets it back, because an application that has read the
 //! undone row could otherwise pass its check when a later write reaches that version.
 //!
-//! In this file, `current` has the present image of each of the record's rows, or `None` if the row does not exist.
+//! An `UndoRecord` has three lists. `tables` has the `Shape` of each table, which is its name, columns and key. `rows` has each
+//! written row once, with its last after image. `changes` has each change in order, with its before image and the index of its
+//! row. In this file, `current` has the present image of each of `rows`, or `None` if the row does not exist.
 
 use super::{Shape, UndoRecord, decimal::without_change, version::next_version};
 use atone_sql::table::{Datum, Row};
@@ -61,8 +63,9 @@ impl UndoRecord {
         !self.counters.is_empty() || (0..self.tables.len()).map(declared).any(has_effect)
     }
 
-    /// Rewrites the images as if the branch's counter updates had come last. `current` are its rows now. An ordinary undo
-    /// then subtracts what the branch added, and still notices changes to other columns. `declared` takes the index of a table.
+    /// Rewrites the images as if the branch's counter updates had come last. An ordinary undo then subtracts what the branch
+    /// added, and still notices changes to other columns. `declared` takes the index of a table, and gives its present
+    /// declarations.
     ///
     /// It fails if a counter's new value would not fit its type.
     pub fn rebase(
@@ -97,6 +100,8 @@ impl UndoRecord {
                     })?;
                 }
             }
+
+            // The columns that the record names as ignored are not compared in the table's other rows either.
             self.ignore(counters.table, &counters.ignored, current);
         }
         // A later branch may have set columns that were declared after this record was written.

@@ -9,9 +9,9 @@
 //! * `WhenChanged`: only when the value appears or disappears, like a referenced value.
 //! * `InParent`: in shared mode in the parent table, like any reference.
 //!
-//! A `ColumnRow` has a column's name (0), type (1), character set (2), `EXTRA` (3), full type (6) and generation expression (7).
-//! A `KeyRow` is one part of a unique index, with the index's name (0), the column (1), the prefix length (2) and the expression
-//! (3).
+//! The inputs are tuples from `information_schema`. A `ColumnRow` has a column's name (0), type (1), character set (2), `EXTRA`
+//! (3), full type (6) and generation expression (7). A `KeyRow` is one part of a unique index, with the index's name (0), the
+//! column (1), the prefix length (2) and the expression (3).
 
 use super::catalog_rows::{ColumnRow, KeyRow, locked_as};
 use crate::ForeignKeys;
@@ -45,7 +45,7 @@ pub(super) fn index(name: &str, keys: &[KeyRow], rows: &[ColumnRow]) -> Derived 
     of_parts(format!("{name}{ANY_VALUE}"), Locked::WhenChanged, parts, rows)
 }
 
-/// The foreign keys with a generated column on this table's side.
+/// Describes the table's *links*: the foreign keys with a generated column on this table's side.
 pub(super) fn links(table: &Table, keys: &ForeignKeys, rows: &[ColumnRow]) -> Vec<Derived> {
     let link = |(name, locked, columns): End<'_>| {
         let parts = columns.into_iter().map(|name| column(name, rows)).collect::<Option<_>>()?;
@@ -54,7 +54,7 @@ pub(super) fn links(table: &Table, keys: &ForeignKeys, rows: &[ColumnRow]) -> Ve
     ends(table, keys).filter_map(link).collect()
 }
 
-/// Whether the table's description has all such foreign keys.
+/// Whether the table's description has all links of these foreign keys. If not, a cached description is out of date.
 pub(super) fn has_links(table: &Table, keys: &ForeignKeys) -> bool {
     ends(table, keys)
         .all(|(name, locked, _)| table.derived.iter().any(|key| key.name == name && key.locked == locked))
@@ -89,7 +89,7 @@ fn column(name: &str, rows: &[ColumnRow]) -> Option<DerivedPart> {
     Some(DerivedPart { value: identifier(&row.0), kind: Some(kind), prefix: None })
 }
 
-/// The columns that a text may mention. Over-approximates.
+/// The columns whose names are whole words of this SQL text. It may find too many.
 fn mentioned<'r>(text: &str, rows: &'r [ColumnRow]) -> impl Iterator<Item = &'r ColumnRow> + use<'r> {
     let text = text.to_lowercase();
     let within = |c: char| c.is_ascii_alphanumeric() || c == '_';
@@ -97,7 +97,7 @@ fn mentioned<'r>(text: &str, rows: &'r [ColumnRow]) -> impl Iterator<Item = &'r 
         let whole = |(at, name): (usize, &str)| {
             !text[..at].ends_with(within) && !text[at + name.len()..].starts_with(within)
         };
-        // The catalog may spell other names differently.
+        // A name with other characters always counts, because the catalog may spell it differently in the text.
         !row.0.chars().all(within) || text.match_indices(&row.0.to_lowercase()).any(whole)
     })
 }
@@ -120,8 +120,9 @@ fn of_parts(name: String, locked: Locked, parts: Vec<DerivedPart>, rows: &[Colum
     Derived { name, locked, parts, condition: None, from, timed }
 }
 
-/// An index or default expression as SQL that is valid in any `sql_mode`. The catalog escapes each quote and backslash in it.
-/// `None` for `CAST(… AS … ARRAY)` of a multi-valued index, which no query can evaluate.
+/// An index or default expression as SQL that is valid in any `sql_mode`. The catalog escapes each quote and backslash in it,
+/// which is reversed first. `without_escapes` then writes the strings that have backslashes as hexadecimal literals. `None` for
+/// `CAST(… AS … ARRAY)` of a multi-valued index, which no query can evaluate.
 pub(super) fn expression_of(text: &str) -> Option<String> {
     let (mut sql, mut rest) = (String::with_capacity(text.len()), text.chars());
     while let Some(char) = rest.next() {

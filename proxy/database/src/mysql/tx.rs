@@ -3,8 +3,12 @@
 //! It serves the undo of a branch, its inspection by an operator, and *holds* (`crate::hold`). A hold is a short row lock that
 //! makes a SKIP LOCKED read skip a row. `crate::Tx` wraps this type and its PostgreSQL counterpart.
 //!
-//! A *step* is one reverse statement of an undo. A `Reference` is a foreign key that leads to a table. Some steps run without
-//! foreign key checks, and the undo then makes those checks itself, with `missing_parent`, `has_child` and the like.
+//! A large undo record is stored in several rows of the undo table, its *parts*. An `Entry` is the catalog's description of a
+//! table. A `Captured` is a row's image with its lock keys.
+//!
+//! A *step* is one reverse statement of an undo. A `Reference` is a foreign key that leads to a table, and its `columns` are
+//! pairs of a referencing and a referenced column. Some steps run without foreign key checks, and the undo then makes those
+//! checks itself, with `missing_parent`, `has_child` and the like.
 
 use super::reads::bytes;
 use super::text_query::with_values;
@@ -29,7 +33,8 @@ use atone_undo_log::{
 use mysql_async::{Conn, prelude::Queryable};
 use std::{sync::Arc, time::Instant};
 
-/// The schema or table is missing, or hidden from the service account. The catalog then tells what is there.
+/// The error codes which say that a schema or table is missing, or hidden from the service account. The catalog then tells what
+/// is there.
 const UNOPENABLE: [u16; 5] = [1044, 1049, 1142, 1146, 1356];
 
 /// An open transaction; the pool rolls back one that is not ended.
@@ -96,10 +101,12 @@ impl Tx {
         self.conn.id().into()
     }
 
+    /// Adds the database's name to the driver's error.
     pub(super) fn wrap(&self, source: mysql_async::Error) -> BackendError {
         BackendError::database(&self.mysql.name, source)
     }
 
+    /// Sends these statements together, and returns the rows of each. Nothing runs after an error.
     pub(super) async fn batch(
         &mut self,
         statements: &[String],
@@ -178,7 +185,8 @@ impl Tx {
                 Err(error) => return Err(self.wrap(error)),
             };
 
-        // Without the lock a version proves nothing, so the entry is then read anew.
+        // `for_undo` is a cache of entries by schema version, and runs `read` only if it has none for this version. Without the
+        // lock a version proves nothing, so the entry is then read anew.
         let version = if locked { self.mysql.schema_version(Instant::now()).await } else { None };
         let read = Box::pin(super::catalog::read(&mut self.conn, self.mysql.mariadb, schema, table));
         let entry =
@@ -234,10 +242,11 @@ impl Tx {
         Ok(Some(found))
     }
 
-    /// Locks rows for a hold. It returns each query that took shared locks, with its number of rows, and the hold repeats those
-    /// to notice a session that waits for one of the rows. The locks are shared unless `exclusive` is set, so that the holds of
-    /// several sessions can overlap. An exclusive hold skips a row that another hold has, although that one may be about to
-    /// release it.
+    /// Locks rows for a hold. The locks are shared unless `exclusive` is set, so that the holds of several sessions can overlap.
+    /// An exclusive hold skips a row that another hold has, although that one may be about to release it.
+    ///
+    /// Returns each query that took shared locks, with its number of rows. The hold repeats those queries to notice a session
+    /// that waits for one of the rows.
     pub async fn hold(
         &mut self,
         (entry, table): (&Entry, &Table),
@@ -254,8 +263,8 @@ impl Tx {
         Ok(shared)
     }
 
-    /// Gives the session this zone, or the server's default zone. `reset_connection(true)` does not reset it now, but when it
-    /// returns to the pool.
+    /// Gives the session this zone, or the server's default zone. `reset_connection(true)` only marks the connection, which is
+    /// reset when it returns to the pool.
     pub(crate) async fn set_time_zone(&mut self, zone: Option<&str>) -> Result<(), BackendError> {
         self.has_time_zone = true;
         self.conn.reset_connection(true);
@@ -392,16 +401,18 @@ impl Tx {
     }
 
     /// Commits, and fails if the server has become read-only. The service account may still be able to write there, which would
-    /// leave an errant transaction. The test is repeated after the COMMIT, because a commit during a switchover may be too late
-    /// to reach the new primary.
+    /// leave a transaction on a replica that the primary does not have. The test is repeated after the COMMIT, because a commit
+    /// during a switchover may be too late to reach the new primary.
     pub async fn commit(mut self) -> Result<(), BackendError> {
+        // On a read-only server, `ASSERT_WRITABLE` fails on purpose with an overflow.
         match batch(&mut self.conn, &[ASSERT_WRITABLE, "COMMIT", ASSERT_WRITABLE].map(String::from)).await {
             Err(mysql_async::Error::Server(error)) if error.code == OUT_OF_RANGE => {
                 return Err(read_only(&self.mysql.name));
             }
             committed => committed.map_err(|e| self.wrap(e))?,
         };
-        // Nothing is left of the transaction, and a reset would drop the prepared statements.
+        // Have the pool reset the connection only if its settings were changed. Nothing else is left of the transaction, and a
+        // reset would drop the prepared statements.
         self.conn.reset_connection(!self.checks_foreign_keys || self.has_time_zone);
         Ok(())
     }

@@ -51,13 +51,16 @@ macro_rules! temporary_objects {
     };
 }
 
+/// Lists the temporary objects before a call.
 const STATE_BEFORE: &str = concat!("SELECT ", temporary_objects!());
 
-/// Follows a call. It is no prepared statement, since the code may have replaced those.
+/// Follows a call, and cleans the session. `SETTINGS` are the usual ones of a service connection. It is no prepared statement,
+/// since the code may have replaced those.
 static RESET: LazyLock<String> =
     LazyLock::new(|| format!("RESET ALL; {SETTINGS}; CLOSE ALL; UNLISTEN *; {CHECK_SESSION}"));
 
-/// Follows [`RESET`], and completes it. It also says whether any trigger or constraint could wait for COMMIT.
+/// Follows [`RESET`], and lists the temporary objects after the call. It also says whether any trigger or constraint could wait
+/// for COMMIT. `DURABLE_COMMITS` completes the reset, by turning `synchronous_commit` on again if it is off.
 static STATE_AFTER: LazyLock<String> = LazyLock::new(|| {
     format!(
         "{STATE_BEFORE}, EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable) AS has_deferrable, {DURABLE_COMMITS}"
@@ -189,6 +192,7 @@ impl Session {
         wanted: Texts,
     ) -> Result<Call<'a>, BackendError> {
         // Find the type in which each value travels. It must run no code, because the server receives it as the service account.
+        // That type, `sent_as`, has the same binary form as the value's own.
         let params = statements.iter().flat_map(|statement| statement.params);
         let oids = Vec::from_iter(params.map(|(_, kind)| kind.oid()));
         let types: Result<Vec<_>, _> = self.parameter_types(&oids).await?.into_iter().collect();
@@ -301,6 +305,9 @@ impl Session {
         last: Option<Request<'a>>,
     ) -> Result<Vec<Row>, BackendError> {
         let definition = self.definition_of(&call.function).await?;
+
+        // The objects that the previous call has left, if known. They are taken out, so that a failed call leaves no outdated
+        // list.
         let known_objects = self.owner_functions().temporary_objects.take();
 
         // Queue the requests, and note where their results will be.
@@ -318,6 +325,8 @@ impl Session {
         requests.push(Request::query(&*STATE_AFTER, Vec::new()));
         requests.extend(last);
 
+        // `owner_calls` records whose code has run in this transaction, and whether it may have left deferred triggers for
+        // `fire_deferred_as`.
         let calls = self.owner_calls.get_or_insert_default();
         calls.last_owner.clone_from(&call.function.owner);
         let client = self.ask();

@@ -5,6 +5,9 @@
 //!
 //! A `Runner` is that role with those settings. The settings come from the `Environment` that the undo record stores, such as the
 //! writer's time zone.
+//!
+//! An `Entry` is the catalog's description of a table. If the table can be captured, the entry has its `table` and its `layout`,
+//! which is the binary format of its rows. `Session::finish` marks the connection as idle, and converts the driver's error.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -65,10 +68,13 @@ impl Postgres {
         environment: &Environment,
     ) -> Result<Option<String>, BackendError> {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(None) };
+
+        // `reader` gives a connection of the service account, and may open a transaction that `end_reading` rolls back.
         let (mut session, runner) = self.reader(entry, (&table.schema, &table.name)).await?;
         let runner = runner.within(environment);
         let why = match session.failing_expression(&runner, entry, table, layout, rows).await {
             Ok(name) => name.map(|name| format!("its {name} no longer holds for an old row, so the undo could not restore it. {ROW_REMEDY}")),
+            // The server has raised an error that would recur in the undo. `CODE_REMEDY` is the advice for a failing function.
             Err(error) if error.is_permanent() => {
                 let cause = error.refusal().unwrap_or_else(|| error.to_string());
                 let remedy = if error.is_check_violation() { ROW_REMEDY } else { CODE_REMEDY };
@@ -112,13 +118,14 @@ impl Session {
         // Run the conditions for each chunk of rows: one query on the images, and if necessary another on the stored rows with
         // their keys.
         for rows in rows.chunks(rows_per_query(table.columns.len())) {
-            // The server checks the domains when it receives the images.
+            // `images` is a FROM item that builds the rows from parameters. The server checks the domains when it receives them.
             let params = image_values(layout, rows);
             let mut queries = vec![(
                 format!("SELECT {} FROM {}", first_failing(false), images(table, layout, rows.len())),
                 params,
             )];
             if conditions.iter().any(|(_, _, needs_row)| *needs_row) {
+                // `Matching` is a condition that finds these rows in the table, and `values` are its parameters.
                 let stored = Matching::rows(table, rows);
                 queries.push((stored.select(&first_failing(true), table), values(entry, &stored)));
             }
@@ -136,7 +143,9 @@ impl Session {
         Ok(None)
     }
 
-    /// For `atone check`: marks a table as one that cannot be captured if the server cannot even plan a query of it.
+    /// For `atone check`: marks a table as one that cannot be captured if the server cannot even plan a query of it. Only a table
+    /// whose expressions may depend on the session is tried. The statements on a table of a `trusted` owner run as the service
+    /// account, and the others as the owner.
     pub(super) async fn check_code(
         &mut self,
         entry: &mut Entry,

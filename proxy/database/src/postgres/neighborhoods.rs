@@ -1,13 +1,14 @@
 //! Caches, for each table name, the tables that a write to that name can concern, whichever schema a session finds it in.
 //!
 //! A table's *neighborhood* is the table itself and those that foreign keys connect it with. The proxy does not know a session's
-//! `search_path`, so it combines all tables of the name. A local write needs no lock check if global transactions use none of
-//! them.
+//! `search_path`, so it combines all tables of the name. A write outside any global transaction need not be checked for global
+//! locks if none of these tables is enlisted.
 //!
 //! The cache is loaded in the background, because a statement that is only relayed cannot wait.
 //!
-//! A *version* is a cheap digest of a table's definition (`super::version`). A write has *side effects* if it may change rows
-//! other than its own, through a trigger, a cascade or a user's function.
+//! An `Entry` is the catalog's description of one table. A *version* is a cheap digest of a table's definition
+//! (`super::version`). A write has *side effects* if it may change rows other than its own, through a trigger, a cascade or a
+//! user's function.
 
 use super::Postgres;
 use crate::Entry;
@@ -43,7 +44,8 @@ pub(super) struct Neighborhoods(Mutex<HashMap<String, Slot>>);
 #[derive(Default)]
 struct Slot {
     loaded: Option<Loaded>,
-    /// The start of the running or failed load. A load that finds another value here was overtaken by DDL.
+    /// The start of the running or failed load. A load that finds another value here when it ends is out of date, for example
+    /// because DDL has cleared the cache.
     loading: Option<Instant>,
 }
 
@@ -100,7 +102,8 @@ impl Postgres {
         fresh?.reach.clone()
     }
 
-    /// The tables of this name in all schemas, if a write to any of them changes only its own rows. Otherwise there are none.
+    /// The tables of this name in all schemas, if all are *plain*, which here means that a write has no side effects. Otherwise
+    /// the list is empty. Unlike `neighborhood`, it waits for a load if no recent result is cached.
     pub async fn plain_tables(self: &Arc<Self>, name: &str) -> Result<Arc<[Arc<Entry>]>, BackendError> {
         // The result is not needed. The call starts the background load before the cached result expires.
         self.neighborhood(name);
@@ -116,6 +119,8 @@ impl Postgres {
     }
 
     /// Whether every relation of this name, in any schema, is a table with a unique key among `columns`, which are in lower case.
+    /// A statement that equates those columns with values then names one row, so the server can reuse one plan for it. This
+    /// answer is not cached here.
     #[dyn_future]
     pub async fn has_key_among(&self, name: &str, columns: &[String]) -> Result<bool, BackendError> {
         const QUERY: &str = "SELECT FROM pg_class c WHERE c.relname = $1::name AND c.relkind NOT IN ('i', 'I', 'c') \
@@ -152,6 +157,8 @@ impl Postgres {
         let mut versions = Vec::new();
         {
             let (mut session, _) = self.query_connection().await?;
+
+            // Read the present version of each relation. `finish` converts the driver's error.
             for row in session.recurring_query(RELATIONS, &[(&name, Type::TEXT)]).await? {
                 let oid = session.finish(row.try_get(0))?;
                 versions.push((oid, session.schema_version(oid).await?));

@@ -7,6 +7,8 @@
 //!
 //! A role is *privileged* if it could get those privileges anyway, and *trusted* if it is privileged or listed in the
 //! configuration's `trusted_owners`. The *authors* of a table are the roles whose code a statement on it may run.
+//!
+//! `Session::ask` marks the connection as busy, and `finish` marks it as idle again and converts the driver's error.
 
 use super::code_sql::{
     expressions_and_types, family_has_code, functions_in_x, is_code, is_privileged, parts_of_y, y_has_code,
@@ -34,6 +36,8 @@ use tokio_postgres::{Client, Error, Row, Statement, types::Type};
 /// * `depends_on_session`: whether an expression may read the time or a setting.
 ///
 /// `tree` is the table with its descendants, `family` adds its ancestors, and `cascades` has the tables that a cascade reaches.
+/// `with_code` has those whose code may run. The macros are pieces of SQL from `super::code_sql`. They find the tables'
+/// `expressions` and `types`, and test those for code.
 ///
 /// The server runs a cascade and its BEFORE triggers as the child's owner, but its AFTER triggers as the caller. So only AFTER
 /// triggers count, which have `tgtype & 2 = 0`. The undo of a table with triggers suppresses its cascades too.
@@ -80,7 +84,7 @@ const TABLES: &str = "SELECT format('%I.%I', n.nspname, c.relname) FROM pg_class
     JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' \
     AND NOT c.relispartition AND c.oid >= 16384 AND (cardinality($1) = 0 OR n.nspname::text = ANY ($1)) ORDER BY 1";
 
-/// What the statements on a table may do. Only a write checks foreign keys.
+/// What the statements on a table may do. Only a write checks foreign keys, so only a write runs the code of neighbors.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Access {
     Read,
@@ -257,6 +261,9 @@ impl Session {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(()) };
         let (run_as, dependence) =
             self.run_as_after("", &qualified(&table.schema, &table.name), Access::Write, trusted).await?;
+
+        // The OIDs of the types whose values an undo sends. A field without a `column` is generated, and has no value in an
+        // image.
         let stored = layout.fields.iter().filter(|field| field.column.is_some());
         let types: Vec<u32> = stored.map(|field| field.kind).collect();
         let postgres = entry.as_postgres_mut();
@@ -304,7 +311,7 @@ impl Session {
     }
 }
 
-/// The `doctor` check: one warning per table that is refused because of its owner's code.
+/// The `doctor` check: one warning per table that is refused because of its owner's code. `name` is the database's name.
 pub(super) async fn diagnose_owners(
     client: &Client,
     name: &str,

@@ -13,8 +13,11 @@
 //! both. Its role is the table's `owner` if that is set, and otherwise the service account. Its settings come from the undo
 //! record's `Environment`.
 //!
-//! `TREE` is a WITH clause that lists the table and its partitions. `Session::finish` marks the connection as idle, and converts
-//! the driver's error.
+//! The errors suggest `mode = "auto"`, which lets the proxy choose an XA branch. Such a branch needs no undo.
+//!
+//! A table's `Layout` is the binary format of its rows. `images` is a FROM item that builds rows from parameters, which
+//! `image_values` gives. `TREE` is a WITH clause that lists the table and its partitions. `Session::finish` marks the connection
+//! as idle, and converts the driver's error.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -179,7 +182,8 @@ struct Rehearsal<'a> {
 }
 
 impl Rehearsal<'_> {
-    /// Has the server prepare the statements without running them. It checks the rights and the publications then.
+    /// Has the server prepare the statements without running them. It then checks the rights, and whether logical replication
+    /// allows them on a published table.
     async fn plan(&mut self, statements: &BTreeSet<UndoStatement>) -> Result<(), BackendError> {
         let name = qualified(&self.table.schema, &self.table.name);
         let only = if self.table.only { "ONLY" } else { "" };
@@ -250,6 +254,9 @@ impl Rehearsal<'_> {
             let params = image_values(self.layout, rows);
             let query = Query { sql: &sql, params: &bound(&params), columns: &["bytea", "bytea"] };
             let found = self.session.query_as(&self.runner, query).await?;
+
+            // `records` takes the last column, in which the server has sent each row back. Compare its stored columns with the
+            // image.
             let sent = self.session.finish(records(&found))?;
             let sent =
                 Vec::from_iter(sent.into_iter().map(|bytes| self.layout.stored_columns(self.table, bytes)));
@@ -260,7 +267,7 @@ impl Rehearsal<'_> {
                 received.insert(self.session.finish(row.try_get::<_, Vec<u8>>(0))?);
             }
 
-            // This session sees the rows as they were before the branch.
+            // Find the same rows in the table. The branch has not committed, so this session sees them as they were before it.
             let matching = Matching::rows(self.table, rows);
             let sql = matching.select(&digest("t"), self.table);
             let params = values(self.entry, &matching);
@@ -269,6 +276,8 @@ impl Rehearsal<'_> {
                 stored.insert(self.session.finish(row.try_get::<_, Vec<u8>>(0))?);
             }
         }
+
+        // An image may be of a row version that was never committed, so `received` may have more.
         Ok(stored.is_subset(&received))
     }
 }

@@ -4,7 +4,9 @@
 //! old version of such a row has a non-zero `xmax`, and other connections still see it. This file lists the positions (`ctid`) of
 //! those versions, and reads the ones that turn out to be the branch's as before images.
 //!
-//! A *lock name* is a table's name in lock keys, which for a partition is that of its root.
+//! A *lock name* is a table's name in lock keys, which for a partition is that of its root. `reader` gives a connection and a
+//! `runner`, the role as which the table is read. `Session::finish` marks the connection as idle, and converts the driver's
+//! error.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -25,7 +27,8 @@ pub const HELD_LIMIT: usize = 1_000_000;
 pub struct Places {
     /// Their positions (`ctid`), as a `tid[]`.
     pub at: String,
-    /// The transactions that have inserted them (`xmin`), as an `xid[]`.
+    /// The transactions that have inserted them (`xmin`), as an `xid[]`. A position can be reused, so it alone does not identify
+    /// a version.
     pub by: String,
 }
 
@@ -35,7 +38,7 @@ const LOCKED_AS: &str = "SELECT DISTINCT n.nspname || '.' || r.relname FROM pg_c
     WHERE c.oid = ANY ($1) AND c.relkind IN ('r', 'p') AND c.relpersistence = 'p' ORDER BY 1";
 
 impl Postgres {
-    /// The lock names of these tables.
+    /// The lock names of the tables with these OIDs.
     #[dyn_future]
     pub async fn locked_as(&self, tables: &[u32]) -> Result<Vec<String>, BackendError> {
         if tables.is_empty() {
@@ -86,6 +89,8 @@ impl Postgres {
         };
         let rows = session.read_as(&runner, query).await?;
         session.end_reading().await?;
+
+        // The query gives one row: the positions, their `xmin` and their number. Both arrays are NULL if no row is held.
         let read = |row: &Row| {
             let none = || "{}".to_owned();
             let (at, by): (Option<String>, Option<String>) = (row.try_get(0)?, row.try_get(1)?);
@@ -95,7 +100,7 @@ impl Postgres {
         Ok(session.finish(rows.first().map(read).transpose())?.flatten())
     }
 
-    /// The rows at these positions.
+    /// The rows that are still at these positions. A row is left out if another transaction has committed its deletion meanwhile.
     #[dyn_future]
     pub async fn rows_at(&self, entry: &Entry, places: &Places) -> Result<Vec<Captured>, BackendError> {
         let Ok(table) = &entry.table else { return Ok(Vec::new()) };
@@ -126,6 +131,7 @@ impl Postgres {
         records.iter().copied().map(decode).collect()
     }
 
+    /// The error for a row that does not fit the table's catalog entry.
     pub(super) fn changed_meanwhile(&self, entry: &Entry) -> BackendError {
         BackendError::misconfigured(&self.name, format!("table {} was altered concurrently", entry.name))
     }

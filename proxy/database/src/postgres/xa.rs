@@ -3,6 +3,9 @@
 //!
 //! Only a superuser, or the role that prepared a transaction, can finish it. So the service account must be able to set
 //! that role.
+//!
+//! A prepared transaction's name is its `gid`. `Session::finish` has nothing to do with finishing one: it marks the connection as
+//! idle, and converts the driver's error.
 
 use super::{BackendError, Postgres};
 use crate::Finding;
@@ -48,6 +51,7 @@ pub(super) async fn diagnose_xa(
         (limits.try_get(0).map_err(database)?, limits.try_get(1).map_err(database)?);
     let mut found = vec![match prepared {
         0 => Finding::Fail(BackendError::misconfigured(name, DISABLED).to_string()),
+        // This passes with the first text if the condition holds, and is otherwise a note with the second.
         _ => Finding::unless(
             name,
             prepared >= connections,
@@ -103,6 +107,8 @@ impl Postgres {
     pub(crate) async fn finish_prepared(&self, name: &str, verb: &str) -> Result<Arc<str>, BackendError> {
         const OWNER: &str =
             "SELECT owner::text FROM pg_catalog.pg_prepared_xacts WHERE gid OPERATOR(pg_catalog.=) $1";
+
+        // This connection runs nothing else, and keeps the role that it has set last.
         let (mut session, primary) = self.finishing_connection().await?;
         let finish = format!("{verb} PREPARED '{name}'");
 
@@ -119,7 +125,8 @@ impl Postgres {
     }
 
     /// The texts of the views, functions and policies that `sql` may reach. An inheritance parent or child of a reached table is
-    /// added as `TABLE name`. The search is by name, so it may find too much.
+    /// added as `TABLE name`. The search is by name, so it may find too much. It leaves out the built-in objects, whose OIDs are
+    /// below 16384.
     ///
     /// The caller looks in these texts for the tables that its own global transaction has written in a prepared branch. A read
     /// would miss those writes.
@@ -142,7 +149,7 @@ impl Postgres {
     }
 
     /// The pid of each backend that waits for a prepared transaction, directly or behind other waiters, with the name of that
-    /// transaction.
+    /// transaction. A prepared transaction has no backend, so `pg_blocking_pids` cannot say which one blocks.
     pub(crate) async fn waiting_for_prepared(&self) -> Result<Vec<(u64, String)>, BackendError> {
         const WAITS: &str = "WITH RECURSIVE waits AS (SELECT pid, locktype, transactionid FROM pg_locks WHERE NOT granted), \
             behind(pid, gid) AS (SELECT w.pid, p.gid FROM waits w JOIN pg_prepared_xacts p ON p.transaction = w.transactionid \

@@ -23,6 +23,7 @@ const UNAUTHENTICATED_PER_ADDRESS: usize = 1024;
 const WAIT: Duration = Duration::from_secs(25);
 /// How long a client may stay silent while others wait.
 const SILENCE: Duration = Duration::from_secs(3);
+/// How often `displaced` looks for waiters, once `SILENCE` is over.
 const CONTENTION_POLL: Duration = Duration::from_millis(100);
 
 /// The configured limits.
@@ -94,6 +95,7 @@ impl State {
         }
     }
 
+    /// Whether the listener's limits allow one more handshake.
     fn has_room(&self, limits: Limits) -> bool {
         self.all.handshakes < limits.handshakes && self.sessions + self.all.handshakes < limits.connections
     }
@@ -164,6 +166,7 @@ impl Ticket {
             state.dispatch(self.admission.limits());
         }
         if let Stage::Waiting(receiver) = &mut self.stage {
+            // The first `?` is for the timeout, and the second for a refusal from `dispatch`.
             time::timeout(WAIT, receiver).await.ok().and_then(Result::ok).ok_or(Full::Unauthenticated)??;
         }
         self.stage = Stage::Handshake;

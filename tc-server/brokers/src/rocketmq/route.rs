@@ -2,6 +2,10 @@
 //!
 //! RocketMQ's *name servers* tell which brokers have the topic. A broker's name stands for one *master* and its replicas, and
 //! only the master takes messages.
+//!
+//! The coordinator publishes the messages of committed transactions to RocketMQ. A `Call` is one attempt to send one. Messages
+//! with the same *key* must stay in order, so they go to the same queue. `partition_of` chooses a queue by a hash of the key, or
+//! of the message's id if it has no key.
 
 use crate::destination::partition_of;
 use atone_tc_server_targets::Call;
@@ -48,6 +52,7 @@ pub(crate) struct RouteData {
 #[serde(rename_all = "camelCase")]
 struct BrokerData {
     broker_name: String,
+    /// The addresses of the master and its replicas, by their ids.
     broker_addrs: BTreeMap<String, String>,
 }
 
@@ -65,7 +70,7 @@ impl RouteData {
     }
 }
 
-/// Name servers before 4.9.4 write `{0:"host:port"}`, which is not JSON.
+/// Puts quotes around numeric keys. Name servers before 4.9.4 write `{0:"host:port"}`, which is not JSON.
 fn quote_numeric_keys(mut rest: &[u8]) -> Vec<u8> {
     let (mut json, mut in_string) = (Vec::new(), false);
     while let [first, ..] = rest {

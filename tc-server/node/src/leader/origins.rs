@@ -4,6 +4,12 @@
 //! is blocked or slow are copied to the log afterwards, because an operator may need them after a failover.
 //!
 //! An `Origin` describes one session: its account, client, proxy and first statements.
+//!
+//! Two kinds of branches have no session, because the coordinator calls an HTTP service for them. A *TCC branch* (try, confirm,
+//! cancel) gets a Confirm or a Cancel after the decision. A *saga step* gets its action, and a Compensate after a rollback. The
+//! record counts the attempts at those calls.
+//!
+//! The *trace exporter* sends each finished transaction, with its record, to an OpenTelemetry collector.
 
 use atone_protocol::activity::Origin;
 use atone_protocol::targets::Operation;
@@ -36,6 +42,7 @@ pub struct Record {
     pub calls: BTreeMap<BranchId, Attempts>,
     /// The transaction has been handed to the trace exporter.
     pub(super) exported: bool,
+    /// Its approximate size, which counts towards `MAX_BYTES`.
     bytes: usize,
 }
 
@@ -139,6 +146,7 @@ impl Origins {
         }
     }
 
+    /// Counts one call, with its `error` if it has failed. The count starts again when the branch's operation changes.
     pub(super) fn add_attempt(
         &mut self,
         xid: Xid,
@@ -158,6 +166,7 @@ impl Origins {
 
     /// The entries that copy the origins of blocked and slow transactions to the log.
     pub(super) fn to_log(&self, state: &State, now: Millis) -> Vec<Entry> {
+        // `active` are the undecided transactions. `unfinished` are the decided ones that still have branches to finish.
         let open = state.unfinished().chain(state.active());
         let slow = open.filter(|(_, tx)| tx.begun_at + SLOW_MS <= now || tx.status() == TxStatus::Blocked);
         let entries = slow.flat_map(|(xid, tx)| {
@@ -170,6 +179,7 @@ impl Origins {
     }
 }
 
+/// The bytes of an origin's texts.
 fn size(origin: &Origin) -> usize {
     let texts = [&origin.account, &origin.client, &origin.proxy, &origin.traceparent];
     texts.into_iter().chain(&origin.statements).map(String::len).sum()

@@ -83,8 +83,11 @@ fn own_user(accepted: &TcpStream) -> io::Result<u32> {
     Ok(File::from(accepted.as_fd().try_clone_to_owned()?).metadata()?.uid())
 }
 
+/// The user who has opened the client's socket. `None` if no process of this machine has it open. It first asks the kernel for
+/// that one socket through netlink (`sock_diag`).
 async fn owner(client: ClientSocket) -> io::Result<Option<u32>> {
-    // A sandbox may forbid netlink, and a kernel without its module answers as if the socket did not exist. The tables decide then.
+    // A sandbox may forbid netlink, and a kernel without its module answers as if the socket did not exist. The lists in `/proc`
+    // decide then.
     #[cfg(target_os = "linux")]
     if let Ok(listed) = sock_diag::find(client) {
         return Ok(listed.owner_if_is(client));

@@ -1,7 +1,11 @@
 //! Converts the feed's messages to their protobuf types (`wire`), and back.
 //!
-//! The *feed* is the stream of events by which the leader keeps a proxy's copy of the global locks up to date. The domain types
-//! are documented in `crate::feed`.
+//! The *feed* is the stream of events by which the leader keeps a proxy's copy of the global locks up to date. That copy is the
+//! proxy's *view*. The domain types are documented in `crate::feed`.
+//!
+//! On the wire, `Done {}` is the body of a variant without data, and an xid is a text. `shown` writes an optional xid, with the
+//! empty text for none, and `some_xid` reads it back. `all` converts each item of a list. `missing` makes the error for a message
+//! that lacks something.
 
 use super::undecided::{self, all};
 use super::{WireError, missing, open_branches, shown, some_xid, status, wire_status, xid};
@@ -43,6 +47,7 @@ pub(super) fn request(request: wire::FeedRequest) -> Result<FeedRequest, WireErr
 
 impl From<Event> for wire::FeedEvent {
     fn from(Event { number, kind }: Event) -> Self {
+        // Only a change names its database, the `resource`. For other events the field stays empty.
         let mut resource = String::new();
         let body = match kind {
             EventKind::Started(feed) => Body::Started(feed),

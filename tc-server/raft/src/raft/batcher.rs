@@ -75,6 +75,7 @@ pub struct Proposer {
     leadership: watch::Receiver<()>,
     queue: mpsc::Sender<Proposal>,
     metrics: Arc<NodeMetrics>,
+    /// The value of `answered()`, which all clones share.
     answered: Arc<AtomicU64>,
 }
 
@@ -122,8 +123,8 @@ impl Proposer {
         Ok(replies)
     }
 
-    /// Queues an entry ahead of all later proposals, to be written with the next of them or after a short delay. `None`:
-    /// the queue is full.
+    /// Queues a deferred entry at once, so that it reaches the log before all later proposals. It is written with the next of
+    /// them, or after `MAX_DELAY`. The returned future gives its reply. Returns `None` if the queue is full.
     pub fn propose_later(
         &self,
         entry: Entry,
@@ -152,12 +153,14 @@ struct InFlight {
     written: Written,
     /// For each proposal, the number of its entries and where their replies go.
     callers: Vec<(usize, ReplySender)>,
+    /// Its share of `proposal_gate`, which is held until the callers have their replies.
     _permit: OwnedSemaphorePermit,
 }
 
 /// The receiving end of all [`Proposer`]s.
 pub(super) struct Batcher {
     pub raft: Raft,
+    /// Gives each command its time.
     pub clock: Arc<Clock>,
     /// Gives the leader the effects of each applied command.
     pub absorb: Box<dyn Fn(Effects) + Send + Sync>,
@@ -188,7 +191,8 @@ impl Batcher {
         (proposals, task.boxed())
     }
 
-    /// Turns the queue's proposals into commands, one batch after another, and passes them to the task that runs `finish`.
+    /// Turns the queue's proposals into commands, one batch after another, and sends them to `submitted`. `start` calls `finish`
+    /// for each of them, in that order.
     async fn submit_all(&self, mut queue: mpsc::Receiver<Proposal>, submitted: mpsc::Sender<InFlight>) {
         // The number of proposals in the previous batch for which a client waited.
         let mut previous_size = 0;
@@ -227,7 +231,8 @@ impl Batcher {
 
     /// Adds the waiting proposals to a batch, up to the limits on entries and keys.
     fn gather(queue: &mut mpsc::Receiver<Proposal>, mut batch: Vec<Proposal>) -> Vec<Proposal> {
-        // A proposal's weight is its number of entries and its number of keys. Payloads count as keys by their size.
+        // A proposal's weight is its number of entries and its number of keys. Other kinds of branches, such as calls to HTTP
+        // services, carry a payload, which counts as keys by its size.
         let weigh = |proposal: &Proposal| -> (usize, usize) {
             let keys = |entry: &Entry| match entry {
                 Entry::Register { keys, .. } => keys.len(),
@@ -300,6 +305,7 @@ impl Batcher {
     ) -> Result<Written, ProposeError> {
         let fatal = |error: openraft::errors::Fatal<TypeConfig>| ProposeError::Stopped(error.to_string());
         while leadership.has_changed().is_ok() {
+            // `client_write_ff` does not wait for the outcome, which arrives later on `result`.
             let (responder, mut result) = ProgressResponder::complete_only();
             self.raft.client_write_ff(command.clone(), Some(responder)).await.map_err(fatal)?;
             // Raft handles its calls in order, so any refusal has arrived when this one returns.
@@ -333,7 +339,8 @@ impl Batcher {
                 }
                 Err(error) => Err(error),
             },
-            // The caller retries with the new leader, which knows the outcome.
+            // The write would get no reply until this node hears from the next leader. The caller retries with that leader, which
+            // knows the outcome.
             () = leadership_lost(&self.raft, term) => Err(deposed()),
         };
         match replies {

@@ -4,7 +4,8 @@
 //! Raft's requests and replies have types of their own here, because the types of the library openraft change between its
 //! releases. `peers` transports them, and `Node::answer` and `cluster` handle them.
 //!
-//! A `Vote` is a term with the node that was voted for in it. A leader sends its own to prove its term.
+//! A `Vote` is a term with the node that was voted for in it. A leader sends its own to prove its term. A `LogId` names a log
+//! entry by its term and index.
 
 use super::identity::ClusterId;
 use super::{LogEntry, LogId, Membership, Vote};
@@ -53,7 +54,8 @@ pub enum PeerRequest {
     Acknowledged(BTreeMap<u64, u64>),
     /// A client's request to the HTTP API.
     Api(ApiRequest),
-    /// A request that concerns Seata's clients. `seata` encodes it.
+    /// A request that concerns the clients of Seata, another transaction manager whose protocol the coordinator serves. Such a
+    /// client may be connected to any node. The node's module `seata` encodes the request.
     Seata(Vec<u8>),
     /// The leader with this vote is alive. See `heartbeats`.
     Heartbeat(Vote),
@@ -158,7 +160,7 @@ pub struct ApiRequest {
     pub body: Vec<u8>,
 }
 
-/// Leaves out the token.
+/// Shows only the method and the target, because `authorization` holds the client's secret token.
 impl std::fmt::Debug for ApiRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} {}", self.method, self.target)

@@ -4,9 +4,12 @@
 //! yields the committed rows in the table's place: `FROM t` becomes `FROM (SELECT …) AS t`.
 //!
 //! A `TableUse` is one place in which the statement names a table. Its `block` is the SELECT that has this place, its `source` is
-//! the table's entry in that FROM clause, and its `reference()` is the alias, or else the table's name. `conditions.column(at,
-//! table)` finds the stored column that the token at this index names. A *stored* column is one that is not generated. A list of
-//! words, as in `has("A B")`, means any one of them.
+//! the table's entry in that FROM clause, and its `reference()` is the alias, or else the table's name. Its `path()` is the parts
+//! of the name as written, such as the schema and the table.
+//!
+//! `conditions` describes the whole statement. Its `outline` has the tokens, and a `Span` is a range of their indexes.
+//! `conditions.column(at, table)` finds the stored column that the token at this index names. A *stored* column is one that is
+//! not generated. A list of words, as in `has("A B")`, means any one of them.
 
 use super::{TableUse, mentions::SYSTEM_COLUMNS, named_item};
 use crate::{
@@ -19,7 +22,8 @@ use std::ops::Range;
 /// Some tokens of a statement, and the text that takes their place. An empty span inserts it after the token before.
 pub type Edit = (Span, String);
 
-/// What a read does with a column. Each use depends on more of the column's type than the one before it.
+/// What a read does with a column. Each use depends on more of the column's type than the one before it. On MySQL the replacement
+/// turns a column into an expression, whose type may differ, so the caller allows only certain uses for each type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ColumnUse {
     /// It only returns the values.
@@ -46,7 +50,8 @@ impl<'a> TableUse<'a> {
             else {
                 return false;
             };
-            // On PostgreSQL, `bill.total` may call `total(bill)`.
+            // On PostgreSQL, `bill.total` may call `total(bill)`. `is_qualifier` says that the name before the dot may mean this
+            // table.
             let is_qualified = at > 1 && all.follows_punct(at, b'.') && self.is_qualifier(at - 2);
             is_qualified && !self.name().span().contains(&at)
                 || generated.iter().chain(&SYSTEM_COLUMNS).any(|other| other.to_lowercase() == name)
@@ -62,6 +67,7 @@ impl<'a> TableUse<'a> {
             return None;
         }
 
+        // Otherwise they are the columns that the statement names, or all if it has a `*`.
         self.used_columns(table)
     }
 
@@ -143,6 +149,8 @@ impl<'a> TableUse<'a> {
     pub fn group_by_also(&self, table: &Table, columns: &[String]) -> Option<Edit> {
         let outline = &self.conditions.outline;
         let body = outline.part(&self.block.clause(ClauseKind::GroupBy)?.body);
+
+        // Whether an item of GROUP BY names this column. `may_own` excludes a name that is qualified with another table.
         let is_grouped = |column: usize| {
             body.items().into_iter().map(|item| self.result_at(item).unwrap_or(item)).any(|item| {
                 let span = item.span();
@@ -189,7 +197,8 @@ impl<'a> TableUse<'a> {
             return ColumnUse::Computed;
         }
 
-        // Other clauses may refer to the column by its name in the result.
+        // Other clauses may refer to the column by its name in the result. Collect those names, and the items of the select list
+        // that are just this column. `named_item` splits an item into its expression and its name.
         let is_column = |name: Cursor<'_>| {
             name.is_dotted_name() && name.last_name().is_some_and(|name| name.eq_ignore_ascii_case(column))
         };

@@ -1,8 +1,12 @@
 //! Reads a list of tables: its tables, derived tables and functions, with their aliases, hints and joins.
 //!
-//! Each of them becomes a `Source` of its query block. A `Cursor` is a run of tokens. Its `is(at, "A B")` tests whether the token
-//! at that index is one of those keywords. `inside(at)` gives the tokens in the parenthesis that opens there, and `next(at)` the
-//! index after that token or parenthesis.
+//! Each of them becomes a `Source` of its `Block`, which is one SELECT or write. Subqueries are not read here. `reader.add_query`
+//! notes one for later, and `reader.expression` does that for those in an expression. The error `Unknown` marks syntax that
+//! cannot be read.
+//!
+//! A `Cursor` is a run of tokens. Its `is(at, "A B")` tests whether the token at that index is one of those keywords.
+//! `inside(at)` gives the tokens in the parenthesis that opens there, and `next(at)` the index after that token or parenthesis.
+//! `unwrapped` removes the parentheses around a whole run, and `end_of_name` gives the last token of a dotted name.
 //!
 //! The result is a flat list. Each source has the join operator before it, and gets that join's condition once it is read. In `a
 //! LEFT JOIN (b JOIN c ON x) ON y`, the first condition `x` goes to `c`, and `y` goes to `b`. A source's `joined_end` is the
@@ -32,6 +36,8 @@ pub(super) fn read<'a>(
     if list.dialect() == Dialect::MySql && list.len() == 1 && list.is(0, "DUAL") {
         return Ok(());
     }
+
+    // The first source has no operator before it, and counts as an inner join.
     let mut operator = JoinOperator { join: Join::Inner, is_natural: false, end: 0 };
     // Two stacks of indexes into `block.sources`. `open_joins` has the sources whose join still lacks its condition. `groups` has
     // the first source in each open parenthesis.
@@ -75,6 +81,8 @@ pub(super) fn read<'a>(
                 }
                 reader.expression(condition)?;
                 at += 1 + condition.len();
+
+                // The conjuncts are the parts of the condition that AND joins.
                 JoinCondition::On(condition.span(), conjuncts(condition))
             } else if list.is(at, "USING") && list.is_punct(at + 1, b'(') {
                 let columns = list.part(at + 2..list.next(at + 1) - 1).span();
@@ -125,7 +133,8 @@ fn end_of_condition(rest: Cursor<'_>) -> usize {
     rest.top_level().find(ends).unwrap_or(rest.len())
 }
 
-/// Reads the source that begins at the token `at`, and moves `at` behind it.
+/// Reads the source that begins at the token `at`, and moves `at` behind it. `read` then fills in its `joined_end`, and any ON or
+/// USING condition.
 fn source<'a>(
     reader: &mut BlockReader<'a>,
     list: Cursor<'a>,

@@ -4,7 +4,8 @@
 //! (`crate::alter`).
 //!
 //! An `Extension` describes DDL that looks additive, and has nothing to do with CREATE EXTENSION. Whether it really is depends on
-//! the table's current definition. A list of words, as in `is(at, "A B")` or `has("A B")`, means any one of them.
+//! the table's current definition. A list of words, as in `is(at, "A B")` or `has("A B")`, means any one of them. `is_phrase`
+//! matches words in sequence, with `|` between alternatives.
 
 use super::token_list;
 use crate::{
@@ -36,15 +37,17 @@ pub struct NestedDdl {
 }
 
 impl<'s> Ddl<'s> {
-    /// Reads one such statement. `None` for any other.
+    /// Reads a statement of one of the kinds that `Ddl` lists. `None` for any other.
     pub fn read(text: &'s str) -> Option<Self> {
         // The session's `standard_conforming_strings` is not known here, so try on, and then off.
         let list = token_list(text, true).or_else(|_| token_list(text, false)).ok()?;
         let all = list.cursor();
+
+        // `parents` are the tables that its foreign keys reference.
         let parents = all.indexes().filter(|at| all.is(*at, "REFERENCES"));
         let parents = parents.filter_map(|at| Some(&text[name_at(all, at + 1)?.bytes()]));
 
-        // Find the index of the first relation, and whether further ones may follow it after commas.
+        // Find the token at which the first relation is named, and whether further ones may follow it after commas.
         let (mut at, is_list) = match () {
             () if all.is(0, "TRUNCATE") => (1, true),
             () if all.is_phrase(0, "DROP TABLE|INDEX") => (2, true),
@@ -73,6 +76,7 @@ impl<'s> Ddl<'s> {
         // Read the relations.
         let mut relations = Vec::new();
         loop {
+            // Skip the optional words before a name.
             while all.is(at, "TABLE IF EXISTS ONLY") {
                 at += 1;
             }
@@ -101,7 +105,8 @@ impl<'s> Ddl<'s> {
 }
 
 impl NestedDdl {
-    /// `None` if the body has no such DDL. Strings count, because it may execute them.
+    /// Searches the body of a routine or DO block for the statements that `Ddl` lists. `None` if it has none. Text inside strings
+    /// counts too, because the body may execute it.
     pub fn of(body: &str) -> Option<Self> {
         let (lower, mut found) = (body.to_ascii_lowercase(), None::<Self>);
         let in_name = |c: char| c.is_alphanumeric() || c == '_';

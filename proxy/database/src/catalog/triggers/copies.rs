@@ -21,7 +21,8 @@
 //!
 //! `Fired` is one trigger as one write fires it, and its `Firing` lists the events of that write and of its undo. A `RowChange`
 //! is one statement of a trigger on the copy. Its `Action` is the kind of statement, where `Overwrite` means a REPLACE or an
-//! upsert. `Assigned` is the form of an item in its SET list: a `Sum` (`n = n + …`), a `Query`, or a `Value` from the row.
+//! upsert. `Assigned` is the form of an item in its SET list: a `Sum` (`n = n + …`), a `Query`, or a `Value` from the row. Its
+//! `values` are the row of an INSERT or REPLACE, each with its column's name, and its `condition` is its WHERE clause.
 
 use super::Firing;
 use super::{Fired, other_tables};
@@ -40,8 +41,8 @@ use atone_sql::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The obstacle, if this trigger maintains a copy that a rollback would not leave as it was. The text also says what the operator
-/// can do about it.
+/// The obstacle, if this trigger maintains a copy that a rollback would not leave as it was. A table that the triggers only
+/// append to is no such copy. The text also says what the operator can do about it.
 pub(super) fn unrestored_copy(fired: &Fired<'_>) -> Option<String> {
     let Fired { trigger, entry, table, firing, .. } = fired;
     other_tables::maintained_copies(entry, table, trigger).find_map(|name| {
@@ -53,6 +54,7 @@ pub(super) fn unrestored_copy(fired: &Fired<'_>) -> Option<String> {
             ));
         }
         if fires_too_early(trigger, firing) {
+            // A trigger that sets columns of `NEW` must stay a BEFORE trigger, so only its write can move.
             let way_out = if trigger.set_columns().is_empty() {
                 "Run the statements of atone check --sql, which make it an AFTER trigger"
             } else {
@@ -76,7 +78,7 @@ pub(super) fn unrestored_copy(fired: &Fired<'_>) -> Option<String> {
 }
 
 /// Whether a BEFORE trigger may see a row that is then skipped, or stored with other values. A row that is about to be deleted is
-/// final, unless the DELETE has IGNORE. `relies_on_unique_values` is set for such a DELETE.
+/// final, unless the DELETE has IGNORE. `relies_on_unique_values` is set for a write with IGNORE, and so stands for that here.
 pub(super) fn fires_too_early(trigger: &Trigger, firing: &Firing) -> bool {
     let may_skip_delete = firing.relies_on_unique_values && firing.by_write == [Verb::Delete];
     trigger.source.as_ref().is_some_and(|source| source.fires_before())
@@ -307,6 +309,7 @@ impl KeptTable<'_> {
 
     /// Why the copy would get another value than it had, when the undo of a DELETE inserts the row again.
     fn lost_default(&self, fired: &Fired<'_>) -> Option<String> {
+        // A trigger may give these columns a default when the undo inserts the row. The undo corrects them only afterwards.
         let defaults = self.entry.columns_with_trigger_default();
         for change in self.changes(Verb::Insert) {
             let assigned = change.assignments.iter().flat_map(|(_, assigned)| match assigned {

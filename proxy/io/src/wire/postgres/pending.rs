@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 /// Unanswered messages, oldest first. Only those needed to find statement boundaries are kept.
 #[derive(Debug, Default)]
 pub struct Pending {
+    /// Their tags.
     sent: VecDeque<u8>,
     /// The server is in COPY FROM mode and ignores Sync.
     copying: bool,
@@ -47,7 +48,8 @@ impl Pending {
         std::mem::take(&mut self.skipping)
     }
 
-    /// The number of unanswered Parse and Close messages, which are those that create or remove a name.
+    /// The number of unanswered Parse and Close messages, which create or remove a prepared statement or a portal. After an
+    /// error, the decrease of this number tells the caller how many of them the server will not carry out.
     pub fn naming(&self) -> usize {
         self.sent.iter().filter(|tag| matches!(**tag, b'P' | b'C')).count()
     }
@@ -61,6 +63,7 @@ impl Pending {
     pub fn sent(&mut self, tag: u8) {
         self.skipping &= tag != b'S';
         match tag {
+            // The server ignores the messages of these two arms, so no reply is awaited.
             _ if self.skipping => {}
             b'S' if self.copying => {}
             b'Q' | b'F' | b'S' | b'P' | b'B' | b'D' | b'E' | b'C' => self.sent.push_back(tag),

@@ -17,7 +17,10 @@
 //! * The row-lock waits inside databases, which `Graph` calls `stuck`.
 //!
 //! A cycle is a list of parties in which each waits for the next, and the last for the first. `Held` gives read access to the
-//! global locks, and a `SessionId` names a proxy's stream.
+//! global locks. Its `others(want, None)` lists the holders that conflict with the request of a local transaction.
+//!
+//! A `Connection` is a database's name with the id of one connection there. A `SessionId` is no database session: it names a
+//! proxy's stream to the leader. A `Wakeup` belongs to one waiting request, and either makes it try again or fails it.
 
 use super::yielding::YieldingWaits;
 use super::{
@@ -43,7 +46,7 @@ pub(in crate::leader) struct Graph {
     stuck: BTreeMap<Connection, RowWait>,
     /// The connections in `stuck`, by global transaction.
     row_waits_by_xid: BTreeMap<Xid, BTreeSet<Connection>>,
-    /// The connections they wait for, with the number of waiters.
+    /// The connections that the statements in `stuck` wait for, each with its number of waiters.
     awaited: BTreeMap<Connection, usize>,
     /// Local transactions that wait for a global lock while holding row locks.
     locals: BTreeMap<Connection, (LockRequest, Arc<Wakeup>)>,
@@ -154,7 +157,8 @@ impl Graph {
     /// search for a cycle.
     pub(crate) fn report_row_wait(&mut self, reporter: SessionId, stuck: RowLockWait) -> Option<Party> {
         let connection = Connection::new(&*stuck.resource, stuck.session)?;
-        // Another proxy may see the same wait without knowing its transaction.
+        // Another proxy may see the same wait without knowing its transaction. Its report must not replace one that names the
+        // transaction.
         let known = self.stuck.get(&connection);
         if known.is_some_and(|known| known.reporter != reporter && known.xid.is_some() && stuck.xid.is_none())
         {
@@ -255,6 +259,7 @@ impl Graph {
             let xid = if let Party::Global(xid) = self.owner(connection) { Some(xid) } else { None };
             Actor {
                 xid,
+                // A blocker's number may stand for prepared XA branches, which have no connection to show.
                 connection: Some(connection.number).filter(|number| RowLockWait::is_connection(*number)),
             }
         };
@@ -313,6 +318,7 @@ impl Waiters {
         };
         match who {
             Party::Global(xid) => {
+                // `queued_behind` gives the holders of the keys that its Registers want, and the waiters ahead of them.
                 found.extend(self.queued_behind(*xid, held).into_iter().map(Party::Global));
                 graph.row_waits_of(*xid).for_each(|(connection, _)| found.extend(in_database(connection)));
             }
@@ -380,7 +386,8 @@ impl Waiters {
             Party::Global(xid)
                 if self.graph.readers.contains_key(who) || self.is_blocked(*xid, held) || reserves(who) =>
             {
-                // It waits at the leader. An xid begins with its time, so the greatest one is the youngest.
+                // It waits at the leader: in a locking read, in the lock queue (`is_blocked`) or for a reservation. An xid begins
+                // with its time, so the greatest one is the youngest.
                 Some((1, Some(*xid)))
             }
             // It waits only in a database.

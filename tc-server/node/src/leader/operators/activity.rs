@@ -2,6 +2,9 @@
 //!
 //! A *wait* is a request that waits for a lock. An *origin* describes the client session that has run a branch, or has begun a
 //! global transaction. A *sample* is the cluster's counts at one time, from which rates are computed.
+//!
+//! An `Actor` is a waiter or a blocker, named by its xid, its database connection or both. `state` is the replicated state, and
+//! `memory` is what only this leader knows, such as the queues.
 
 use crate::leader::{
     Leader,
@@ -40,8 +43,8 @@ fn blockers_of<'a>(
     };
 
     // The blockers come key by key, and for each key the holders of the global lock come first. Only those as strong as the first
-    // are shown. A global lock is the strongest. Next are a granted reservation and a lock that can be overtaken (`Passable`),
-    // and a waiting reservation is the weakest.
+    // are shown. A global lock is the strongest. Next are a granted reservation and a blocker that can be overtaken (`Passable`),
+    // such as a global lock on a parent row. A waiting reservation is the weakest.
     let by_key = all.chunk_by(|one, next| one.0 == next.0).take(MAX_KEYS_SHOWN);
     by_key
         .map(|of_key| {
@@ -67,7 +70,8 @@ impl Leader {
         self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a call to the target of a TCC branch or a saga step, with its error if it has failed.
+    /// Counts one of the coordinator's calls to an HTTP service, with its error if it has failed. Such calls do the work of the
+    /// branches that have no database: TCC branches (try, confirm, cancel) and saga steps.
     pub(in crate::leader) fn record_attempt(
         &self,
         xid: Xid,
@@ -187,6 +191,8 @@ impl Leader {
     /// Runs forever. Once a second it writes problems to the node's log output, takes a sample, and copies the origins of blocked
     /// and slow transactions to the Raft log.
     pub async fn observe(&self) {
+        // The problems that have been logged, so that each is logged once. `deliveries` has those of calls and messages to HTTP
+        // services and brokers.
         let mut deliveries = BTreeSet::new();
         let mut problems = BTreeSet::new();
         loop {
@@ -204,8 +210,9 @@ impl Leader {
         }
     }
 
-    /// Hands the transactions that these effects finished to the trace exporter, if there is one. `effects` names the
-    /// transactions that applied log entries have decided, or in which they have changed a branch (`moved`).
+    /// Hands the transactions that these effects finished to the trace exporter, if there is one. It sends them to an
+    /// OpenTelemetry collector. `effects` names the transactions that applied log entries have decided, or in which they have
+    /// changed a branch (`moved`).
     pub(in crate::leader) fn export_finished(&self, state: &State, effects: &Effects) {
         let Some(exporter) = self.inbox.exporter.get() else { return };
         let origins = &mut self.activity().origins;

@@ -6,7 +6,14 @@
 //! record, after which the branch can never commit.
 //!
 //! A transaction *depends* on those whose undecided rows it has read, and its commit waits for their decisions. It is *in doubt*
-//! if coordinators that have lost their data may have decided it.
+//! if coordinators that have lost their data may have decided it. It is *rollback-only* once a branch has failed.
+//!
+//! *Phase two* is the work on the branches after the decision. *AT* is the ordinary kind of branch, which has an undo record.
+//! *Seata* is another transaction manager. Its clients can use this coordinator, and run the phase two of their own branches.
+//!
+//! `state` is the replicated state, and `memory` is what only this leader knows. A *job* in `memory` is a task that a branch
+//! needs. `memory.refresh` brings a transaction's jobs up to date, and `inbox.wake` wakes the loop that sends them to the
+//! proxies.
 
 use super::{Watch, plain, unavailable};
 use crate::leader::{Leader, proxies::TaskTarget};
@@ -25,7 +32,7 @@ const RESOLVE: Duration = Duration::from_secs(10);
 /// How much of that time a live session gets to report its branch. The rest is for the guard insert.
 const PHASE_ONE: Duration = Duration::from_secs(5);
 
-/// While this guard lives, the transaction's unreported branches get Resolve tasks.
+/// While this value lives, the transaction's unreported branches get Resolve tasks.
 struct Committing {
     leader: Arc<Leader>,
     xid: Xid,
@@ -34,6 +41,7 @@ struct Committing {
 impl Committing {
     fn new(leader: &Arc<Leader>, xid: Xid) -> Self {
         leader.with(|state, memory| {
+            // This is a count, because several requests may commit the same transaction at once.
             *memory.committing.entry(xid).or_default() += 1;
             memory.refresh(state, xid);
         });
@@ -57,8 +65,8 @@ impl Drop for Committing {
     }
 }
 
-/// While this guard lives, the transaction is in `proposed_commits`. Its locks then cause no early refusal of a Seata branch,
-/// because the commit is ahead of that branch in the log.
+/// While this value lives, the transaction is in `proposed_commits`. The leader usually refuses a Seata branch whose key is held,
+/// without logging it. It does not do so for this holder, whose commit is ahead of that branch in the log and will free the key.
 struct Proposed<'a>(&'a Leader, Xid);
 
 impl<'a> Proposed<'a> {
@@ -104,8 +112,7 @@ impl Leader {
         let deadline = Instant::now() + RESOLVE;
         let answer = self.decide_commit(xid, by, &mut watch, deadline).await;
         let deadline = deadline.max(Instant::now() + PHASE_TWO);
-        // If it was rolled back instead, wait for the undo, so that the caller usually finds the rows
-        // restored.
+        // If it was rolled back instead, wait for the undo with `undone`, so that the caller usually finds the rows restored.
         match answer {
             Answer::Refused(Refusal::Finished { .. }) => match self.undone(xid, &mut watch, deadline).await {
                 Answer::Status(status, reason) => Answer::Refused(Refusal::Finished { status, reason }),
@@ -122,7 +129,8 @@ impl Leader {
                 answer
             }
             Answer::Status(TxStatus::Committed, _) => {
-                // The caller's next read must see the rows of its XA branches. Seata's clients also expect their confirms.
+                // The caller's next read must see the rows of its XA branches. Seata's clients also expect the phase two of their
+                // branches to be done, such as a confirm call.
                 while self.has_awaited_branch(xid)
                     && tokio::time::timeout_at(deadline, watch.changed()).await.is_ok()
                 {}
@@ -242,13 +250,15 @@ impl Leader {
         }
     }
 
-    /// What is known of the transaction's branches. It also marks the open ones as awaited. `awaits_reports`: live sessions still
-    /// have time to report.
+    /// What is known of the transaction's branches. `awaits_reports` says that live sessions still have time to report.
+    ///
+    /// `request_commit` marks the open branches as awaited, and returns a reason if the commit must wait for one.
     fn known(&self, xid: Xid, awaits_reports: bool) -> Known {
         self.with(|state, memory| {
             let Some(tx) = state.transaction(xid) else {
-                // Its begin may be accepted but not logged yet, and will then be logged just before the commit. It has no
-                // registered branch, but may have an open one.
+                // Its begin may be `accepted`, which means answered but not logged yet, and will then be logged just before the
+                // commit. It has no registered branch, but may have an open one. Only such a begin has a `tenant` here, which is
+                // the group of proxies that may use the transaction.
                 let tenant = self.accepted.tenant_of(xid);
                 return match tenant.map(|tenant| memory.open.request_commit(xid, &tenant)) {
                     Some(Some(reason)) => Known::Open(reason),

@@ -8,6 +8,10 @@
 //! A rollback is *blocked* if its rows were changed without the proxy. A `Remedy` says how one branch is finished: by the normal
 //! undo, by overwriting those changes, by subtracting the branch's own differences, or by keeping the rows as they are. A `Step`
 //! is one branch with its remedy.
+//!
+//! The leader has no rows, so it sends each request to a proxy as a task. A `TaskTarget` says which proxies may get it: those
+//! that serve the branch's database for the transaction's *tenant*, which is a group of proxies that sees only its own
+//! transactions.
 
 use super::rollback::truncate_reason;
 use crate::leader::{Leader, proxies::TaskTarget};
@@ -27,7 +31,7 @@ pub struct BlockedUndo {
     pub xid: Xid,
     /// Their database.
     pub target: TaskTarget,
-    /// Newest first, each with the key of its undo record.
+    /// Newest first, each with the secret that checks the signature of its undo record.
     pub branches: Vec<(BranchId, Option<UndoKey>)>,
     /// The tables in which they hold rows, as lock keys name them.
     pub tables: Vec<String>,
@@ -36,11 +40,13 @@ pub struct BlockedUndo {
 impl BlockedUndo {
     /// The blocked undos of one transaction, one for each blocked branch.
     pub fn all_of(xid: Xid, tx: &Transaction) -> Vec<Self> {
+        // `Kind::At` is the ordinary kind of branch, which has an undo record. Here, *open* means that its undo is not finished.
         let open =
             || tx.branches.iter().filter(|(_, branch)| branch.kind == Kind::At && branch.status.is_open());
         let behind = |blocked: &Branch| {
             // Take the unfinished branches of that database, newest first, as the undo does. Stop at one whose undo must wait for
-            // a newer branch of a Seata client, which may be in the same database.
+            // a newer branch of a client of Seata, another transaction manager that this coordinator serves. Such a client names
+            // databases differently, so its branch may be in the same one.
             let mut waiting = Vec::from_iter(open().filter(|(_, other)| other.resource == blocked.resource));
             waiting.sort_by_key(|(_, branch)| Reverse(branch.sequence));
             let waiting = waiting.into_iter().take_while(|(_, branch)| tx.is_next_to_undo(branch));
@@ -83,7 +89,8 @@ impl Leader {
         let reply = self.operate(undo.xid, &undo.target, Request::Apply(keyed, operator.clone())).await?;
         let Reply::Applied(done, why) = reply else { return Err(UNEXPECTED.to_owned()) };
 
-        // Log the steps that the proxy has done. The log has no resolution for a difference, so that counts as a restore.
+        // Log the steps that the proxy has done. A normal undo needs no resolution, and is only logged as done. The log's
+        // `Resolution` has no variant for `Difference`, so that is logged as a restore, and its reason says what it was.
         let mut entries = Vec::new();
         for Step { branch, remedy, .. } in steps.into_iter().take(done) {
             let (how, prefix) = match remedy {
@@ -117,7 +124,8 @@ impl Leader {
         let resources = Vec::from_iter(self.memory().proxies.databases.keys().cloned());
         let mut all = Vec::new();
         for resource in resources {
-            // Any proxy of the database may answer. The request concerns no transaction, so its task has a dummy xid.
+            // The request concerns no transaction, so its task has a dummy xid. Its target names no tenant and no `lineage`, the
+            // identity of a database, and needs no signing secret.
             let target = TaskTarget { resource, lineage: None, tenant: String::new(), signed: false };
             let records = match self.operate(Xid::from_u128(0), &target, Request::List(xid, limit)).await {
                 Ok(Reply::List(records)) => Ok(records),

@@ -1,10 +1,11 @@
 //! The wait of a read at `read_committed`. A proxy buffers a result until the writers of its undecided rows are decided.
 //!
-//! The proxy finds those writers in its lock view, and learns their outcomes from it too. It waits here because the leader has the
-//! wait-for graph. The wait ends when all writers have committed, or as soon as one has ended so that the read must be repeated.
+//! The proxy finds those writers in its copy of the global locks, and learns their outcomes from it too. It waits here because
+//! the leader has the wait-for graph. The wait ends when all writers have committed, or as soon as one has ended so that the read
+//! must be repeated.
 //!
-//! A `CheckRead` names the writers, and the tables that were read. `Answer::ReadChecked` only ends the wait. It does not say that
-//! the result is valid.
+//! A `CheckRead` names the writers, the database (`resource`) and the tables that were read. With `everything`, any table there
+//! may have been read. `Answer::ReadChecked` only ends the wait. It does not say that the result is valid.
 //!
 //! A result is *void* if one of its writers was undone, or has committed other branches that the read may have missed. With
 //! `holds_rows`, the reader holds row locks in its database, which an undo may need.
@@ -66,7 +67,8 @@ fn obstacle<'t>(tx: &'t Transaction, check: &CheckRead) -> Option<&'t Key> {
     })
 }
 
-/// Whether this writer has ended so that the read is void. A writer that is no longer retained in full counts as such.
+/// Whether this writer has ended so that the read is void. A writer that has finished so long ago that the state no longer has
+/// its branches counts as such.
 fn has_invalidated(state: &State, xid: Xid, check: &CheckRead) -> bool {
     let Some(tx) = state.transaction(xid) else { return true };
     match tx.decision {
@@ -94,13 +96,14 @@ fn over(state: &State, check: &CheckRead) -> Option<Answer> {
     Some(Answer::Refused(Refusal::Finished { status, reason }))
 }
 
+/// The lock conflict that tells the reader which writer, and which of its keys, is in the way.
 fn refusal(key: &Key, check: &CheckRead, xid: Xid, status: TxStatus) -> Refusal {
     conflict(&Lock { resource: check.resource.as_str().into(), key: key.to_lock_key() }, xid, status)
 }
 
 /// The transactions in `behind` whose changes to these tables may still be undone. The error is the conflict with one that the
-/// reader must not wait for: its rollback is blocked, or its undo may need the reader's row locks. Unless `in_time` is set, the
-/// reader may wait for none.
+/// reader must not wait for: its rollback is blocked, or its undo may need the reader's row locks. `in_time` says that the reader
+/// may still wait. Without it, any such transaction is a conflict.
 fn remaining(
     state: &State,
     check: &CheckRead,
@@ -126,7 +129,8 @@ fn remaining(
 }
 
 impl Leader {
-    /// Waits for the writers of a read, after a linearizable read of the state.
+    /// Waits for the writers of a read. `linearize` first makes sure that this node has applied every acknowledged entry, so that
+    /// the state is not older than what the proxy has seen.
     pub(in crate::leader) async fn check_read(self: &Arc<Self>, check: CheckRead) -> Answer {
         if check.tables.len() > MAX_TABLES {
             let why = format!("{} tables in one check exceed the limit of {MAX_TABLES}", check.tables.len());
@@ -154,7 +158,8 @@ impl Leader {
             None,
         );
         loop {
-            // Look again whenever a writer has changed. After the deadline, any remaining writer is a conflict.
+            // Look again whenever a writer has changed. `woken` is `Ok(Some(…))` if the wait was failed, as for a deadlock
+            // victim, and an error after the deadline. Any remaining writer is then a conflict.
             let woken = tokio::time::timeout_at(deadline, standing.wakeup.woken()).await;
             if let Ok(Some(refusal)) = woken {
                 return Answer::Refused(refusal);
