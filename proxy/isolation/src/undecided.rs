@@ -6,7 +6,9 @@
 //!
 //! The *view* is a copy of the leader's locks, which a stream of events keeps up to date. A *mark* is a time on its clock. The
 //! view is certainly current while it has a *lease*, or after a question to the leader has *confirmed* it. `read_leased` and
-//! `read_confirmed` look at it in those two ways. `peek` needs neither, so the methods that say "seems" give only advice.
+//! `read_confirmed` look at it in those two ways. `peek` needs neither, so the methods that say "seems" give only advice. All
+//! three pass a `Database`, which is the view of one database's locks, and not a connection. Until a leader has sent the first
+//! view, `peek` returns `None`.
 //!
 //! A table is *enlisted* if global transactions have used it lately. No other table has global locks. A database that
 //! `is_read_only` is a replica. The coordinator does not know it, so it counts as having no undecided rows.
@@ -46,7 +48,8 @@ const OUTAGE_POLL: Duration = Duration::from_millis(250);
 /// What is known of a listed branch's rows.
 #[derive(Debug, Clone)]
 pub enum Images {
-    /// The branch has committed locally. Its tables may have been altered since: see [`UndoRecord::adapt`].
+    /// The branch's undo record is at hand. That does not show the branch's state: a proxy caches its own record before the local
+    /// commit, and a cached record outlasts an undo. Its tables may have been altered since: see [`UndoRecord::adapt`].
     Known(Arc<UndoRecord>),
     /// The branch has not committed locally, or has finished since it was listed.
     Absent,
@@ -68,6 +71,8 @@ impl Images {
             Self::Unreadable => return None,
         };
         let rows = record.rows.iter().filter(|row| entry.is(&record.tables[row.table as usize]));
+
+        // In a table without a key, each row's `key` is empty. Such a row cannot be named by key values, so the result is `None`.
         rows.filter(|row| row.after.is_some())
             .map(|row| (!row.key.is_empty()).then(|| row.key.clone()))
             .collect()
@@ -150,8 +155,9 @@ impl UndecidedRows {
         self.view.peek(|view| view.has_holders(table, xid)).unwrap_or(false)
     }
 
-    /// Whether a read that began at `since` was *quiet*: the `names` of its tables alone show that it has met no undecided row.
-    /// False if that cannot be shown. See [`Database::is_quiet`].
+    /// Whether a read that began at `since` was *quiet*: it has certainly seen only whole, committed transactions, besides `xid`.
+    /// Only the `names` of its tables are compared with the view, and no rows. False if that cannot be shown. See
+    /// [`Database::is_quiet`].
     pub async fn was_quiet(&self, since: Moment, xid: Option<Xid>, names: &[String]) -> bool {
         let is_quiet = |view: &Database| view.is_quiet(since, xid, names);
         if let Some(is_quiet) = self.view.read_leased(is_quiet) {
@@ -173,6 +179,9 @@ impl UndecidedRows {
 
     /// Whether rows may have been undone after the mark `since` in a table with this name, of any schema. The changes of all
     /// transactions count, except counter updates, which `Changes::Storable` leaves out.
+    ///
+    /// Without a view no undo can be ruled out, so the answer is true. The statement has failed already, and true only gives its
+    /// client an error that it will retry.
     pub async fn may_have_undone_table(&self, name: &str, since: Moment) -> bool {
         self.catch_up().await;
         let window = Window::since(since);
@@ -191,7 +200,8 @@ impl UndecidedRows {
         self.view.peek(look).flatten().unwrap_or(true)
     }
 
-    /// Whether a write of one of these keys seems to have been undone after a mark. `None` if there is no view.
+    /// Whether a write of one of these keys seems to have been undone after a mark. `None` if there is no view, because the
+    /// callers differ in what they assume then.
     pub(crate) fn has_undone_key(&self, keys: &[LockKey], since: Moment) -> Option<bool> {
         let rows = RowSet::of_keys(keys);
         self.view.peek(|view| {
@@ -221,7 +231,8 @@ impl UndecidedRows {
     }
 
     /// Whether a write of one of these keys, which `xid` has just reserved, seems to have been undone after the mark `since`.
-    /// A wrong `false` is safe: the check after the statement still finds any global lock on the rows that it took.
+    /// Without a view the answer is false. A wrong `false` is safe: the check after the statement still finds any global lock on
+    /// the rows that it took.
     pub(crate) async fn was_undone_before_grant(
         &self,
         xid: Option<Xid>,
@@ -337,6 +348,9 @@ impl UndecidedRows {
     }
 
     /// Looks at up to `limit` cached records, and drops those that are no longer needed.
+    ///
+    /// A branch is `Ended` if the view still remembers its transaction's commit or undo. A running statement may ask what it had
+    /// changed, so its record stays, though a large one only for a minute. The record of a `Forgotten` branch is dropped.
     fn prune_records(&self, limit: usize) {
         self.records.prune(limit, Instant::now(), |xid, branch| {
             let in_view = self.view.peek(|view| {
@@ -352,7 +366,8 @@ impl UndecidedRows {
         });
     }
 
-    /// Caches the records that statements may ask for, and drops the others, forever.
+    /// Runs three loops, forever. One caches the records of branches that roll back, and one drops the records that no statement
+    /// will ask for. `follow_outages` polls the undo table while no coordinator answers, once a statement has asked for that.
     pub async fn maintain_records(&self) {
         let pruning = async {
             loop {

@@ -1,6 +1,7 @@
 //! What a proxy learns about its cluster from the leader: the time, and the members' addresses.
 //!
-//! Xids carry the cluster's time, and not that of the proxy's host. So no wrong wall clock can make them too old or too new.
+//! Xids carry the cluster's time, so that a wrong wall clock on the proxy's host does not make them too old or too new. Only
+//! before the first connection, when the cluster's time is unknown, does `new_xid` fall back to that wall clock.
 
 use super::Client;
 use atone_protocol::Xid;

@@ -2,6 +2,9 @@
 //!
 //! The *outbox* holds published messages until they are delivered. The *barrier* holds the tokens of calls that a service has
 //! handled. `SYNTAX` also creates `atone.enlisted`, `atone.resolutions` and `atone.progress`: see `crate::own_tables`.
+//!
+//! The statements on these tables are built once for both dialects, in `crate::service`. This file has what that code needs from
+//! MySQL: the fragments in `SYNTAX`, and `select_text` and `change`, with which `service::portable` runs the finished SQL.
 
 use super::{MySql, connect::close_quietly};
 use crate::{BackendError, own_tables::Syntax};
@@ -9,12 +12,18 @@ use mysql_async::{Row, Value, prelude::Queryable};
 use std::sync::Arc;
 
 pub(crate) const SYNTAX: Syntax = Syntax {
+    // The server's time in Unix microseconds, for columns such as `created_at`.
     now: "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))",
+    // These enclose a text in hexadecimal: `X'6162'` is `ab`.
     hex: ("X'", "'"),
+    // These enclose `table (…) VALUES (…)`, for an INSERT that skips an existing key. Only PostgreSQL needs a suffix.
     insert: ("INSERT IGNORE INTO", ""),
+    // `WHERE token IN (…)` follows. Both DELETEs use the multi-table form, which accepts an index hint.
     delete_barriers: "DELETE atone.barrier FROM atone.barrier FORCE INDEX (PRIMARY)",
+    // The prefix of a statement that must use indexes. MySQL needs none, because `outbox_by` puts a hint after the table's name.
     by_index: "",
     outbox_by: |index| format!("atone.outbox FORCE INDEX ({index})"),
+    // With `outbox_by`, this makes `DELETE atone.outbox FROM atone.outbox FORCE INDEX (PRIMARY) WHERE id IN (…)`.
     delete_from: "DELETE atone.outbox FROM",
     for_each_key,
     create_outbox: "CREATE TABLE IF NOT EXISTS atone.outbox (
@@ -46,7 +55,9 @@ pub(crate) const SYNTAX: Syntax = Syntax {
         PRIMARY KEY (xid, branch),
         KEY (recorded_at)) ENGINE = InnoDB",
     create_progress: "CREATE TABLE IF NOT EXISTS atone.progress (one INT PRIMARY KEY, time_ms BIGINT NOT NULL) ENGINE = InnoDB",
+    // This follows `INSERT INTO atone.progress VALUES (1, time)`. The caller replaces `{time}` with the same time.
     advance_progress: "ON DUPLICATE KEY UPDATE time_ms = GREATEST(time_ms, {time})",
+    // This follows `INSERT INTO atone.enlisted VALUES (name, now())`.
     renew_enlisted: "ON DUPLICATE KEY UPDATE used_at = now()",
     create_barrier: "CREATE TABLE IF NOT EXISTS atone.barrier (
         token VARBINARY(128) NOT NULL PRIMARY KEY,
@@ -61,7 +72,9 @@ const MIGRATION: [&str; 2] = [
     "ALTER TABLE atone.outbox ADD traceparent VARBINARY(55) NOT NULL DEFAULT ''",
 ];
 
-/// Repeats a query for each key and its limit, in one UNION.
+/// Repeats a query for each key and its limit, in one UNION. `query` has the placeholders `{key}` and `{limit}`, as in
+/// `… WHERE message_key = {key} LIMIT {limit}`. Keys are inserted unescaped, so each must be an SQL literal already. `keys` must
+/// not be empty.
 fn for_each_key(query: &str, keys: &[(String, usize)]) -> String {
     let each =
         keys.iter().map(|(key, limit)| query.replace("{limit}", &limit.to_string()).replace("{key}", key));

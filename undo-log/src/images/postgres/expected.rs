@@ -16,8 +16,10 @@
 //!
 //! A `Fragment` is a query with markers that each run fills in. `TableKeys` has what the catalog says about a table's keys, and
 //! `Layout` is its binary row format. An `Outline` is a parsed statement, a `Block` is one query or write within it, and a
-//! `Cursor` is a range of its tokens. A *derived* key is one on generated columns or expressions. A table's `insert_order` has
-//! the columns that an INSERT without a column list fills.
+//! `Cursor` is a range of its tokens. A table's `insert_order` has the columns that an INSERT without a column list fills.
+//!
+//! The *row key* identifies a table's rows, and is usually its primary key. A *derived key* is one on generated columns or
+//! expressions. It is unrelated to SQL's *derived table*, a subquery in FROM, which `Locking::derived` describes.
 
 use super::extra_columns::{Columns, rewrite_locking_read};
 use super::{
@@ -159,9 +161,8 @@ impl ExpectedRows {
             None => assigned(&outline, block),
         };
 
-        // Collect the constants that the WHERE clause lists for the columns of the written table, or of the only locked one. That
-        // table is found by the bytes of its alias or name (`reference`). A read that locks rows inside a derived table gives
-        // none.
+        // Find the written table, or the only locked one. This `reference` is the byte range of its alias or name in the text,
+        // such as that of `o` in `UPDATE orders o`. There is none for a read that locks rows inside a subquery in FROM.
         let reference = match class {
             Class::Write(write) => Some(&write.reference),
             Class::Locking(Some(Locking { tables, derived: None, .. })) if tables.len() == 1 => {
@@ -169,8 +170,14 @@ impl ExpectedRows {
             }
             _ => None,
         };
+
+        // The outline counts in tokens, so the second `reference` is the index of the token with that byte range. `has_it` tests
+        // the token at one index, which `Cursor::one` selects.
         let has_it = |at: &usize| Some(&outline.cursor().one(*at).bytes()) == reference;
         let reference = block.sources.iter().filter_map(|source| source.reference()).find(has_it);
+
+        // Collect the constants that the WHERE clause lists for that table's columns. `own_comparisons` gives the comparisons of
+        // columns that may be its own: `o.id = 7` and `id = 7`, but not `other.id = 7`. Below, `one` is such a comparison.
         let comparisons =
             reference.map(|reference| own_comparisons(&outline, block, reference)).unwrap_or_default();
         let alternatives =
@@ -326,8 +333,8 @@ impl ExpectedRows {
         self.unlocked(&as_select(&self.outline, list)?)
     }
 
-    /// Removes the locking clauses from `select`, a query that has the statement's condition. `None` if the condition cannot be
-    /// evaluated twice.
+    /// Removes the locking clauses that could wait or fail from `select`, a query that has the statement's condition. Those with
+    /// SKIP LOCKED stay, because they choose the rows. `None` if the condition cannot be evaluated twice.
     fn unlocked(&self, select: &str) -> Option<Fragment> {
         if !is_repeatable(&self.outline) {
             return None;
@@ -373,7 +380,9 @@ impl ExpectedRows {
             Class::Locking(Some(locking)) => self.unlocked(
                 &rewrite_locking_read(locking, sql, Columns::default(), keys).apply_to_template(sql),
             ),
-            // `sent` is the row, or only its key parts, as a binary record. The empty column stands where the old row would.
+            // The result ends like that of a rewritten write, whose last two columns are the row and its old version. `sent`
+            // gives the SQL for the row, or its key parts, as a binary record in hexadecimal. A query has no old version, so
+            // that column is `''`.
             Class::Write(write) => {
                 self.select(&format!("{}, ''", sent(&sql[write.reference.clone()], keys.first()?.as_ref())))
             }
@@ -383,17 +392,20 @@ impl ExpectedRows {
 }
 
 impl KeySources {
-    /// The keys that one run of the statement gives, as far as they consist of integers, strings and UUIDs. The `bool` says that
-    /// no query for further rows is needed: the statement is an INSERT, or its WHERE clause lists values of the row key.
+    /// The keys that one run of the statement gives, as far as they consist of integers, strings and UUIDs.
+    ///
+    /// The `bool`, `complete`, says that no query for further keys is needed: the statement is an INSERT, or its WHERE clause
+    /// gives the row key. `GivenKeys::names_rows` is set if that clause gives any unique key. So `WHERE email = 'a'` on a unique
+    /// column sets only `names_rows`: no other row can match, but a query must still read the row's primary key.
     pub fn given_keys(
         &self,
         table: &Table,
         layout: &Layout,
         arguments: Arguments<'_, '_>,
     ) -> (GivenKeys, bool) {
-        // `canonical` gives a key's value as lock keys have it, if `row` has all its columns. `across` is true for a value that
-        // is compared across a foreign key, which has an encoding of its own. `Folds` would have the values that only the server
-        // can compute, such as those of `citext`, and is empty here.
+        // `canonical` gives a key's value as lock keys have it, if `row` has all its columns. `across` is true for either side of
+        // a foreign key. It widens integers to eight bytes, so that an `int4` child and its `int8` parent get the same lock key.
+        // `Folds` would have the values that only the server can compute, such as those of `citext`, and is empty here.
         let canonical = |key: &Key, row: &Row, across| {
             let is_given = !key.parts.is_empty() && key.parts.iter().all(|part| row.0[part.column].is_some());
             is_given.then(|| layout.canonical(table, key, row, &Folds::default(), across))?
@@ -401,8 +413,7 @@ impl KeySources {
         let mut given = GivenKeys::default();
         let mut complete = self.intent == Intent::Insert;
 
-        // Add the keys of the rows that the statement finds. `given.own` has the keys of its own table. `names_rows` says that
-        // the condition gives a unique key, so that it can match no other rows.
+        // Add the keys of the rows that the statement finds. `given.own` has the keys of its own table.
         for matched in &self.matched {
             let Some(key) = table.unique_keys().nth(matched.key) else { continue };
             for row in matched.rows(table, key, arguments).unwrap_or_default() {

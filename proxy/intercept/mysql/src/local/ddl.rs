@@ -2,17 +2,24 @@
 //! first.
 //!
 //! DDL is *additive* if undo records from before it still apply after it, as with a new column. After other DDL, an undo might
-//! not find its rows. So that DDL runs behind a *fence*, which keeps global transactions out of whole tables. `LOCK TABLES`
-//! cannot replace the fence: it would stop readers, and the undos that the DDL waits for.
+//! not find its rows. Three things order DDL and global transactions:
 //!
-//! All DDL waits in the lock queue (`atone_proxy_isolation::ddl_queue`). Even additive DDL waits in the proxy, and not in the
-//! database. There it would block the service account's reads, which open branches need to commit. A `QueuedDdl` is the
-//! statement's place in the queue. It keeps its tables *closed*: new users of them wait (`atone_proxy_isolation::closure`).
+//! * A *closure* makes the global transactions that do not use a table yet wait, while its present users go on. It is only
+//!   advice (`atone_proxy_isolation::closure`).
+//! * The *queue* makes the DDL wait. A `QueuedDdl` is its place there, and holds the closure of its tables. To *drain* them is to
+//!   wait for their present users. With `Users::Open`, as in `await_open_transactions`, those are the open or prepared local
+//!   transactions. `QueuedDdl::drain` also waits for the holders of global locks (`atone_proxy_isolation::ddl_queue`).
+//! * A *fence* is a global lock on whole tables, so no global transaction can lock rows in them. DDL that is not additive runs
+//!   behind one. `LOCK TABLES` cannot replace it: that would stop readers, and the undos that the DDL waits for.
+//!
+//! Even additive DDL queues, so that it waits in the proxy. In the database it would block the service account's reads, which
+//! open branches need to commit. DDL takes no place in the queue if none of its tables exists, or under LOCK TABLES.
 //!
 //! `Taken` names the objects whose undo records the statement would invalidate: some tables, a whole schema, or one table with an
 //! `Extension`, a change that may turn out to be additive.
 //!
-//! `OPTIONAL_WAIT` limits the waits that only reduce the risk of a conflict. When such a wait ends, the statement goes on anyway.
+//! The duration `OPTIONAL_WAIT` limits the waits that only reduce the risk of a conflict. When such a wait ends, the statement
+//! goes on anyway.
 
 use super::check::check_so_far;
 use crate::{
@@ -78,10 +85,13 @@ impl Affected {
         Ok(affected)
     }
 
-    /// Closes the parents of the tables for `wait`, and briefly waits for the local transactions that are open on them.
+    /// Closes the parents of the tables, and briefly waits for the local transactions that are open on them.
     ///
     /// An ALTER TABLE that copies its table locks the parents at its end. It would deadlock with a transaction that has written a
-    /// parent and waits for the altered table. `wait` is as long as such a transaction would wait.
+    /// parent and waits for the altered table.
+    ///
+    /// `wait` is this session's timeout for global locks. The parents open again after that time, which is about as long as such
+    /// a transaction would wait. The DDL itself waits here for at most the lesser of `wait` and `OPTIONAL_WAIT`.
     async fn close_parents(&self, resource: &Resource, session: u64, wait: Duration) -> Option<Closure> {
         let parents = Vec::from_iter(self.parents.difference(&self.tables).map(String::as_str));
         if parents.is_empty() {
@@ -95,7 +105,8 @@ impl Affected {
         Some(closure)
     }
 
-    /// Creates the statement's place in the lock queue. `session` is the id of its server connection.
+    /// Creates the statement's place in the lock queue, which closes its tables and their children. `session` is the id of its
+    /// server connection. `fence_site` raises no fence: it only collects what is needed to raise one later.
     fn queue(self, resource: &Resource, session: u64) -> QueuedDdl {
         QueuedDdl::new(resource.fence_site(Reach::only(self.tables), session), self.children)
     }
@@ -146,7 +157,10 @@ pub(crate) async fn run_ddl(
             queued.await_open_transactions(wait).await;
             return Ok((queued, parents));
         }
-        // MySQL locks the children after their parent. That deadlocks with a transaction that has written a child and writes another.
+
+        // MySQL locks the altered table first, and then its children. A transaction that has written a child row holds the
+        // child's lock. If it then inserts a child row that references the altered table, it needs that table's lock, and the two
+        // deadlock. So the open transactions get a moment to finish.
         if has_children {
             queued.await_open_transactions(OPTIONAL_WAIT.min(wait / 2)).await;
         }
@@ -157,7 +171,8 @@ pub(crate) async fn run_ddl(
         fenced.map(|()| (queued, parents))
     };
 
-    // `Optional` says that the server's lock timeout does not end this wait. `_parents` keeps the parent tables closed.
+    // `WaitKind::Optional` only says that the server's lock timeout does not end this wait. It does not apply `OPTIONAL_WAIT`,
+    // and a fence that is not raised in time still fails the DDL. `_parents` keeps the parent tables closed.
     let (queued, _parents) = match link.waiter().wait(WaitKind::Optional, Instant::now(), turn).await {
         Ok(Ok(turn)) => turn,
         Ok(Err(error)) => return link.fail(&ClientError::ddl(&error)).await,
@@ -165,8 +180,8 @@ pub(crate) async fn run_ddl(
         Err(stopped) => return link.fail(&ClientError::stopped(&stopped)).await,
     };
 
-    // Run it. For additive DDL the tables stay closed only until the statement has got its metadata lock. Other DDL keeps its
-    // fence to the end.
+    // Run it. Others may write while additive DDL runs. So `run_online_once_locked` polls whether the statement still waits for
+    // its metadata lock, and opens the tables soon after it has got it. Other DDL keeps its fence to the end.
     if is_additive {
         let mysql = link.mysql.clone();
         let mut relay = Box::pin(tx.relay(link, command));

@@ -22,9 +22,10 @@ use atone_proxy_isolation::{restricted::Restricted, table_uses::Namesakes};
 use atone_sql::stored_code::{RowUse, Searches};
 use std::time::Instant;
 
-/// Waits for the undecided changes that hide rows from `searches`. The statement is one that the proxy does not analyse, and of
-/// which it knows only the names in its text (`local::unparsed`). `searches` are its own, and those of the routines and triggers
-/// that it runs. `reach` has the tables that they may write, and `literals` the statement's values.
+/// Waits for the undecided changes that hide rows from `searches`. The proxy cannot determine which rows the statement
+/// writes, as with a CALL (`local::unparsed`), but it can still find conditions in SQL text. `searches` are those in the
+/// statement, and in the routines and triggers that it runs. `reach` has the tables that they may write, and `literals` the
+/// statement's values.
 ///
 /// Returns what must be checked before the commit. `None` means that the statement has failed, and that its error has been sent.
 pub(crate) async fn reserve_for_routines(
@@ -34,7 +35,8 @@ pub(crate) async fn reserve_for_routines(
     literals: &Literals,
     reach: &Reach,
 ) -> Result<Option<Vec<WriteEntry>>, End> {
-    // Some sessions must not wait, such as one under LOCK TABLES.
+    // Under LOCK TABLES a session must not wait, because its table locks would block the undo that it waits for. Nor may one that
+    // uses `session_track_transaction_info`, which would show the proxy's own queries to the client.
     if !may_reserve(link, tx) {
         return Ok(Some(Vec::new()));
     }
@@ -80,15 +82,17 @@ pub(crate) async fn reserve_for_routines(
             Err(error) => return link.fail(&ClientError::backend(&error)).await.map(|()| None),
         };
         for search in searches {
-            // `on` gives the search's condition for this table, or `None` if the search can miss no row there.
+            // `entry.table` is an error if the table's rows cannot be captured. No branch with an undo record may write such a
+            // table, so it is skipped. `on` gives the search's condition for the table, or `None` if it can miss no row there.
             let Some(restriction) = entry.table.as_ref().ok().and_then(|table| search.on(table)) else {
                 continue;
             };
             let mut rows = Restricted::new(&entry, restriction);
 
-            // A client can time a wait, so the condition may use only columns that it may read. That check costs a query, and
-            // matters only while the table has undecided rows. `limit_to_readable` drops any other condition, so that every row
-            // counts. The `None` here and below says that the statement has no xid.
+            // The statement waits only if an undecided row meets the condition. So with `WHERE salary > 5000`, a client could
+            // learn from the delay about a column that it may not read. `limit_to_readable` drops such a condition, so that every
+            // row counts. That costs a query, and matters only while the table has undecided rows. The `None` here and below says
+            // that the statement has no xid.
             if link.resource.undecided.has_holders(&entry.name, None) {
                 limit_to_readable(link, &mut rows).await?;
             }
@@ -102,7 +106,9 @@ pub(crate) async fn reserve_for_routines(
     let mut check = MissCheck::of_conditions(uses, None);
     let locks = check.hidden_now(&resource.undecided, literals).await;
     if !locks.is_empty() {
-        // The request must wait for these global locks even if the transaction has reserved the keys before.
+        // A request normally skips the keys that the transaction has reserved already. But a reservation is only a place in a
+        // queue, and a cascade or trigger of another transaction may have hidden the row in spite of it. So those keys are
+        // requested again, which waits for their global locks.
         tx.reservations.request_again(&locks);
         match (KeyWait { kind: Wait::Hidden, ..KeyWait::new(None, begun) }).run(link, tx, locks).await {
             Ok(_) => check.restart(&resource.undecided, literals).await,

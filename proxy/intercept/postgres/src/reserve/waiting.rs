@@ -1,4 +1,7 @@
 //! The wait in the coordinator's lock queue. It honours the session's timeouts and cancel requests, as a wait for a row lock would.
+//!
+//! The proxy enforces the lock timeout, and the server enforces the statement timeout. During a longer wait, the session runs a
+//! query that blocks on the server, where the statement timeout ends it (`atone_proxy_isolation::server_wait`).
 
 use crate::{
     link::{Link, Stop},
@@ -24,7 +27,8 @@ pub(crate) async fn timeouts(
 ) -> Result<(Duration, Duration), Stop> {
     let rows = read_settings(link, txn, place, TIMEOUTS).await?;
 
-    // The empty name would appear only in the error, which is dropped.
+    // `at` is a column of `TIMEOUTS`: 0 is `atone.lock_wait`, 1 is `lock_timeout` and 2 is `statement_timeout`. A value that
+    // `lock_wait::read` rejects counts as not set. Its first argument only names the setting in that error, so it is left empty.
     let setting = |at| lock_wait::read("", text_at(rows.first()?, at)).ok().flatten();
     let timeout = |at| setting(at).filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX);
     Ok((setting(0).unwrap_or(link.resource.lock_wait).min(timeout(1)), timeout(2)))
@@ -41,9 +45,11 @@ pub(crate) async fn await_keys(
     limit: impl FnOnce(Duration) -> Duration + Send,
     place: Place,
 ) -> Result<bool, Stop> {
+    // Listen for a cancel request from here on, so that one which arrives before the wait begins still ends it.
+    let cancelled = link.server.cancellable.cancelled();
+
     // Most keys are granted at once. The session's timeouts cost a query, so they are read only if it must wait. The empty list
     // means that it reserves no parent rows of foreign keys.
-    let cancelled = link.server.cancellable.cancelled();
     let queued = match txn.reservations.reserve(xid, locks, &[]).await {
         Progress::Granted { waited } => return Ok(waited),
         Progress::Refused(refusal) => return Err(ClientError::reservation(xid, &refusal).into()),
@@ -51,11 +57,12 @@ pub(crate) async fn await_keys(
     };
     let (timeout, _) = Box::pin(timeouts(link, txn, place)).await?;
 
-    // An earlier message has failed, so the statement will not run and need not wait.
+    // After a failed message, the client's messages are skipped until its Sync, so the statement will not run and need not wait.
+    // `Place::Idle` is exempt, because a failed batch that will be repeated waits here while `skips` is still true.
     if link.skips() && place != Place::Idle {
         return Ok(false);
     }
-    // The cancel request may have come before this wait began.
+
     let request = async {
         tokio::select! {
             biased;

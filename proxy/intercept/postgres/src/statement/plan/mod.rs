@@ -1,7 +1,7 @@
 //! The plan of a statement: all that the proxy can work out without knowing its values.
 //!
 //! A plan is built from a [template](atone_sql::template), and serves every statement that has this template, in every session of
-//! the database. Nothing that a run does can change it. What it says holds under these conditions:
+//! the database. It keeps none of a run's values. What it says holds under these conditions:
 //!
 //! | It depends on | How that is kept right |
 //! |---|---|
@@ -11,7 +11,9 @@
 //! | The definitions of its tables | A [`TablePlan`] belongs to the catalog entries that it was made from. |
 //! | A value | The plan has the index of its marker, and each run looks the value up. If the analysis must see the value itself, the statement does without a template. |
 //!
-//! The parts that only some sessions need, such as the conditions for `read_committed`, are made when the first one asks.
+//! The parts that only some sessions need, such as the conditions for `read_committed`, are made when the first one asks. Three
+//! fields are mutable state that all those sessions share. `effects` and `table_parts` cache what follows from the catalog, and
+//! `has_reloaded_functions` records that the plan has had its one reload of the catalog's functions.
 //!
 //! A *template* is a statement's text with a *marker*, such as `$1`, in place of each literal. An *outline* is the statement's
 //! parsed structure (`atone_sql::outline`). Its *class* is its kind: a read, a write, a locking read, a BEGIN and so on.
