@@ -47,6 +47,9 @@ async fn a_table_with_a_locked_row_is_not_emptied_dropped_or_reshaped() {
         for (held, change, table) in [
             (HELD, "TRUNCATE t CASCADE", "t"),
             (HELD, "TRUNCATE TABLE ONLY other, c, t", "t"),
+            (HELD, "TRUNCATE other *, c *, t", "t"),
+            (HELD, "TRUNCATE ONLY (other), ONLY (c), ONLY (t)", "t"),
+            (HELD, "ALTER TABLE ONLY (t) DROP v", "t"),
             (HELD, "ALTER TABLE t ADD extra int UNIQUE", "t"),
             (HELD, "alter table only t rename v to w", "t"),
             (HELD, "ALTER TABLE t RENAME TO t2", "t"),
