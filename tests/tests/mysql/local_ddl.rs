@@ -3,7 +3,9 @@
 
 use crate::case::impatient_schema;
 use atone_tests::fixture::Schema;
-use atone_tests::servers::Kind;
+use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::database::{APP, SERVICE};
+use atone_tests::servers::{Database, Kind, Proxy};
 use atone_tests::sql;
 use atone_tests::wait::until;
 use mysql_async::Conn;
@@ -68,6 +70,35 @@ async fn a_table_with_locked_rows_cannot_be_altered() {
                 direct.query_drop("DELETE FROM other WHERE id = 7").await.unwrap();
             }
             assert_eq!(schema.dump(kind).await, before, "{kind:?}: {text}");
+        }
+    }
+}
+
+/// The proxy cannot ask for the tables of these schemas by name. It then waits for the whole server, so the test has its own.
+#[tokio::test]
+async fn a_schema_whose_tables_are_unknown_is_not_dropped_under_a_locked_row() {
+    for kind in Kind::mysql_servers() {
+        let database = Database::lease(kind).unwrap();
+        let proxy = Proxy::start(Profile::Debug, None, &[&database]).unwrap();
+        let mut admin = sql::connect(database.port(), SERVICE, None).await.unwrap();
+        for name in ["shop_é", "shop_o'brien"] {
+            let create = format!(
+                "CREATE DATABASE `{name}`; GRANT ALL ON `{name}`.* TO app; \
+                 CREATE TABLE `{name}`.t (id INT PRIMARY KEY, v INT); INSERT INTO `{name}`.t VALUES (1, 10)"
+            );
+            admin.query_drop(create).await.unwrap();
+            let mut holder = sql::connect_app(proxy.port(kind), name).await.unwrap();
+            sql::begin(&mut holder).await.unwrap();
+            holder.query_drop(HELD).await.unwrap();
+
+            let mut other = sql::connect(proxy.port(kind), APP, None).await.unwrap();
+            let drop_schema = format!("DROP DATABASE `{name}`");
+            other.query_drop("SET @atone_lock_wait_ms = 100").await.unwrap();
+            let reported = sql::error_of(&mut other, &drop_schema).await;
+            assert_eq!(reported.0, 1205, "{kind:?}: {name}: {reported:?}");
+            assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}: {name}");
+            other.query_drop("SET @atone_lock_wait_ms = NULL").await.unwrap();
+            other.query_drop(&drop_schema).await.unwrap();
         }
     }
 }

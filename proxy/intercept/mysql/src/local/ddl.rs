@@ -22,6 +22,7 @@
 //! goes on anyway.
 
 use super::check::check_so_far;
+use super::fenced::{lift_fence, raise_fence};
 use crate::{
     error::ACCESS_DENIED,
     link::{Check, Command, End, Link, QueryResult, ServerConnection},
@@ -126,7 +127,10 @@ pub(crate) async fn run_ddl(
     let (is_additive, names) = match taken {
         Taken::Extended(table, extension) => (is_additive(link, &table, &extension).await?, vec![table]),
         Taken::Tables(names) => (false, names),
-        Taken::Schema(schema) => (false, tables_of(&mut link.server, &schema).await?),
+        Taken::Schema(schema) => match tables_of(&mut link.server, &schema).await? {
+            Some(names) => (false, names),
+            None => return Box::pin(run_behind_whole_fence(link, tx, command)).await,
+        },
     };
     let affected = Affected::of(link, names).await?;
     let wait = link.lock_wait();
@@ -262,15 +266,26 @@ async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -
     }))
 }
 
-/// The tables of a schema that the session's account can see.
-async fn tables_of(server: &mut ServerConnection, schema: &str) -> Result<Vec<TableName>, End> {
-    let Some(literal) = quoted(schema) else { return Ok(Vec::new()) };
+/// Runs DDL whose tables are not known, once no table of the database has a global lock.
+async fn run_behind_whole_fence(link: &mut Link, tx: &mut Transaction, command: &Command) -> Result<(), End> {
+    let fence = match raise_fence(link, Reach::Everything).await {
+        Ok(fence) => fence,
+        Err(failure) => return link.fail(&failure).await,
+    };
+    let relayed = tx.relay(link, command).await.map(drop);
+    lift_fence(&mut link.server, fence, relayed).await
+}
+
+/// The tables of a schema that the session's account can see. `None` if they cannot be listed: the schema's name is not plain
+/// ASCII, the query fails, or the session returns a name in another encoding than UTF-8.
+async fn tables_of(server: &mut ServerConnection, schema: &str) -> Result<Option<Vec<TableName>>, End> {
+    let Some(literal) = quoted(schema) else { return Ok(None) };
     // The LIMIT overrides the session's `sql_select_limit`.
     let query = format!(
         "SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = {literal} LIMIT {}",
         u32::MAX
     );
-    let QueryResult::Rows(rows) = server.query_one(&query).await? else { return Ok(Vec::new()) };
-    let names = rows.into_iter().filter_map(|row| String::from_utf8(row.into_iter().next()??.into()).ok());
-    Ok(names.map(|name| TableName { schema: Some(schema.to_owned()), name }).collect())
+    let QueryResult::Rows(rows) = server.query_one(&query).await? else { return Ok(None) };
+    let names = rows.into_iter().map(|row| String::from_utf8(row.into_iter().next()??.into()).ok());
+    Ok(names.map(|name| Some(TableName { schema: Some(schema.to_owned()), name: name? })).collect())
 }
