@@ -22,6 +22,11 @@ const STATEMENTS: [(Purpose, &str); 6] = [
     (Purpose::Defines, "ALTER TABLE # DROP COLUMN spare"),
 ];
 
+/// The PostgreSQL sessions that hold the locks on which others wait. The mode leaves out a session that has just been woken,
+/// which has its lock in shared mode for a moment.
+const WAIT_LOCK_HOLDERS: &str = "SELECT DISTINCT pid FROM pg_locks \
+    WHERE locktype = 'advisory' AND objsubid = 2 AND granted AND mode = 'ExclusiveLock'";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Writes,
@@ -163,11 +168,11 @@ async fn cancel_past_the_proxy(shop: &Shop) {
         for _ in &cases {
             let id = await_waiting_session(&mut direct, shop.kind, &cancelled).await;
             if shop.kind.is_postgres() {
-                let holders = "SELECT count(DISTINCT pid) FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 2 AND granted";
+                let holders = direct.query(WAIT_LOCK_HOLDERS).await.unwrap();
                 assert_eq!(
-                    run(&mut direct, holders).await,
-                    "1",
-                    "one connection of the service account serves all waits"
+                    holders.len(),
+                    1,
+                    "one connection of the service account serves all waits: {holders:?}"
                 );
                 run(&mut direct, &format!("SELECT pg_cancel_backend({id})")).await;
             } else {
@@ -324,7 +329,7 @@ async fn a_wait_outlasts_the_connection_that_holds_its_lock() {
         let end_connection = async {
             await_waiting_session(&mut admin, kind, &[]).await;
             let find = match kind.is_postgres() {
-                true => "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 2 AND granted",
+                true => WAIT_LOCK_HOLDERS,
                 false => {
                     "SELECT IS_USED_LOCK(REGEXP_SUBSTR(info, 'atone.wait.[0-9]+')) FROM information_schema.processlist WHERE state = 'User lock'"
                 }
