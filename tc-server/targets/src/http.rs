@@ -41,10 +41,28 @@ pub(super) struct Http {
     connector: HttpsConnector<HttpConnector>,
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     url: Uri,
-    /// The `Authorization` for a user and password in the URL.
-    basic: Option<String>,
+    /// The user and password in the URL, if it has any.
+    account: Option<Account>,
     /// Signs each call, if the target has a secret.
     signer: Option<Hmac<Sha256>>,
+}
+
+/// The credentials for Basic authentication.
+struct Account {
+    password: String,
+    /// `user:password` in Base64, as the header `Authorization` has it.
+    token: String,
+}
+
+impl Account {
+    fn of(url: &Uri) -> Option<Self> {
+        let (account, _host) = url.authority()?.as_str().rsplit_once('@')?;
+        let (user, password) = account.split_once(':').unwrap_or((account, ""));
+        Some(Self {
+            password: password.to_owned(),
+            token: BASE64_STANDARD.encode(format!("{user}:{password}")),
+        })
+    }
 }
 
 impl Http {
@@ -53,11 +71,7 @@ impl Http {
         let url = config.url.parse().ok().filter(is_base);
         let url =
             url.ok_or("url: expected a URL without a query, such as \"http://127.0.0.1:9000/payments\"")?;
-        let basic =
-            url.authority().and_then(|authority| authority.as_str().rsplit_once('@')).map(|(account, _)| {
-                let (user, password) = account.split_once(':').unwrap_or((account, ""));
-                format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")))
-            });
+        let account = Account::of(&url);
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
 
@@ -73,7 +87,7 @@ impl Http {
             connector,
             client,
             url,
-            basic,
+            account,
             signer: signer.map_err(|error| format!("the secret: {error}"))?,
         })
     }
@@ -97,7 +111,8 @@ impl Http {
             request =
                 request.header("atone-signature", format!("t={now},v1={:x}", signer.finalize().into_bytes()));
         }
-        let basic = self.basic.as_deref().map(|basic| ("authorization", basic));
+        let basic = self.account.as_ref().map(|account| format!("Basic {}", account.token));
+        let basic = basic.as_deref().map(|basic| ("authorization", basic));
         let defaults = [
             ("content-type", call.content_type()),
             ("accept", "*/*"),
@@ -125,13 +140,27 @@ impl Http {
             StatusCode::TOO_EARLY => FailureKind::InProgress,
             _ => FailureKind::Failed,
         };
-        let text = excerpt(&body.ok().and_then(Result::ok).unwrap_or_default().to_bytes(), &call.headers);
+        let text =
+            self.excerpt(&body.ok().and_then(Result::ok).unwrap_or_default().to_bytes(), &call.headers);
         let separator = if text.is_empty() { "" } else { ": " };
         Err(Failure {
             why: format!("HTTP {}{separator}{text}", head.status.as_u16()),
             kind,
             retry_after: retry_after(&head.headers),
         })
+    }
+
+    /// The start of a response, for display. A service may repeat the credentials that it refuses, so those of the URL are masked.
+    /// So is each long word in the values of `sent`, the call's own headers.
+    fn excerpt(&self, body: &[u8], sent: &Headers) -> String {
+        let of_url = self.account.iter().flat_map(|account| [account.token.as_str(), &account.password]);
+        let of_headers =
+            sent.iter().flat_map(|(_, value)| value.split(' ')).filter(|word| word.len() >= MIN_SECRET);
+        let mut text = String::from_utf8_lossy(body).into_owned();
+        for secret in of_url.chain(of_headers).filter(|secret| !secret.is_empty()) {
+            text = text.replace(secret, "***");
+        }
+        text.chars().filter(|c| !c.is_control()).take(200).collect()
     }
 }
 
@@ -163,15 +192,6 @@ fn root_cause(error: &dyn Error) -> Failure {
     error.source().map_or_else(|| error.to_string().into(), root_cause)
 }
 
-/// The start of a response, for display. A service may repeat the token that it refuses, so each long word in the values of
-/// `sent`, the call's own headers, is masked.
-fn excerpt(body: &[u8], sent: &Headers) -> String {
-    let secrets = sent.iter().flat_map(|(_, value)| value.split(' ')).filter(|part| part.len() >= MIN_SECRET);
-    let text =
-        secrets.fold(String::from_utf8_lossy(body).into_owned(), |text, secret| text.replace(secret, "***"));
-    text.chars().filter(|c| !c.is_control()).take(200).collect()
-}
-
 /// The pause that a response asks for, in seconds or as a date.
 pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?;
@@ -191,10 +211,37 @@ mod tests {
         assert_eq!(["-1", "soon", "Sat, 01 Jan 2000 00:00:00 GMT"].map(read), [None; 3]);
     }
 
-    #[test]
-    fn an_excerpt_hides_a_repeated_token() {
-        let sent = Headers::from_iter([("Authorization".to_owned(), "Bearer sesame".to_owned())]);
-        assert_eq!(excerpt(b"token sesame has expired\n", &sent), "token *** has expired");
+    /// The failure of a call to a service that answers with the status 401 and this body. `account` stands before the URL's host.
+    async fn failure_text(account: &str, headers: Headers, body: &str) -> String {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let config = format!("name = 'a'\nurl = 'http://{account}{}'", listener.local_addr().unwrap());
+        let http = Http::new(&toml::from_str(&config).unwrap(), None).unwrap();
+        let service = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.read_u8().await.unwrap();
+            let response =
+                format!("HTTP/1.1 401 Unauthorized\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            stream.write_all(response.as_bytes()).await.unwrap();
+            stream
+        };
+        let (result, _stream) = tokio::join!(http.post(Call { headers, ..Call::default() }), service);
+        result.err().expect("the call fails").why
+    }
+
+    #[tokio::test]
+    async fn a_failure_hides_the_credentials_that_its_response_repeats() {
+        let bearer = Headers::from_iter([("Authorization".to_owned(), "Bearer sesame".to_owned())]);
+        assert_eq!(
+            failure_text("", bearer, "token sesame has expired\n").await,
+            "HTTP 401: token *** has expired"
+        );
+        for password in ["sesame", "with:colon", "pw"] {
+            let account = format!("clerk:{password}");
+            let body = format!("got Basic {}, which is {account}", BASE64_STANDARD.encode(&account));
+            let text = failure_text(&format!("{account}@"), Headers::default(), &body).await;
+            assert_eq!(text, "HTTP 401: got Basic ***, which is clerk:***");
+        }
     }
 
     #[test]
