@@ -12,7 +12,8 @@
 //! An error may cost the local transaction its earlier writes too, so they are reported with it. If they survive, their
 //! commit withdraws them again.
 //!
-//! A plain read with a lock error is reported too, because an application may take that error for an empty result.
+//! A plain read with a lock error is reported too, because an application may take that error for an empty result. Its
+//! repetition must have the same exact id.
 //!
 //! A session calls the log in this order:
 //!
@@ -82,7 +83,7 @@ struct State {
     is_rolled_back: bool,
 }
 
-/// Whether the current statement is a plain read of a strict transaction, with that transaction and the id of the read's shape.
+/// Whether the current statement is a plain read of a strict transaction, with that transaction and the read's exact id.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Read {
     #[default]
@@ -180,12 +181,11 @@ impl WriteLog {
         } else if !shape.reads {
             return;
         }
-        let id = shape.id;
+        let id = exact_id(shape, values());
         state.read = Read::Running(xid, id);
 
-        // `repeat` is true once every failed read of this shape has been sent again. The coordinator knows them only by their
-        // shape, and withdraws the failure when that shape is reported as committed.
-        if self.resource.failed_reads.repeat(xid, id, values) {
+        // The coordinator withdraws a failure when its id is reported as committed.
+        if self.resource.failed_reads.remove(xid, id) {
             let resource = self.resource.backend.name().to_owned();
             self.resource.coordinator.report_writes(WritesCommitted {
                 xid,
@@ -196,11 +196,11 @@ impl WriteLog {
         }
     }
 
-    /// The current statement has run. If it is a read that has failed, its `values` are kept for [`Self::before_run`].
-    pub fn after_run<V: Hash>(&self, values: impl FnOnce() -> V) {
+    /// The current statement has run. If it is a read that has failed, it is remembered for [`Self::before_run`].
+    pub fn after_run(&self) {
         let read = std::mem::take(&mut self.state().read);
         if let Read::Failed(xid, id) = read {
-            self.resource.failed_reads.add(xid, id, values());
+            self.resource.failed_reads.add(xid, id);
         }
     }
 
@@ -335,9 +335,15 @@ impl WriteLog {
         let is_refusal = cause == Cause::Refused;
         let own = shape.map(|shape| {
             let key = error.key().filter(|key| is_own_row(key, &shape)).cloned();
-            // A refused statement whose values are not known must never count as repeated. So it gets an id that no write
-            // reports: the bitwise complement of its shape's id.
-            let id = if is_refusal { state.exact_id.unwrap_or(!shape.id) } else { shape.id };
+            let id = if is_refusal {
+                // A refused statement whose values are not known must never count as repeated. So it gets an id that no write
+                // reports: the bitwise complement of its shape's id.
+                state.exact_id.unwrap_or(!shape.id)
+            } else if let Read::Failed(_, exact_id) = state.read {
+                exact_id
+            } else {
+                shape.id
+            };
             FailedWrite { key, ..self.failed_write(&Write { shape, id }, cause) }
         });
 

@@ -48,3 +48,28 @@ async fn a_failed_read_prevents_a_strict_commit_until_it_is_repeated() {
         }
     }
 }
+
+/// A proxy knows neither the failures of other proxies, nor its own from before a restart.
+#[tokio::test]
+async fn a_repeated_read_withdraws_no_failure_with_other_values() {
+    let read = |id: u32| HELD.replace("id = 1", &format!("id = {id}"));
+    for kind in kinds() {
+        let mut shop = Shop::start(kind).await;
+        run(&mut shop.direct().await, "CREATE VIEW seen AS SELECT * FROM t").await;
+        for (forgotten, repeated) in [(1, 2), (2, 1)] {
+            let holder = Tagged::holding(&shop, "UPDATE t SET v = 0").await;
+            let mut first = reader(&shop).await;
+            first.xid = run(&mut first.session, "SELECT atone_create('read', 600000, 'strict')").await;
+            first.run(&read(forgotten)).await.unwrap_err();
+            shop.proxy.restart().unwrap();
+
+            let mut second = Tagged { xid: first.xid.clone(), ..reader(&shop).await };
+            second.run(&read(repeated)).await.unwrap_err();
+            Tagged { xid: holder.xid, ..reader(&shop).await }.decide("rollback").await;
+            second.run(&read(repeated)).await.unwrap();
+            let committed = second.session.query(&format!("SELECT atone_commit('{}')", first.xid)).await;
+            let (_, message) = committed.expect_err("one read was not repeated");
+            assert!(message.contains("not repeated"), "{kind:?}: {message}");
+        }
+    }
+}

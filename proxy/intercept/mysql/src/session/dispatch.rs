@@ -116,7 +116,7 @@ impl Session {
         }
 
         // Clean up after the command.
-        self.tx.binding.write_log.after_run(|| values_of(&mut self.link, &statement));
+        self.tx.binding.write_log.after_run();
         let command = &statement.command;
         if let Some(execution) = execution {
             self.link.end_execution(execution, command).await?;

@@ -117,7 +117,7 @@ impl Session {
         }
         self.link.turn.end_statement(&self.link.resource.undecided.streaks);
         self.conclude(ran).await?;
-        self.txn.binding.write_log.after_run(values);
+        self.txn.binding.write_log.after_run();
         Ok(())
     }
 
