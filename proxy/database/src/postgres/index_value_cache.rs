@@ -19,7 +19,7 @@ pub(super) type Inputs = Vec<(u32, Option<Vec<u8>>)>;
 
 /// Cached results, by table OID.
 #[derive(Clone)]
-pub(super) struct IndexValueCache(Arc<Cache<u32, Arc<TableCache>>>);
+pub(super) struct IndexValueCache(Arc<Cache<u32, Arc<TableResults>>>);
 
 impl Default for IndexValueCache {
     fn default() -> Self {
@@ -27,30 +27,56 @@ impl Default for IndexValueCache {
     }
 }
 
-struct TableCache {
+/// The cached results of one table's expressions.
+pub(super) struct TableResults {
     /// The expressions for which the results were computed.
-    asked: IndexValues,
+    expressions: IndexValues,
     /// For each set of inputs, the results of all expressions as one binary record.
-    answers: Cache<Inputs, Vec<u8>>,
+    results: Cache<Inputs, Vec<u8>>,
 }
 
 impl IndexValueCache {
-    /// Sets the table's expressions, and clears its results if they have changed.
-    pub(crate) fn start(&self, oid: u32, asked: &IndexValues) {
-        if self.0.get(&oid).is_none_or(|known| known.asked != *asked) {
-            self.0.insert(oid, Arc::new(TableCache { asked: asked.clone(), answers: Cache::new(CAPACITY) }));
+    /// The results of these expressions of a table. They replace the cached results of other expressions. Around a change of an
+    /// index, two sessions may use different expressions, and each must keep to the results that it has got here.
+    pub(super) fn of_table(&self, oid: u32, expressions: &IndexValues) -> Arc<TableResults> {
+        if let Some(known) = self.0.get(&oid).filter(|known| known.expressions == *expressions) {
+            return known;
         }
+        let new = Arc::new(TableResults { expressions: expressions.clone(), results: Cache::new(CAPACITY) });
+        self.0.insert(oid, new.clone());
+        new
+    }
+}
+
+impl TableResults {
+    pub(super) fn get(&self, inputs: &Inputs) -> Option<Vec<u8>> {
+        self.results.get(inputs)
     }
 
-    pub(crate) fn get(&self, oid: u32, inputs: &Inputs) -> Option<Vec<u8>> {
-        self.0.get(&oid)?.answers.get(inputs)
-    }
-
-    /// Stores a result, unless its inputs are too long, or the table's expressions are no longer `asked`.
-    pub(crate) fn remember(&self, oid: u32, asked: &IndexValues, inputs: Inputs, answer: &[u8]) {
+    /// Stores a result, unless its inputs are too long.
+    pub(super) fn remember(&self, inputs: Inputs, result: &[u8]) {
         let length: usize = inputs.iter().map(|(_, value)| value.as_ref().map_or(0, Vec::len)).sum();
-        if let Some(table) = self.0.get(&oid).filter(|table| table.asked == *asked && length <= LONGEST) {
-            table.answers.insert(inputs, answer.to_vec());
+        if length <= LONGEST {
+            self.results.insert(inputs, result.to_vec());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_session_gets_no_result_of_other_expressions() {
+        let expressions =
+            |sql: &str| IndexValues::new("public", &[("email".into(), None)], [("key".into(), sql.into())]);
+        let inputs = || vec![(25, Some(b"Ab".to_vec()))];
+        let cache = IndexValueCache::default();
+        let lower = cache.of_table(1, &expressions("lower(email)"));
+        cache.of_table(1, &expressions("upper(email)")).remember(inputs(), b"AB");
+        assert_eq!(lower.get(&inputs()), None);
+
+        lower.remember(inputs(), b"ab");
+        assert_eq!(cache.of_table(1, &expressions("upper(email)")).get(&inputs()).unwrap(), b"AB");
     }
 }

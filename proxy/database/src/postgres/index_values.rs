@@ -164,11 +164,9 @@ impl Session {
             return Ok(());
         }
 
-        // `asked` has the table's expressions, and `answers` is the cache of their results. `start` clears that cache if the
-        // expressions have changed. Group the rows by their `inputs`, the values that the expressions read, and take the known
-        // results from the cache. `open` keeps the groups whose results are still missing.
-        let answers = self.answers();
-        answers.start(layout.oid, asked);
+        // `asked` has the table's expressions. Group the rows by their `inputs`, the values that the expressions read, and take the
+        // known results from the cache. `open` keeps the groups whose results are still missing.
+        let cache = self.answers().of_table(layout.oid, asked);
         let mut open: BTreeMap<_, Vec<&[u8]>> = BTreeMap::new();
         for record in records {
             // Skip a row that does not have this table's fields. It fails to decode later anyway.
@@ -179,7 +177,7 @@ impl Session {
         let owned = |inputs: &[Value<'_>]| -> Inputs {
             inputs.iter().map(|(kind, value)| (*kind, value.map(<[u8]>::to_vec))).collect()
         };
-        open.retain(|inputs, rows| match answers.get(layout.oid, &owned(inputs)) {
+        open.retain(|inputs, rows| match cache.get(&owned(inputs)) {
             Some(held) => {
                 rows.iter().for_each(|row| folds.insert_row(row, &names, held.clone()));
                 false
@@ -206,7 +204,7 @@ impl Session {
                     false => error,
                 })?;
             for ((inputs, rows), held) in rows.iter().zip(fetched) {
-                answers.remember(layout.oid, asked, owned(inputs), &held);
+                cache.remember(owned(inputs), &held);
                 rows.iter().for_each(|row| folds.insert_row(row, &names, held.clone()));
             }
         }
