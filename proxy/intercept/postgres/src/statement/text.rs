@@ -110,13 +110,20 @@ impl Statement {
         let text: Arc<str> = lossy_text(&legible).into();
         let lexed = syntax.lex(text.as_bytes());
 
-        // If `text` differs from the client's bytes, the server must get those bytes. Their secrets are masked too, which takes
-        // a further pass of the lexer.
-        let raw = (text.as_bytes() != raw).then(|| {
+        let is_converted = text.as_bytes() != raw;
+        let statement = Self::from_lexed(text, lexed, syntax.strings, plans);
+
+        // If `text` differs from the client's bytes, the server must get those bytes. Their secrets are at other offsets, so
+        // masking them takes a further pass of the lexer.
+        let raw = is_converted.then(|| {
             let lexed = syntax.lex(&legible);
-            masked(raw, &secret::in_comments(&legible, &lexed, &carrier::tags_of(&legible, &lexed).tags))
+            let mut secrets = secret::in_comments(&legible, &lexed, &carrier::tags_of(&legible, &lexed).tags);
+            if !statement.carried.settings.is_empty() {
+                secrets.extend(secret::in_settings(&legible, statement.plan.standard_strings()));
+            }
+            masked(raw, &secrets)
         });
-        Self { raw, types, ..Self::from_lexed(text, lexed, syntax.strings, plans) }
+        Self { raw, types, ..statement }
     }
 
     /// Finds the plan of a text in UTF-8 that has been lexed.
@@ -450,6 +457,34 @@ impl Statement {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_secret_of_an_assigned_xid_is_masked_in_every_encoding() {
+        const XID: &str = "01MBKTVZFNZZY5ABCDEFGHJKMN";
+        const MASKED: &str = "01MBKTVZFNZZY5xxxxxxxxxxxx";
+        let syntax = Syntax { strings: Strings::Standard, reported_standard: true, wide: None };
+        let plans = Plans::new(Arc::default());
+        let assignments = [
+            "SET LOCAL atone.xid = 'XID'",
+            "SELECT set_config('atone.xid', 'XID', true)",
+            "SELECT 1 /*atone_xid='XID'*/",
+        ];
+
+        // A comment has "é" in UTF-8 or in LATIN1, and stands before or after the assignment.
+        for comment in [&b"/* caf\xc3\xa9 */"[..], b"/* caf\xe9 */"] {
+            for (assignment, (before, after)) in assignments
+                .into_iter()
+                .flat_map(|one| [(one, (comment, &b""[..])), (one, (&b""[..], comment))])
+            {
+                let text = |xid| [before, assignment.replace("XID", xid).as_bytes(), after].concat();
+                let statement = Statement::read(&text(XID), Vec::new(), syntax, &plans);
+                assert_eq!(
+                    statement.sent().escape_ascii().to_string(),
+                    text(MASKED).escape_ascii().to_string()
+                );
+            }
+        }
+    }
 
     #[test]
     fn reads_are_checked_and_writes_are_not() {
