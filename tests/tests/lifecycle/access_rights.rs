@@ -1,6 +1,7 @@
 //! What one account can do to another's transaction, and learn of rows that it may not read.
 
 use crate::deployment::{app, create_shop, port, run, section, start, write_undecided};
+use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Database, Kind, Proxy};
 use atone_tests::session::Session;
 
@@ -9,7 +10,7 @@ struct Site {
     owner: Session,
     clerk: Session,
     proxy: Proxy,
-    _database: Database,
+    database: Database,
 }
 
 impl Site {
@@ -25,14 +26,14 @@ impl Site {
         run(&mut direct, &format!("{account}; GRANT INSERT ON shop.login TO clerk")).await;
         let proxy = start(&format!("{keys}\n{}", section(&database.url()))).unwrap();
         let clerk = Session::open_as(("clerk", "pw"), kind, port(&proxy), "shop").await.unwrap();
-        Self { owner: app(kind, port(&proxy)).await, clerk, proxy, _database: database }
+        Self { owner: app(kind, port(&proxy)).await, clerk, proxy, database }
     }
 }
 
 #[tokio::test]
 async fn only_its_creator_or_an_operator_commits_a_transaction() {
     for (kind, denied) in [(Kind::Maria, "1142"), (Kind::Pg15, "42501")] {
-        let Site { mut owner, mut clerk, mut proxy, _database } = Site::start(kind, "").await;
+        let Site { mut owner, mut clerk, mut proxy, database: _database } = Site::start(kind, "").await;
         let commit = |xid: &str| format!("SELECT atone_commit('{xid}')");
         let written = write_undecided(&mut owner, "UPDATE t SET v = 11 WHERE id = 1").await;
         let of_operator = proxy.coordinator_api().begin("", 600_000).unwrap();
@@ -84,4 +85,29 @@ async fn statements_without_the_privilege_learn_no_key() {
     }
     let (code, message) = site.clerk.query("TRUNCATE login").await.unwrap_err();
     assert!(code == "1205" && !message.contains("sesame"), "{message}");
+}
+
+#[tokio::test]
+async fn ddl_without_the_privilege_is_denied_while_the_catalog_cannot_be_read() {
+    let mut site = Site::start(Kind::Maria, "lock_wait_timeout_ms = 500").await;
+    write_undecided(&mut site.owner, "UPDATE t SET v = 11 WHERE id = 1").await;
+    let mut dba = Session::open_as(SERVICE, Kind::Maria, site.database.port(), "shop").await.unwrap();
+    run(&mut dba, "ALTER USER CURRENT_USER() ACCOUNT LOCK").await;
+    let connections = format!(
+        "SELECT id FROM information_schema.processlist WHERE user = '{}' AND id <> CONNECTION_ID()",
+        SERVICE.0
+    );
+    for id in dba.query(&connections).await.unwrap().concat() {
+        // The proxy may have closed the connection meanwhile.
+        let _ = dba.query(&format!("KILL {id}")).await;
+    }
+
+    // The proxy trusts a table's definition for a second.
+    tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
+    let mut codes = Vec::new();
+    for statement in ["TRUNCATE t", "ALTER TABLE shop.t DROP v", "DROP TABLE t"] {
+        codes.push(site.clerk.query(statement).await.unwrap_err().0);
+    }
+    run(&mut dba, "ALTER USER CURRENT_USER() ACCOUNT UNLOCK").await;
+    assert_eq!(codes, ["1142"; 3]);
 }

@@ -80,7 +80,10 @@ impl Affected {
                 }
                 Ok(None) => {}
                 // The catalog is unreachable. The name as written is usually the canonical one.
-                Err(_) => drop(affected.tables.insert(format!("{schema}.{name}"))),
+                Err(_) => {
+                    affected.tables.insert(format!("{schema}.{name}"));
+                    affected.names.push((schema, name));
+                }
             }
         }
         Ok(affected)
