@@ -213,6 +213,56 @@ impl ColumnLimits {
         }
     }
 
+    /// Whether this column can hold a number. It is false when in doubt.
+    pub(crate) fn holds_number(&self, number: f64) -> bool {
+        // An `f64` is exact up to this size.
+        const LARGEST: f64 = 1e15;
+        if number.abs() > LARGEST || number < 0.0 && self.full_type.contains("unsigned") {
+            return false;
+        }
+
+        // The server may round the number away from zero.
+        let magnitude = number.abs().ceil();
+        match self.range {
+            Range::Integers(least, most) => (least..=most).contains(&(magnitude.copysign(number) as i128)),
+            Range::Decimal(digits) => magnitude < 10_f64.powf(digits.into()),
+            Range::Rounded { digits, scale, .. } => magnitude < 10_f64.powi(digits - scale),
+            // Beside a DECIMAL column, a number gets that column's decimals. The string holds those too, since it holds the column.
+            Range::Length(_) => self.holds_string(&number.to_string()),
+            Range::Scalar => ["float", "double"].iter().any(|name| self.full_type.starts_with(name)),
+            Range::Other => self.full_type.starts_with("bit(") && [0.0, 1.0].contains(&number),
+            Range::Json | Range::Geometry => false,
+        }
+    }
+
+    /// Whether this column can hold a string, as it stands between its quotes. It is false when in doubt.
+    pub(crate) fn holds_string(&self, text: &str) -> bool {
+        match self.range {
+            Range::Length(length) => {
+                let size = if self.full_type.contains("char") { text.chars().count() } else { text.len() };
+                size <= length as usize && (text.is_ascii() || self.charset.as_deref() == Some("utf8mb4"))
+            }
+            Range::Json => ["{}", "[]"].contains(&text),
+            // The definition of an ENUM has its labels in quotes, as in `enum('in','out')`.
+            Range::Other => {
+                self.full_type.starts_with("enum(")
+                    && !text.contains([',', '\''])
+                    && self.full_type.contains(&format!("'{text}'"))
+            }
+            Range::Integers(..)
+            | Range::Decimal(_)
+            | Range::Rounded { .. }
+            | Range::Scalar
+            | Range::Geometry => false,
+        }
+    }
+
+    /// Whether this column can hold the result of `NOW()`.
+    pub(crate) fn holds_current_time(&self) -> bool {
+        ["date", "timestamp"].iter().any(|name| self.full_type.starts_with(name))
+            || self.holds_string("2025-01-01 00:00:00.000000")
+    }
+
     /// Whether this column, if it has accepted a difference between two values of the other column, also accepts its negative. A
     /// trigger that logs `NEW.n - OLD.n` logs the negative in the undo.
     pub(crate) fn holds_differences_of(&self, other: &Self) -> bool {

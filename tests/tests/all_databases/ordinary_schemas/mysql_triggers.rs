@@ -331,3 +331,42 @@ async fn a_trigger_may_fill_a_key_that_the_insert_gives() {
         );
     }
 }
+
+/// The write makes the trigger choose one value for its history, and the undo another.
+#[tokio::test]
+async fn a_history_must_hold_each_value_that_its_trigger_may_choose() {
+    // Each is the history's column, with a value that it holds and one that it does not.
+    const COLUMNS: [(&str, &str, &str); 8] = [
+        ("VARCHAR(4)", "'more'", "'fewer'"),
+        ("TINYINT UNSIGNED", "255", "-1"),
+        ("DECIMAL(3, 1)", "-99", "100"),
+        ("INT", "NEW.n", "'none'"),
+        ("INT NOT NULL", "NEW.n IS NULL", "NULL"),
+        ("DATETIME(6)", "NOW()", "0"),
+        ("ENUM('up', 'down')", "'up'", "'level'"),
+        ("CHAR(1) CHARACTER SET ascii", "'a'", "'\u{e4}'"),
+    ];
+    // The write chooses `A`, and the undo `B`.
+    const CHOICES: [&str; 3] = [
+        "IF(NEW.step > OLD.step, A, B)",
+        "CASE WHEN NEW.step < OLD.step THEN (B) ELSE A END",
+        "COALESCE(CASE NEW.step WHEN 3 THEN A END, B)",
+    ];
+    for kind in Kind::mysql_servers() {
+        let mut shop = with_parcels(Shop::start(kind).await).await;
+        let direct = &mut shop.direct().await;
+        shop.restart_with("exclude_tables = [\"history\"]");
+        for (number, (column, held, rejected)) in COLUMNS.into_iter().enumerate() {
+            run(direct, &format!("DROP TABLE IF EXISTS history; CREATE TABLE history (v {column})")).await;
+            let choice = CHOICES[number % CHOICES.len()];
+            let body = |undone: &str| {
+                let value = choice.replace(" A", &format!(" {held}")).replace(" B)", &format!(" {undone})"));
+                format!("INSERT INTO history VALUES ({})", value.replace("(B)", &format!("({undone})")))
+            };
+            set_trigger(&shop, "AFTER UPDATE", &body(rejected)).await;
+            assert_refused(&shop, ADVANCE, "whose column v may reject its value").await;
+            set_trigger(&shop, "AFTER UPDATE", &body(held)).await;
+            assert_undone(&shop, ADVANCE, PARCELS).await;
+        }
+    }
+}

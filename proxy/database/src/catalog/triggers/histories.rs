@@ -10,21 +10,18 @@
 //!
 //! | form | example | the history's column must hold |
 //! |---|---|---|
-//! | `Chosen` | `IFNULL(OLD.note, '')` | every value of each column that it may choose |
+//! | `Chosen` | `IFNULL(OLD.note, '')` | every column and constant that it may choose |
 //! | `Joined` | `CONCAT('was ', OLD.note)` | the longest text of all its columns, plus the other characters |
 //! | `Difference` | `NEW.n - OLD.n` | every difference of two values, which may be negative |
 //!
 //! A *copy* is an excluded table whose rows triggers also update or delete. It has rules of its own (`super::copies`).
 
 use super::{Fired, other_tables};
-use crate::Entry;
+use crate::{Entry, catalog::column_limits::ColumnLimits};
 use atone_sql::mysql::{
-    analyze::trigger::{Action, Computation, Term},
+    analyze::trigger::{Action, Choice, Computation, SESSION_TEXT_LENGTH, Term},
     sql::identifier,
 };
-
-/// The functions that give a value although an argument is NULL.
-const NEVER_NULL: [&str; 6] = ["ifnull", "coalesce", "json_object", "json_array", "concat_ws", "quote"];
 
 /// The most characters that a JSON function or QUOTE writes for one character, as in `\u0001`.
 const ESCAPED: u64 = 6;
@@ -81,10 +78,10 @@ fn accepts(history: &Entry, column: &str, value: &Term, source: &Entry) -> bool 
 
     // The history's column must hold every result, including NULL, and have no constraint.
     let Some(sources) = limits_of(names) else { return false };
-    let rejects_null =
-        !target.is_nullable() && !value.calls(&NEVER_NULL) && sources.iter().any(|one| one.is_nullable());
+    let is_nullable = |name: &str| source.column_limits(name).is_none_or(ColumnLimits::is_nullable);
+    let rejects_null = !target.is_nullable() && value.may_be_null(&is_nullable);
     let holds = match computation {
-        Computation::Chosen(_) => sources.iter().all(|one| target.holds_values_of(one)),
+        Computation::Chosen(_) => value.choices().iter().all(|choice| holds_choice(target, choice, source)),
         Computation::Difference(_) => sources.iter().all(|one| target.holds_differences_of(one)),
         Computation::Joined(..) if target.is_json() => value.calls(&["json_object", "json_array"]),
         // `others` is the number of characters that do not come from columns.
@@ -96,6 +93,20 @@ fn accepts(history: &Entry, column: &str, value: &Term, source: &Entry) -> bool 
         Computation::Unlisted => false,
     };
     holds && !rejects_null && !is_constrained(history, column, value)
+}
+
+/// Whether a column of the history holds one of the values that an expression on a row of `source` may choose.
+fn holds_choice(target: &ColumnLimits, choice: &Choice<'_>, source: &Entry) -> bool {
+    match choice {
+        Choice::Column(name) => {
+            source.column_limits(name).is_some_and(|column| target.holds_values_of(column))
+        }
+        Choice::Number(number) => target.holds_number(*number),
+        Choice::Text(text) => target.holds_string(text),
+        Choice::Clock => target.holds_current_time(),
+        Choice::SessionText => target.holds_text(SESSION_TEXT_LENGTH as u64, [].into_iter()),
+        Choice::Unlisted => false,
+    }
 }
 
 /// Whether a CHECK, a generated column, a foreign key or the partitions of the history read this column.

@@ -7,6 +7,7 @@
 //! IF @atone_undo IS NULL OR <the session's user> <> 'atone' THEN <the body>; END IF
 //! ```
 
+mod choices;
 mod computation;
 mod expression;
 mod row_changes;
@@ -15,7 +16,8 @@ mod statements;
 #[cfg(test)]
 mod tests;
 
-pub use computation::Computation;
+pub use choices::Choice;
+pub use computation::{Computation, SESSION_TEXT_LENGTH};
 pub use row_changes::{Action, Assigned, RowChange, RowVersion, Term};
 pub use source::{TriggerSource, UNDO_VARIABLE};
 

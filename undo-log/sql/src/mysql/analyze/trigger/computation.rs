@@ -17,6 +17,9 @@ const JOINING: &str = "concat concat_ws quote lower upper json_object json_array
 const OF_SESSION: &str = "now current_timestamp current_date current_time localtime localtimestamp curdate curtime sysdate \
     utc_timestamp unix_timestamp user current_user session_user system_user connection_id database uuid uuid_short";
 
+/// No value of the session is longer than an account's name: 32 characters of user, `@`, and 255 of host.
+pub const SESSION_TEXT_LENGTH: usize = 288;
+
 /// How a value follows from the trigger's row.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Computation<'a> {
@@ -33,7 +36,7 @@ pub enum Computation<'a> {
 
 /// Whether a part is one of the space-separated words or signs in `list`.
 fn is_among(part: Option<&Part>, list: &str) -> bool {
-    matches!(part, Some(Part::Other(text)) if list.split_whitespace().any(|word| word == text))
+    part.is_some_and(|part| part.is_among(list))
 }
 
 impl Term {
@@ -76,8 +79,7 @@ impl Term {
                     {
                         return Computation::Unlisted;
                     }
-                    // No value of the session is longer than an account's name: 32 characters of user, `@`, and 255 of host.
-                    length += if is_among(Some(part), OF_SESSION) { 288 } else { text.len() };
+                    length += if is_among(Some(part), OF_SESSION) { SESSION_TEXT_LENGTH } else { text.len() };
                 }
             }
         }

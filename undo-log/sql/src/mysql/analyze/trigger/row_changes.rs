@@ -26,6 +26,13 @@ pub(super) enum Part {
     Other(String),
 }
 
+impl Part {
+    /// Whether it is one of the space-separated words or signs in `list`.
+    pub(super) fn is_among(&self, list: &str) -> bool {
+        matches!(self, Self::Other(text) if list.split_whitespace().any(|word| word == text))
+    }
+}
+
 /// One of the two versions of a trigger's row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RowVersion {
