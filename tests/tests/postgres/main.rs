@@ -52,6 +52,7 @@ mod skipped_inserts;
 mod stand_ins;
 mod startup;
 mod statements;
+mod stored_reads;
 mod tls;
 mod triggers;
 mod types;

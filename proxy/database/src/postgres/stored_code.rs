@@ -121,8 +121,8 @@ const LINKS: &str = "SELECT DISTINCT a.relname::text AS name, b.relname::text AS
     WHERE classid = 'pg_attrdef'::regclass AND refclassid = 'pg_proc'::regclass";
 
 /// The bits of `pg_trigger.tgtype`.
-const EVENT_FLAGS: [(i16, Event); 3] =
-    [(1 << 2, Event::Insert), (1 << 3, Event::Delete), (1 << 4, Event::Update)];
+const EVENT_FLAGS: [(i16, Event); 4] =
+    [(1 << 2, Event::Insert), (1 << 3, Event::Delete), (1 << 4, Event::Update), (1 << 5, Event::Truncate)];
 const BEFORE_FLAG: i16 = 1 << 1;
 
 /// The result of [`TEXTS`], by OID.
@@ -274,9 +274,10 @@ fn link(row: &Row) -> Result<Definition, Error> {
     let target: String = row.try_get("target")?;
     Ok(match row.try_get("kind")? {
         "default" => after_write(Code::using(&[], &[target]), &[Event::Insert, Event::Update]),
-        "cascade" => {
-            after_write(Code::firing(row.try_get("target_schema")?, &target), &[Event::Update, Event::Delete])
-        }
+        "cascade" => after_write(
+            Code::firing(row.try_get("target_schema")?, &target),
+            &[Event::Update, Event::Delete, Event::Truncate],
+        ),
         _ => after_write(Code::firing(row.try_get("target_schema")?, &target), &Event::ALL),
     })
 }

@@ -95,11 +95,13 @@ pub enum Event {
     Insert,
     Update,
     Delete,
+    /// Only PostgreSQL has triggers for it.
+    Truncate,
 }
 
 impl Event {
     /// Each of them.
-    pub const ALL: [Self; 3] = [Self::Insert, Self::Update, Self::Delete];
+    pub const ALL: [Self; 4] = [Self::Insert, Self::Update, Self::Delete, Self::Truncate];
 }
 
 /// A write, as the triggers of its table see it.
@@ -235,6 +237,8 @@ impl Code {
         let all = scope.outline.cursor();
         self.add_calls(scope);
         self.add_reads(scope, claims);
+        self.add_truncations(all);
+
         // Only a statement that writes, locks or loads rows has searches or writes. `INSERT(…)` and `REPLACE(…)` are string
         // functions.
         let begins_write = |at: &usize| {
@@ -278,6 +282,22 @@ impl Code {
             for source in &block.sources {
                 self.add_source(SourceUse { scope, block, source }, claims);
             }
+        }
+    }
+
+    /// Adds a write for each name after TRUNCATE, so that the triggers for that event are followed. `TRUNCATE(…)` is a function.
+    fn add_truncations(&mut self, all: Cursor<'_>) {
+        let Some(keyword) = all.indexes().find(|at| all.is(*at, "TRUNCATE") && !all.is_call(*at)) else {
+            return;
+        };
+        let rest = all.skip(keyword + 1);
+        for at in rest.indexes().filter(|at| rest.is_name(*at) && !rest.follows_punct(*at, b'.')) {
+            let Some(table) = Search::anywhere(rest.dotted_name(at)) else {
+                self.reaches_all = true;
+                continue;
+            };
+            let qualifier = Qualifier::of(&table);
+            self.writes.push(Write { table: table.name, qualifier, event: Event::Truncate, values: None });
         }
     }
 

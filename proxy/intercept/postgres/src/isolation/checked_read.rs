@@ -34,7 +34,8 @@ use super::{before_images::answer_from_images, tables_read::is_plain_read, views
 use super::{
     read_committed::{Reads, earliest_snapshot, has_snapshot_per_statement, settings_query},
     read_scope::{
-        confirms_names, may_be_mistaken, may_read_tables, seems_quiet, table_names, uses_of_query, was_quiet,
+        confirms_names, executed_with_all_reads, may_be_mistaken, may_read_tables, seems_quiet, table_names,
+        uses_of_query, was_quiet,
     },
     rows_read::RowsRead,
     tables_read::{TOUCHED, Touched},
@@ -564,7 +565,10 @@ impl CheckedRead {
             self.execution.as_ref().filter(|execution| !execution.statement.starts_with(&["FETCH"]));
         let is_cursor = execution.is_none();
         // For an EXECUTE, the prepared text and its arguments say which rows it has read.
-        let executed = execution.and_then(|execution| link.executed_by(&execution.statement));
+        let executed = match execution {
+            Some(execution) => Box::pin(executed_with_all_reads(link, txn, &execution.statement)).await,
+            None => None,
+        };
         let text = executed.as_ref().or(execution);
         let rows = match self.uses.as_ref().filter(|_| executed.is_none()) {
             Some(uses) => uses.clone(),

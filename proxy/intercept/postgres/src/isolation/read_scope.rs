@@ -46,10 +46,20 @@ pub(crate) fn may_read_tables(link: &Link, statement: &Statement) -> bool {
             statement.gives_rows()
                 || statement.plan.traits.is_counted
                 || statement.starts_with(&["DECLARE", "REFRESH"])
+                || runs_reading_code(link, statement)
         }
         _ => false,
     };
     may_run_query && !statement.plan.reads(backend_of(&link.resource)).names.is_empty()
+}
+
+/// Whether DDL may run a routine that reads tables: a trigger for TRUNCATE, or a function that fills a new or converted column.
+fn runs_reading_code(link: &Link, statement: &Statement) -> bool {
+    let backend = backend_of(&link.resource);
+    let may_run_code = statement.starts_with(&["TRUNCATE"])
+        || statement.starts_with(&["ALTER"])
+            && statement.plan.fills_column_by_routine(&backend.side_effects());
+    may_run_code && statement.plan.reads(backend).has_later_snapshots
 }
 
 /// Whether the catalog can tell which tables a statement reads. If not, it may read any.
@@ -91,6 +101,29 @@ pub(super) async fn was_quiet(link: &Link, txn: &Transaction, statement: &Statem
     undecided.was_quiet(since, xid, any_table()).await
         || Box::pin(async { undecided.was_quiet(since, xid, &table_names(link, txn, statement).await).await })
             .await
+}
+
+/// The prepared statement that an EXECUTE runs, if its text shows all tables that the EXECUTE reads. It does not if an argument may
+/// call a function, or if it is a write whose triggers, defaults or policies read further tables.
+pub(super) async fn executed_with_all_reads(
+    link: &Link,
+    txn: &Transaction,
+    execute: &Statement,
+) -> Option<Execution> {
+    let executed = link.executed_by(execute)?;
+    if execute.plan.traits.has_second_parenthesis {
+        return None;
+    }
+    let prepared = &executed.statement;
+    if *prepared.class() != Class::Read {
+        let names = table_names(link, txn, prepared).await;
+        if prepared.plan.reads(backend_of(&link.resource)).has_later_snapshots
+            || !names.iter().all(|name| prepared.plan.table_names().contains(name))
+        {
+            return None;
+        }
+    }
+    Some(executed)
 }
 
 /// The rows that a query reads. `None` if it may read any table. Only the table locks that its run takes can then tell which

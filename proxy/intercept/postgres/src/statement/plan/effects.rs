@@ -239,6 +239,13 @@ impl Plan {
         self.outline.as_deref().map_or_else(Code::unreadable, code_of_statement)
     }
 
+    /// Whether an ALTER TABLE calls a routine of this snapshot after `DEFAULT` or `USING`, where it may compute a column's values.
+    pub(crate) fn fills_column_by_routine(&self, catalog: &SideEffects) -> bool {
+        let Some(all) = self.outline.as_ref().map(|outline| outline.cursor()) else { return false };
+        let Some(keyword) = all.find("DEFAULT USING").filter(|_| all.is(1, "TABLE")) else { return false };
+        user_calls(all.skip(keyword)).into_iter().any(|name| catalog.stored_code.has_routine(&name))
+    }
+
     /// Whether it calls a function that is neither known as built in nor in this snapshot.
     pub(crate) fn calls_unknown(&self, catalog: &SideEffects) -> bool {
         let calls = self.outline.iter().flat_map(|outline| user_calls(outline.cursor()));

@@ -1,0 +1,114 @@
+//! No form of statement stores an undecided value that it reads without a lock, as through a function.
+
+use crate::case::{error_in, impatient_schema};
+use atone_tests::postgres::PgSchema;
+use atone_tests::postgres::message::{message, texts};
+use atone_tests::servers::Kind;
+
+const PRICES: &str = "CREATE TABLE prices (id int PRIMARY KEY, price int);
+    INSERT INTO prices VALUES (1, 10);
+    CREATE FUNCTION price() RETURNS int LANGUAGE sql AS 'SELECT price FROM prices';
+    CREATE FUNCTION set_price() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.price = price(); RETURN NEW; END'";
+
+/// Each case has these objects of its own. `#` stands for the name of its table.
+const ITEMS: &str = "CREATE TABLE # (id int PRIMARY KEY, price int); INSERT INTO # VALUES (1);
+    CREATE TABLE #_other (id int PRIMARY KEY);
+    CREATE FUNCTION #_copy() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN UPDATE # SET price = price(); RETURN NULL; END';
+    CREATE PROCEDURE #_store(value int) LANGUAGE plpgsql AS 'BEGIN UPDATE # SET price = value; END'";
+const DEFAULT: &str = "ALTER TABLE # ALTER price SET DEFAULT price()";
+const TRIGGER: &str = "CREATE TRIGGER priced BEFORE INSERT ON # FOR EACH ROW EXECUTE FUNCTION set_price()";
+
+/// A definition, and a statement that then stores the price in the relation `#`.
+const FORMS: [(&str, &str); 25] = [
+    ("", "INSERT INTO # VALUES (2, price())"),
+    (DEFAULT, "INSERT INTO # VALUES (2)"),
+    (DEFAULT, "UPDATE # SET price = DEFAULT"),
+    (DEFAULT, "COPY # (id) FROM STDIN"),
+    (TRIGGER, "INSERT INTO # VALUES (2)"),
+    (TRIGGER, "COPY # (id) FROM STDIN"),
+    ("", "WITH changed AS (UPDATE # SET price = price()) SELECT 1"),
+    ("", "MERGE INTO # USING prices ON true WHEN MATCHED THEN UPDATE SET price = prices.price"),
+    ("", "EXPLAIN ANALYZE UPDATE # SET price = price()"),
+    ("", "COPY (UPDATE # SET price = price() RETURNING id) TO STDOUT"),
+    ("", "PREPARE one AS UPDATE # SET price = $1; EXECUTE one(price())"),
+    (TRIGGER, "PREPARE one AS INSERT INTO # VALUES ($1); EXECUTE one(2)"),
+    (DEFAULT, "PREPARE one AS INSERT INTO # VALUES (2); EXECUTE one"),
+    (
+        "",
+        "PREPARE one (int) AS SELECT set_config('a.b', $1::text, false); EXECUTE one(price()); UPDATE # SET price = current_setting('a.b')::int",
+    ),
+    ("", "DO 'BEGIN UPDATE # SET price = price(); END'"),
+    ("", "CALL #_store(price())"),
+    ("DROP TABLE #", "CREATE TABLE # AS TABLE prices"),
+    ("DROP TABLE #", "SELECT price INTO # FROM prices"),
+    ("DROP TABLE #", "CREATE MATERIALIZED VIEW # AS TABLE prices"),
+    ("DROP TABLE #; CREATE MATERIALIZED VIEW # AS TABLE prices WITH NO DATA", "REFRESH MATERIALIZED VIEW #"),
+    ("DROP TABLE #", "EXPLAIN ANALYZE CREATE TABLE # AS TABLE prices"),
+    ("ALTER TABLE # DROP price", "ALTER TABLE # ADD price int DEFAULT price()"),
+    ("", "ALTER TABLE # ALTER price TYPE int USING price()"),
+    ("CREATE TRIGGER priced AFTER TRUNCATE ON #_other EXECUTE FUNCTION #_copy()", "TRUNCATE #_other"),
+    (
+        "CREATE CONSTRAINT TRIGGER priced AFTER INSERT ON #_other INITIALLY DEFERRED \
+         FOR EACH ROW EXECUTE FUNCTION #_copy()",
+        "INSERT INTO #_other VALUES (1)",
+    ),
+];
+
+/// Runs a statement in a new session, and returns its SQLSTATE or the price that it has stored in the table.
+async fn stored_price(schema: &PgSchema<'_>, case: &Case) -> Result<String, String> {
+    let mut app = schema.raw(true).await.unwrap();
+    for statement in ["SET atone.lock_wait = 20", case.begin, &case.statement, "COMMIT"] {
+        let mut messages = message(b'Q', &texts(&[statement]));
+        if statement.ends_with("STDIN") {
+            // The server ignores these if the COPY has failed.
+            messages.extend([message(b'd', b"2\n"), message(b'c', b"")].concat());
+        }
+        app.send(&messages).await.unwrap();
+        let (code, _) = error_in(&app.until(b'Z').await.unwrap());
+        if !code.is_empty() {
+            return Err(code);
+        }
+    }
+    let mut direct = schema.raw(false).await.unwrap();
+    Ok(direct.one(&format!("SELECT max(price) FROM {}", case.table)).await.unwrap())
+}
+
+#[derive(Debug)]
+struct Case {
+    table: String,
+    begin: &'static str,
+    statement: String,
+}
+
+#[tokio::test]
+async fn every_form_of_statement_waits_for_what_it_reads() {
+    const LOCK_NOT_AVAILABLE: &str = "55P03";
+    let mut definitions = PRICES.to_owned();
+    let mut cases = Vec::new();
+    for (definition, form) in FORMS {
+        for begin in ["BEGIN", "SELECT"] {
+            let table = format!("items{}", cases.len());
+            definitions += &format!("; {ITEMS}; {definition}").replace('#', &table);
+            cases.push(Case { begin, statement: form.replace('#', &table), table });
+        }
+    }
+    for kind in Kind::postgres_versions() {
+        let schema = impatient_schema(kind, "stored_reads", &definitions).await;
+        let mut writer = schema.raw(true).await.unwrap();
+        writer.one("SELECT atone_begin('writer', 600000)").await.unwrap();
+        writer.one("UPDATE prices SET price = 11 RETURNING id").await.unwrap();
+        let mut wrong = Vec::new();
+        for case in &cases {
+            let stored = stored_price(&schema, case).await;
+            if stored != Err(LOCK_NOT_AVAILABLE.into()) {
+                wrong.push(format!("{case:?}: {stored:?}"));
+            }
+        }
+        assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+        assert!(wrong.is_empty(), "{kind:?}: {wrong:#?}");
+
+        for case in &cases {
+            assert_eq!(stored_price(&schema, case).await, Ok("10".into()), "{kind:?}: {case:?}");
+        }
+    }
+}
