@@ -468,6 +468,22 @@ impl Packets {
         });
     }
 
+    /// Sends what the holds have kept so far, because the peer must answer it. They go on holding later writes. If a hold has
+    /// dropped its bytes, the peer would never answer, so that is an error.
+    pub async fn send_held(&mut self) -> io::Result<()> {
+        let mut holds = std::mem::take(&mut self.held);
+        if holds.iter().any(|held| held.overflow.is_some()) {
+            return Err(io::Error::other(
+                "the results before a request for a file are too large to hold back",
+            ));
+        }
+        for held in holds.iter_mut().filter(|held| !held.bytes.is_empty()) {
+            self.write(&std::mem::take(&mut held.bytes)).await?;
+        }
+        self.held = holds;
+        Ok(())
+    }
+
     /// Like [`Self::release_whole`]. Also returns the hold's filter, if it has one of this type.
     pub fn release_filtered<F: Filter>(&mut self) -> (Result<Vec<u8>, Overflow>, Option<Box<F>>) {
         let filter = self.held.last_mut().and_then(|held| held.filter.take());

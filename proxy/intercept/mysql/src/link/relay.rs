@@ -230,6 +230,7 @@ async fn progressed(
         }
         Progress::File(count) => {
             server.packets.pass_on(count, client).await?;
+            client.send_held().await?;
             send_file(client, server).await?;
             tracker.file_sent();
         }

@@ -497,8 +497,10 @@ impl Plan {
 
     /// Whether the text may have a LOAD DATA, for which the server may ask the client for a file.
     pub(crate) fn loads_local_file(&self) -> bool {
-        self.starts_with(&["LOAD"])
-            || self.may_be_multi_statement() && self.says(b"LOAD") && self.says(b"INFILE")
+        // A LOAD may also stand in a version comment, or behind `SET STATEMENT`. In any other single statement the words are names.
+        let may_contain_load =
+            self.may_be_multi_statement() || !(self.is_write() || self.starts_with(&["CALL"]));
+        may_contain_load && self.says(b"LOAD") && self.says(b"INFILE")
     }
 
     /// Whether the statement may assign columns of existing rows.

@@ -76,10 +76,13 @@ impl Session {
         if let ReadVerdict::Failed(error) = self.await_sources(reading, statement).await? {
             return self.fail_checked(reading.failure(&error), autocommit).await;
         }
-        // LOAD DATA LOCAL asks the client for a file, so its reply cannot be held back. If it autocommits, that commit checks its
-        // sources again. In an open transaction it gets only the wait above, and no second check.
         if statement.plan().loads_local_file() {
-            let attempt = Box::pin(self.run_once(route, statement, rerun)).await;
+            let attempt = if autocommit {
+                // Its commit checks its sources.
+                Box::pin(self.run_once(route, statement, rerun)).await
+            } else {
+                Box::pin(self.run_load_in_transaction(route, statement, rerun)).await
+            };
             self.tx.sources = None;
             return attempt;
         }
@@ -152,6 +155,36 @@ impl Session {
         }
         rerun.start_over();
         Ok(Attempt::Repeat)
+    }
+
+    /// Runs a LOAD DATA in an open transaction, and checks its sources afterwards. The client gets the request for its file at
+    /// once, and only the rest of the reply is held back. The statement cannot run again, since the file is sent only once.
+    async fn run_load_in_transaction(
+        &mut self,
+        route: &Route,
+        statement: &Statement,
+        rerun: &mut Rerun,
+    ) -> Result<Attempt, End> {
+        self.link.client.hold_up_to(usize::MAX);
+        let attempt = self.run_once(route, statement, rerun).await;
+        let Self { link, tx, .. } = self;
+        let held = link.client.release_whole();
+        if attempt? == Attempt::Repeat {
+            return Ok(Attempt::Repeat);
+        }
+        // If the memory budget has dropped the reply, the sequence id for an error is unknown. So the session ends.
+        let held = held.map_err(|_| End::Done)?;
+
+        // A transaction that has ended, as by a deadlock, has nothing left to check.
+        if link.state.in_transaction()
+            && let Some((_, sequence)) = packet::header(&held)
+            && let Check::Failed(failure) = check_sources(link, tx).await?
+        {
+            link.state.reply_continues_at(sequence);
+            return self.fail_checked(failure, false).await;
+        }
+        link.client.write(&held).await?;
+        Ok(Attempt::Answered)
     }
 
     /// Waits for the writers of the rows that a statement will read. A statement for which the account lacks a privilege does not

@@ -12,7 +12,7 @@
 //!
 //! * `Read` returns them, and can run again. `Locks` also locks them.
 //! * `Keeps` changes the session, as `SELECT … INTO` does, so a second run would not be the same.
-//! * `Copies` may store them, as `CALL` and `CREATE TABLE … AS` do.
+//! * `Copies` may store them, as `CALL`, `LOAD DATA` and `CREATE TABLE … AS` do.
 //! * `Executes` is an `EXECUTE`, and `Other` returns no table rows.
 //!
 //! `RowsRead` describes the rows, as conditions on tables or as whole tables. A write's *sources* are the other rows that it
@@ -270,7 +270,7 @@ pub(crate) async fn plan_check(
     let named = if is_query { boxed(|| RowsRead::of(link, &settings, statement)).await? } else { None };
     let rows = match named {
         Some(rows) => rows,
-        None if plan.is_write()
+        None if (plan.is_write() || plan.starts_with(&["LOAD"]))
             && !plan.has_sources()
             && !Box::pin(runs_stored_code(link, &settings, plan)).await =>
         {

@@ -64,7 +64,7 @@ impl Facts {
             && may_lock(text)
             && Locks::of(outline, KnownFunctions::default()) != Locks::None;
         let kind = kind_of(text, tokens.tokens(), &class, mode);
-        let returns = read_kind_of(text, tokens.tokens(), &class, locks_rows);
+        let returns = read_kind_of(tokens, &class, locks_rows, mode);
 
         // `is(0, "CREATE DROP")` holds if the token is either of these words. The text must have no second statement, no locking
         // read, and no version comment (`/*! … */`), whose content the server may or may not run.

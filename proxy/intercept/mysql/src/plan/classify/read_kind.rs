@@ -9,7 +9,7 @@ use atone_sql::{
         analyze::{Class, names_in},
         sql::SqlMode,
     },
-    token::{Kind as TokenKind, Token},
+    token::{Cursor, Kind as TokenKind, Token},
 };
 
 /// Whether and how a statement returns table rows.
@@ -26,59 +26,79 @@ pub(crate) enum ReadKind {
     /// A read that keeps something in its session, as by INTO, so that a second run would not be the same. It waits for undecided
     /// writers before it runs.
     Keeps,
-    /// Another statement that may store what it reads, such as CALL or CREATE TABLE … AS.
+    /// Another statement that may store what it reads, such as CALL, LOAD DATA or CREATE TABLE … AS. So may an unknown one.
     Copies,
 }
 
-/// Classifies a statement by its words. `all` are the tokens of `text`, and `locks_rows` says that it has a locking clause.
-pub(crate) fn read_kind_of(text: &[u8], all: &[Token], class: &Class, locks_rows: bool) -> ReadKind {
-    let says = |words: &[&str]| all.iter().any(|t| words.iter().any(|word| t.is_word(text, word)));
-    let Some(first) = all.iter().find(|t| !t.is_punct(text, b'(')) else { return ReadKind::Other };
+/// The first words of statements that neither return nor store table rows, apart from the forms that `read_kind_of` tests first.
+const USE_NO_ROWS: &str = "ALTER ANALYZE BACKUP BINLOG CACHE CHANGE CHECK CLONE COMMIT CREATE DEALLOCATE DESC DESCRIBE DO DROP \
+    EXPLAIN FLUSH GET GRANT HANDLER HELP IMPORT INSTALL KILL LOCK OPTIMIZE PREPARE PURGE RELEASE RENAME REPAIR RESET RESIGNAL RESTART \
+    REVOKE ROLLBACK SAVEPOINT SET SHOW SHUTDOWN SIGNAL START STOP TRUNCATE UNINSTALL UNLOCK USE XA";
 
-    // These words start a query. `gives[..1]` below is SELECT alone.
-    let gives = ["SELECT", "TABLE", "VALUES"];
+/// Classifies a statement by its words. `locks_rows` says that it has a locking clause.
+pub(crate) fn read_kind_of(all: Cursor<'_>, class: &Class, locks_rows: bool, mode: SqlMode) -> ReadKind {
+    if matches!(class, Class::Write | Class::Control(_) | Class::Begin) {
+        return ReadKind::Other;
+    }
+    let Some(first) = all.indexes().find(|at| !all.is_punct(*at, b'(')) else { return ReadKind::Other };
+    let says = |words: &str| all.indexes().any(|at| all.is(at, words));
+    let has_query = says("SELECT TABLE VALUES");
 
     // The statement does not start with a word, so its form is unknown. If it may return rows, it must not run twice.
-    if first.kind != TokenKind::Word {
-        return if says(&gives) { ReadKind::Keeps } else { ReadKind::Other };
+    if all.kind(first) != Some(TokenKind::Word) {
+        return if has_query { ReadKind::Keeps } else { ReadKind::Other };
     }
-    let writes = || says(&["INSERT", "UPDATE", "DELETE", "REPLACE"]);
-    match first.text(text).to_ascii_uppercase().as_slice() {
-        b"SELECT" | b"TABLE" | b"VALUES" | b"WITH" => {
-            // A WITH clause may precede an UPDATE or a DELETE. A locking read with WITH has its own check, as a statement that the
-            // proxy does not analyse. In any other read, such a word is only a name, as in `r.update`.
-            let is_plain_read = *class == Class::Read && !locks_rows;
-            let with = first.is_word(text, "WITH") && says(&["UPDATE", "DELETE"]) && !is_plain_read;
-            match class {
-                Class::Write | Class::Control(_) => ReadKind::Other,
-                _ if with => ReadKind::Other,
-                _ if locks_rows => ReadKind::Locks,
-                _ if keeps(text, all) => ReadKind::Keeps,
-                _ => ReadKind::Read,
-            }
+
+    // `INSERT(…)` and `REPLACE(…)` are string functions. In a plain read such a word is only a name, as in `r.update`, and in a
+    // locking read it is part of `FOR UPDATE`.
+    let begins_write = |at| all.is(at, "UPDATE DELETE") || all.is(at, "INSERT REPLACE") && !all.is_call(at);
+    let has_write = *class != Class::Read && all.indexes().any(begins_write);
+    let read = || if keeps(all) { ReadKind::Keeps } else { ReadKind::Read };
+    let calls_function = || names_in(all.sql(), mode).is_none_or(|names| !names.called.is_empty());
+    match all.spelling(first).to_ascii_uppercase().as_slice() {
+        b"SELECT" | b"TABLE" | b"VALUES" | b"WITH" if locks_rows => ReadKind::Locks,
+        b"WITH" if has_write && says("UPDATE DELETE") => ReadKind::Copies,
+        b"SELECT" | b"TABLE" | b"VALUES" | b"WITH" => read(),
+        // EXPLAIN ANALYZE and MariaDB's ANALYZE really run their statement. So does MariaDB's `SET STATEMENT … FOR`.
+        b"EXPLAIN" | b"DESC" | b"DESCRIBE" | b"ANALYZE"
+            if says("ANALYZE") && !all.is(first + 1, "TABLE TABLES LOCAL NO_WRITE_TO_BINLOG") =>
+        {
+            if has_write { ReadKind::Copies } else { read() }
         }
-        // EXPLAIN ANALYZE and MariaDB's ANALYZE SELECT really run their query.
-        b"EXPLAIN" | b"DESC" | b"DESCRIBE" if says(&["ANALYZE"]) && !writes() => ReadKind::Read,
-        b"ANALYZE" if says(&gives[..1]) && !writes() => ReadKind::Read,
-        b"EXECUTE" => ReadKind::Executes,
-        // HANDLER … READ moves a cursor, so a second run would return other rows.
-        b"HANDLER" if says(&["READ"]) => ReadKind::Keeps,
-        b"CHECKSUM" => ReadKind::Keeps,
-        // A subquery or a function in a SET or DO may read tables.
-        b"SET" | b"DO" if !writes() && (says(&gives) || all.iter().any(|t| t.is_punct(text, b'('))) => {
-            ReadKind::Keeps
-        }
-        b"CALL" => ReadKind::Copies,
-        // TABLE is at most the fifth word, as in CREATE OR REPLACE TEMPORARY TABLE.
-        b"CREATE" if all.iter().take(5).any(|t| t.is_word(text, "TABLE")) && says(&gives[..1]) => {
+        b"SET" if all.is(first + 1, "STATEMENT") && (has_write || says("CALL LOAD EXECUTE")) => {
             ReadKind::Copies
         }
-        _ => ReadKind::Other,
+        b"EXECUTE" => ReadKind::Executes,
+        // HANDLER … READ moves a cursor, so a second run would return other rows.
+        b"HANDLER" if says("READ") => ReadKind::Keeps,
+        b"CHECKSUM" => ReadKind::Keeps,
+        // A subquery or a function may read tables.
+        b"SET" | b"DO" if has_query || all.indexes().any(|at| all.is_punct(at, b'(')) => ReadKind::Keeps,
+        b"SHOW" if says("WHERE") && (says("SELECT") || calls_function()) => ReadKind::Keeps,
+        b"CREATE" if fills_table(all) => ReadKind::Copies,
+        // `LOAD INDEX` only fills a cache.
+        b"LOAD" if all.is(first + 1, "INDEX") => ReadKind::Other,
+        _ if all.is(first, USE_NO_ROWS) => ReadKind::Other,
+        // These are CALL, LOAD DATA, a write in a version comment, MariaDB's compound statements, and whatever is unknown.
+        _ => ReadKind::Copies,
     }
 }
 
+/// Whether a CREATE makes a table from a query, which may begin with SELECT, TABLE or VALUES.
+fn fills_table(all: Cursor<'_>) -> bool {
+    // TABLE is at most the fifth word, as in CREATE OR REPLACE TEMPORARY TABLE.
+    let Some(table) = all.indexes().take(5).find(|at| all.is(*at, "TABLE")) else { return false };
+    let rest = all.skip(table + 1);
+
+    // A partition's bounds have `VALUES LESS THAN` or `VALUES IN`.
+    rest.indexes()
+        .any(|at| rest.is(at, "SELECT TABLE") || rest.is(at, "VALUES") && !rest.is(at + 1, "LESS IN"))
+}
+
 /// Whether a read stores its result in variables or files, by INTO or `:=`. Discarding the reply would not undo that.
-fn keeps(text: &[u8], all: &[Token]) -> bool {
+fn keeps(all: Cursor<'_>) -> bool {
+    let text = all.sql();
+    let all = all.tokens();
     let assigns = |two: &[Token]| {
         two[0].is_punct(text, b':') && two[1].is_punct(text, b'=') && two[0].end == two[1].start
     };
@@ -133,6 +153,15 @@ mod tests {
             ("SHOW TABLES", "other"),
             ("CALL p()", "copies"),
             ("SET NAMES utf8mb4", "other"),
+            ("SET @x = REPLACE(f(), 'a', 'b')", "keeps"),
+            ("LOAD DATA INFILE 'f' INTO TABLE t", "copies"),
+            ("/*!50000 UPDATE t SET v = f() */", "copies"),
+            ("/*!40000 ALTER TABLE t DISABLE KEYS */", "other"),
+            ("CREATE TABLE c (v INT) PARTITION BY LIST (v) (PARTITION p VALUES IN (1))", "other"),
+            ("SHOW FULL COLUMNS FROM t WHERE Field IN ('a', 'b')", "other"),
+            ("EXPLAIN UPDATE t SET v = 1", "other"),
+            ("BEGIN WORK", "other"),
+            ("BEGIN NOT ATOMIC SET @x = f(); END", "copies"),
             ("UPDATE t SET v = (SELECT 1)", "other"),
         ] {
             assert_eq!(of(sql), expected, "{sql}");

@@ -1,0 +1,96 @@
+//! No form of statement stores an undecided value that it reads without a lock, as through a function.
+
+use crate::case::impatient_schema;
+use atone_tests::servers::Kind;
+use atone_tests::sql;
+use mysql_async::prelude::Queryable;
+use mysql_async::{Conn, InfileData};
+
+const TABLES: &str = "CREATE TABLE prices (id INT PRIMARY KEY, price INT);
+INSERT INTO prices VALUES (1, 10);
+CREATE TABLE items (id INT PRIMARY KEY, price INT);
+CREATE FUNCTION price() RETURNS INT READS SQL DATA BEGIN DECLARE p INT; SELECT price INTO p FROM prices WHERE id = 1; RETURN p; END;
+";
+
+/// A statement that stores the price in `items`, in the table `copy`, or in `@price`. `None`: both servers have it.
+const FORMS: [(Option<Kind>, &str); 25] = [
+    (None, "INSERT INTO items VALUES (2, price())"),
+    (None, "REPLACE items SET id = 1, price = price()"),
+    (None, "/*!50000 UPDATE items SET price = price() */"),
+    (None, "LOAD DATA LOCAL INFILE 'any' INTO TABLE items (id) SET price = price()"),
+    (None, "SET @price = price()"),
+    (None, "SET @price = REPLACE(price(), 'a', 'b')"),
+    (None, "DO @price := INSERT(price(), 9, 1, 'a')"),
+    (None, "CREATE TABLE copy SELECT price() AS price"),
+    (None, "WITH p AS (SELECT price() v) SELECT v INTO @price FROM p, items FOR UPDATE"),
+    (None, "SET @price = (SELECT price() FROM items FOR UPDATE)"),
+    (Some(Kind::Maria), "CREATE TABLE copy AS WITH p (price) AS (VALUES (price())) SELECT * FROM p"),
+    (None, "SHOW DATABASES WHERE @price := price()"),
+    (Some(Kind::MySql), "CREATE TABLE copy AS TABLE prices"),
+    (Some(Kind::MySql), "WITH one AS (SELECT 1) UPDATE items SET price = price()"),
+    (Some(Kind::MySql), "EXPLAIN ANALYZE SELECT @price := REPLACE(price(), 'a', 'b')"),
+    (Some(Kind::Maria), "ANALYZE UPDATE items SET price = price()"),
+    (Some(Kind::Maria), "ANALYZE SELECT @price := REPLACE(price(), 'a', 'b')"),
+    (Some(Kind::Maria), "SET STATEMENT max_statement_time = 100 FOR UPDATE items SET price = price()"),
+    (Some(Kind::Maria), "SET STATEMENT sql_mode = '' FOR UPDATE items SET price = price()"),
+    (Some(Kind::Maria), "EXECUTE IMMEDIATE 'UPDATE items SET price = ?' USING price()"),
+    (Some(Kind::Maria), "EXECUTE IMMEDIATE 'UPDATE items SET price = price()'"),
+    (Some(Kind::Maria), "BEGIN NOT ATOMIC UPDATE items SET price = price(); END"),
+    (Some(Kind::Maria), "BEGIN NOT ATOMIC SELECT price INTO @price FROM prices; END"),
+    (Some(Kind::Maria), "IF price() > 10 THEN SET @price = 11; ELSE SET @price = 10; END IF"),
+    (Some(Kind::Maria), "FOR one IN (SELECT price FROM prices) DO SET @price = one.price; END FOR"),
+];
+
+/// Runs a form in a new session, and returns its error number or the price that it has stored.
+async fn stored_price(mut app: Conn, direct: &mut Conn, begin: &str, form: &str) -> Result<String, u16> {
+    direct
+        .query_drop("DROP TABLE IF EXISTS copy; DELETE FROM items; INSERT INTO items VALUES (1, NULL)")
+        .await
+        .unwrap();
+    app.set_infile_handler(async {
+        Ok(Box::pin(futures_util::stream::iter([Ok("2\n".into())])) as InfileData)
+    });
+
+    // At this level a write takes no locks on the rows that it only reads.
+    app.query_drop("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED").await.unwrap();
+    app.query_drop("SET @atone_lock_wait_ms = 20").await.unwrap();
+    for statement in [begin, form, "COMMIT"] {
+        let (code, _) = sql::error_of(&mut app, statement).await;
+        if code != 0 {
+            return Err(code);
+        }
+    }
+    let table = if form.starts_with("CREATE") { "copy" } else { "items" };
+    let stored = format!("SELECT CAST(IFNULL(@price, MAX(price)) AS CHAR) FROM {table}");
+    Ok(app.query_first(stored).await.unwrap().unwrap())
+}
+
+#[tokio::test]
+async fn every_form_of_statement_waits_for_what_it_reads() {
+    const LOCK_ERRORS: [u16; 2] = [1205, 1213];
+    for kind in Kind::mysql_servers() {
+        let schema = impatient_schema("stored_reads", TABLES).await;
+        let mut direct = schema.direct(kind).await;
+        let forms = FORMS.iter().filter(|(only, _)| only.is_none_or(|only| only == kind));
+        let cases = Vec::from_iter(forms.flat_map(|(_, form)| [("BEGIN", *form), ("DO 0", *form)]));
+
+        let mut writer = schema.app(kind).await;
+        let xid = sql::begin(&mut writer).await.unwrap();
+        writer.query_drop("UPDATE prices SET price = 11 WHERE id = 1").await.unwrap();
+        let mut wrong = Vec::new();
+        for (begin, form) in &cases {
+            let stored = stored_price(schema.app(kind).await, &mut direct, begin, form).await;
+            if !stored.as_ref().is_err_and(|code| LOCK_ERRORS.contains(code)) {
+                wrong.push(format!("{begin}; {form}: {stored:?}"));
+            }
+        }
+        assert!(wrong.is_empty(), "{kind:?}: {wrong:#?}");
+
+        sql::rollback(&mut writer).await.unwrap();
+        schema.wait_until_idle(&xid).await;
+        for (begin, form) in &cases {
+            let stored = stored_price(schema.app(kind).await, &mut direct, begin, form).await;
+            assert_eq!(stored, Ok("10".into()), "{kind:?}: {begin}; {form}");
+        }
+    }
+}
