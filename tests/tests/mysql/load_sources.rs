@@ -1,8 +1,10 @@
 //! `LOAD DATA LOCAL` copies no undecided change, even one that is made while the client sends its file.
+//!
+//! Some of these statements wait for every undecided row of their server, so each test has its own.
 
-use crate::case::impatient_schema;
+use atone_tests::fixture::Fixture;
 use atone_tests::servers::Kind;
-use atone_tests::sql;
+use atone_tests::{sql, wait};
 use mysql_async::InfileData;
 use mysql_async::prelude::Queryable;
 use tokio::sync::oneshot;
@@ -28,7 +30,8 @@ const TRANSACTION_ROLLED_BACK: u16 = 1213;
 
 #[tokio::test]
 async fn a_load_keeps_a_change_of_its_sources_only_if_that_commits() {
-    let schema = impatient_schema("load_sources", TABLES).await;
+    let fixture = Fixture::private();
+    let schema = fixture.schema("load_sources", TABLES).await.impatient();
     let cases = LOADS.into_iter().flat_map(|load| [(load, "BEGIN"), (load, "DO 0")]);
     for kind in Kind::mysql_servers() {
         let mut direct = schema.direct(kind).await;
@@ -52,17 +55,18 @@ async fn a_load_keeps_a_change_of_its_sources_only_if_that_commits() {
                 Ok(Box::pin(futures_util::stream::iter([Ok("1\n".into())])) as InfileData)
             });
             let mut writer = schema.app(kind).await;
-            let write = async {
-                requested.await.unwrap();
-                let xid = sql::begin(&mut writer).await.unwrap();
-                writer.query_drop("UPDATE prices SET price = 11 WHERE id = 1").await.unwrap();
-                if commits {
-                    sql::commit(&mut writer).await.unwrap();
-                }
-                change.send(()).unwrap();
-                xid
-            };
-            let ((code, message), xid) = tokio::join!(sql::error_of(&mut loader, load), write);
+            let mut loading = Box::pin(tokio::time::timeout(wait::TIMEOUT, sql::error_of(&mut loader, load)));
+            tokio::select! {
+                _ = requested => {}
+                ended = &mut loading => panic!("{place}: no request for the file: {ended:?}"),
+            }
+            let xid = sql::begin(&mut writer).await.unwrap();
+            writer.query_drop("UPDATE prices SET price = 11 WHERE id = 1").await.unwrap();
+            if commits {
+                sql::commit(&mut writer).await.unwrap();
+            }
+            change.send(()).unwrap();
+            let (code, message) = loading.await.expect(&place);
             loader.query_drop("COMMIT").await.expect(&place);
             if !commits {
                 sql::rollback(&mut writer).await.unwrap();
@@ -83,7 +87,8 @@ async fn a_load_keeps_a_change_of_its_sources_only_if_that_commits() {
 
 #[tokio::test]
 async fn a_load_does_not_wait_for_other_rows_of_its_table() {
-    let schema = impatient_schema("load_beside", TABLES).await;
+    let fixture = Fixture::private();
+    let schema = fixture.schema("load_beside", TABLES).await.impatient();
     for kind in Kind::mysql_servers() {
         let mut writer = schema.app(kind).await;
         let mut loader = schema.app(kind).await;
@@ -97,11 +102,8 @@ async fn a_load_does_not_wait_for_other_rows_of_its_table() {
                 for statement in
                     [begin, &format!("LOAD DATA LOCAL INFILE 'any' INTO TABLE {table} (id)"), "COMMIT"]
                 {
-                    assert_eq!(
-                        sql::error_of(&mut loader, statement).await,
-                        (0, String::new()),
-                        "{kind:?}: {begin}; {statement}"
-                    );
+                    let (code, message) = sql::error_of(&mut loader, statement).await;
+                    assert_eq!(code, 0, "{kind:?}: {begin}; {statement}: {message}");
                 }
             }
             sql::rollback(&mut writer).await.unwrap();

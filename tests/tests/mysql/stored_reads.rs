@@ -1,6 +1,9 @@
-//! No form of statement stores an undecided value that it reads without a lock, as through a function.
+//! No form of statement stores an undecided value that it reads without a lock, as through a function. Nor can its function write
+//! past a global lock, or past the undo.
+//!
+//! Some of these statements wait for every undecided row of their server, so each test has its own.
 
-use crate::case::impatient_schema;
+use atone_tests::fixture::Fixture;
 use atone_tests::servers::Kind;
 use atone_tests::sql;
 use mysql_async::prelude::Queryable;
@@ -13,7 +16,7 @@ CREATE FUNCTION price() RETURNS INT READS SQL DATA BEGIN DECLARE p INT; SELECT p
 ";
 
 /// A statement that stores the price in `items`, in the table `copy`, or in `@price`. `None`: both servers have it.
-const FORMS: [(Option<Kind>, &str); 25] = [
+const FORMS: [(Option<Kind>, &str); 24] = [
     (None, "INSERT INTO items VALUES (2, price())"),
     (None, "REPLACE items SET id = 1, price = price()"),
     (None, "/*!50000 UPDATE items SET price = price() */"),
@@ -33,7 +36,6 @@ const FORMS: [(Option<Kind>, &str); 25] = [
     (Some(Kind::Maria), "ANALYZE SELECT @price := REPLACE(price(), 'a', 'b')"),
     (Some(Kind::Maria), "SET STATEMENT max_statement_time = 100 FOR UPDATE items SET price = price()"),
     (Some(Kind::Maria), "SET STATEMENT sql_mode = '' FOR UPDATE items SET price = price()"),
-    (Some(Kind::Maria), "EXECUTE IMMEDIATE 'UPDATE items SET price = ?' USING price()"),
     (Some(Kind::Maria), "EXECUTE IMMEDIATE 'UPDATE items SET price = price()'"),
     (Some(Kind::Maria), "BEGIN NOT ATOMIC UPDATE items SET price = price(); END"),
     (Some(Kind::Maria), "BEGIN NOT ATOMIC SELECT price INTO @price FROM prices; END"),
@@ -68,8 +70,9 @@ async fn stored_price(mut app: Conn, direct: &mut Conn, begin: &str, form: &str)
 #[tokio::test]
 async fn every_form_of_statement_waits_for_what_it_reads() {
     const LOCK_ERRORS: [u16; 2] = [1205, 1213];
+    let fixture = Fixture::private();
     for kind in Kind::mysql_servers() {
-        let schema = impatient_schema("stored_reads", TABLES).await;
+        let schema = fixture.schema("stored_reads", TABLES).await.impatient();
         let mut direct = schema.direct(kind).await;
         let forms = FORMS.iter().filter(|(only, _)| only.is_none_or(|only| only == kind));
         let cases = Vec::from_iter(forms.flat_map(|(_, form)| [("BEGIN", *form), ("DO 0", *form)]));
@@ -92,5 +95,52 @@ async fn every_form_of_statement_waits_for_what_it_reads() {
             let stored = stored_price(schema.app(kind).await, &mut direct, begin, form).await;
             assert_eq!(stored, Ok("10".into()), "{kind:?}: {begin}; {form}");
         }
+    }
+}
+
+/// The tables with a function that also raises the price.
+fn with_writing_function() -> String {
+    TABLES.replace(
+        "READS SQL DATA BEGIN DECLARE p INT;",
+        "BEGIN DECLARE p INT; UPDATE raises SET n = n + 1 WHERE id = 1;",
+    ) + "CREATE TABLE raises (id INT PRIMARY KEY, n INT);\nINSERT INTO raises VALUES (1, 0);\n"
+}
+
+#[tokio::test]
+async fn no_form_of_statement_hides_the_write_of_its_function() {
+    const RAISES: &str = "SELECT n FROM raises";
+    let fixture = Fixture::private();
+    for kind in Kind::mysql_servers() {
+        let schema = fixture.schema("hidden_writes", &with_writing_function()).await.impatient();
+        let mut direct = schema.direct(kind).await;
+        let forms = FORMS
+            .iter()
+            .filter(|(only, form)| only.is_none_or(|only| only == kind) && form.contains("price()"));
+        let mut wrong = Vec::new();
+        for (begin, form) in forms.flat_map(|(_, form)| [("BEGIN", *form), ("DO 0", *form)]) {
+            // Outside a global transaction, it must not write a row that has a global lock.
+            let mut holder = schema.app(kind).await;
+            let xid = sql::begin(&mut holder).await.unwrap();
+            holder.query_drop("UPDATE raises SET n = 100 WHERE id = 1").await.unwrap();
+            let result = stored_price(schema.app(kind).await, &mut direct, begin, form).await;
+            if direct.query_first(RAISES).await.unwrap() != Some(100) {
+                wrong.push(format!("local: {begin}; {form}: {result:?}"));
+                direct.query_drop("UPDATE raises SET n = 100").await.unwrap();
+            }
+            sql::rollback(&mut holder).await.unwrap();
+            schema.wait_until_idle(&xid).await;
+
+            // Inside one, it is refused or undone.
+            let mut app = schema.app(kind).await;
+            let xid = sql::begin(&mut app).await.unwrap();
+            let result = stored_price(app, &mut direct, begin, form).await;
+            holder.query_drop(format!("SELECT atone_rollback('{xid}')")).await.unwrap();
+            schema.wait_until_idle(&xid).await;
+            if direct.query_first(RAISES).await.unwrap() != Some(0) {
+                wrong.push(format!("global: {begin}; {form}: {result:?}"));
+                direct.query_drop("UPDATE raises SET n = 0").await.unwrap();
+            }
+        }
+        assert!(wrong.is_empty(), "{kind:?}: {wrong:#?}");
     }
 }

@@ -1,8 +1,11 @@
-//! No form of statement stores an undecided value that it reads without a lock, as through a function.
+//! No form of statement stores an undecided value that it reads without a lock, as through a function. Nor can its function write
+//! past a global lock, or past the undo.
+//!
+//! Some of these statements wait for every undecided row of their server, so each test has its own.
 
-use crate::case::{error_in, impatient_schema};
-use atone_tests::postgres::PgSchema;
+use crate::case::error_in;
 use atone_tests::postgres::message::{message, texts};
+use atone_tests::postgres::{PgFixture, PgSchema, Raw};
 use atone_tests::servers::Kind;
 
 const PRICES: &str = "CREATE TABLE prices (id int PRIMARY KEY, price int);
@@ -56,7 +59,10 @@ const FORMS: [(&str, &str); 25] = [
 
 /// Runs a statement in a new session, and returns its SQLSTATE or the price that it has stored in the table.
 async fn stored_price(schema: &PgSchema<'_>, case: &Case) -> Result<String, String> {
-    let mut app = schema.raw(true).await.unwrap();
+    stored_price_in(schema.raw(true).await.unwrap(), schema, case).await
+}
+
+async fn stored_price_in(mut app: Raw, schema: &PgSchema<'_>, case: &Case) -> Result<String, String> {
     for statement in ["SET atone.lock_wait = 20", case.begin, &case.statement, "COMMIT"] {
         let mut messages = message(b'Q', &texts(&[statement]));
         if statement.ends_with("STDIN") {
@@ -80,10 +86,9 @@ struct Case {
     statement: String,
 }
 
-#[tokio::test]
-async fn every_form_of_statement_waits_for_what_it_reads() {
-    const LOCK_NOT_AVAILABLE: &str = "55P03";
-    let mut definitions = PRICES.to_owned();
+/// Each form with and without a transaction block, and the definitions that they need after these first ones.
+fn cases(first: &str) -> (String, Vec<Case>) {
+    let mut definitions = first.to_owned();
     let mut cases = Vec::new();
     for (definition, form) in FORMS {
         for begin in ["BEGIN", "SELECT"] {
@@ -92,8 +97,16 @@ async fn every_form_of_statement_waits_for_what_it_reads() {
             cases.push(Case { begin, statement: form.replace('#', &table), table });
         }
     }
+    (definitions, cases)
+}
+
+#[tokio::test]
+async fn every_form_of_statement_waits_for_what_it_reads() {
+    const LOCK_NOT_AVAILABLE: &str = "55P03";
+    let (definitions, cases) = cases(PRICES);
     for kind in Kind::postgres_versions() {
-        let schema = impatient_schema(kind, "stored_reads", &definitions).await;
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "stored_reads", &definitions).await.impatient();
         let mut writer = schema.raw(true).await.unwrap();
         writer.one("SELECT atone_begin('writer', 600000)").await.unwrap();
         writer.one("UPDATE prices SET price = 11 RETURNING id").await.unwrap();
@@ -110,5 +123,46 @@ async fn every_form_of_statement_waits_for_what_it_reads() {
         for case in &cases {
             assert_eq!(stored_price(&schema, case).await, Ok("10".into()), "{kind:?}: {case:?}");
         }
+    }
+}
+
+#[tokio::test]
+async fn no_form_of_statement_hides_the_write_of_its_function() {
+    const RAISES: &str = "SELECT n FROM raises";
+    let writing =
+        PRICES.replace("AS 'SELECT price", "AS 'UPDATE raises SET n = n + 1 WHERE id = 1; SELECT price");
+    let (definitions, cases) = cases(&format!(
+        "CREATE TABLE raises (id int PRIMARY KEY, n int); INSERT INTO raises VALUES (1, 0); {writing}"
+    ));
+    for kind in Kind::postgres_versions() {
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "hidden_writes", &definitions).await.impatient();
+        let mut direct = schema.raw(false).await.unwrap();
+        let mut holder = schema.raw(true).await.unwrap();
+        let mut wrong = Vec::new();
+        for case in &cases {
+            // Inside a global transaction, it is refused or undone.
+            let mut app = schema.raw(true).await.unwrap();
+            let xid = app.one("SELECT atone_begin('hidden')").await.unwrap();
+            let result = stored_price_in(app, &schema, case).await;
+            holder.one(&format!("SELECT atone_rollback('{xid}')")).await.unwrap();
+            schema.wait_until_idle(&xid).await;
+            if direct.one(RAISES).await.unwrap() != "0" {
+                wrong.push(format!("global: {case:?}: {result:?}"));
+                direct.one("UPDATE raises SET n = 0 RETURNING n").await.unwrap();
+            }
+
+            // Outside one, it must not write a row that has a global lock.
+            let xid = holder.one("SELECT atone_begin('holder')").await.unwrap();
+            holder.one("UPDATE raises SET n = 100 WHERE id = 1 RETURNING n").await.unwrap();
+            let result = stored_price(&schema, case).await;
+            if direct.one(RAISES).await.unwrap() != "100" {
+                wrong.push(format!("local: {case:?}: {result:?}"));
+                direct.one("UPDATE raises SET n = 100 RETURNING n").await.unwrap();
+            }
+            holder.one("SELECT atone_rollback()").await.unwrap();
+            schema.wait_until_idle(&xid).await;
+        }
+        assert!(wrong.is_empty(), "{kind:?}: {wrong:#?}");
     }
 }

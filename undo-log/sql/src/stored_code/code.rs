@@ -313,9 +313,11 @@ impl Code {
         // (statement) TO` reads only what that statement reads.
         let is_unparsed =
             |at: usize| all.is(at, "HANDLER") || all.is(at, "COPY") && !all.is_punct(at + 1, b'(');
-        let keywords = Vec::from_iter(
-            all.indexes().filter(|at| all.is(*at, "FROM JOIN TABLE UPDATE MERGE") || is_unparsed(*at)),
-        );
+        let is_keyword = |at: usize| all.is(at, "FROM JOIN TABLE UPDATE MERGE") || is_unparsed(at);
+
+        // MySQL's `LOAD DATA … INTO TABLE` does not read that table.
+        let names_loaded_table = |at: usize| all.is(0, "LOAD") && all.follows(at, "INTO");
+        let keywords = Vec::from_iter(all.indexes().filter(|at| is_keyword(*at) && !names_loaded_table(*at)));
 
         // `COPY table FROM` has the keyword too, but it loads a file and reads no table.
         let only_loads = all.is(0, "COPY") && all.find("FROM").is_some();

@@ -270,7 +270,7 @@ pub(crate) async fn plan_check(
     let named = if is_query { boxed(|| RowsRead::of(link, &settings, statement)).await? } else { None };
     let rows = match named {
         Some(rows) => rows,
-        None if (plan.is_write() || plan.starts_with(&["LOAD"]))
+        None if plan.is_write()
             && !plan.has_sources()
             && !Box::pin(runs_stored_code(link, &settings, plan)).await =>
         {
