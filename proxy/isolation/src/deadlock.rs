@@ -426,8 +426,8 @@ pub async fn serve_requests(
         while interruptions.try_join_next().is_some() {}
         match request {
             DeadlockRequest::QueryBindings { resource, sessions } => {
-                if let Some((statements, _)) = databases.borrow().get(&resource) {
-                    statements.report_bindings(&sessions);
+                if let Some((monitor, _)) = databases.borrow().get(&resource) {
+                    monitor.report_bindings(&sessions);
                 }
             }
             DeadlockRequest::WatchRowWaits { resource } => {
@@ -442,11 +442,11 @@ pub async fn serve_requests(
             }
             DeadlockRequest::Interrupt(reported) => {
                 // Look up the database's monitor and backend. The interrupt queries the database, so it gets a task of its own.
-                let report_bindings = databases.borrow().get(&reported.resource).cloned();
-                if let Some((statements, backend)) = report_bindings
+                let database = databases.borrow().get(&reported.resource).cloned();
+                if let Some((monitor, backend)) = database
                     && interruptions.len() < MAX_INTERRUPTS
                 {
-                    let interrupt = async move { statements.interrupt_if_waiting(reported, &backend).await };
+                    let interrupt = async move { monitor.interrupt_if_waiting(reported, &backend).await };
                     interruptions.spawn(atone_proxy_io::tasks::contain("deadlock interrupt", interrupt));
                 }
             }

@@ -6,7 +6,8 @@
 //!
 //! A `Parent` is a foreign key of the row's own table, and a `Reference` is one of another table that references it. Both have
 //! pairs of the referencing and the referenced column. `entry` is the catalog's description of the row's table. Its `table` and
-//! its `layout`, the binary row format, are missing if the table cannot be captured.
+//! its `layout`, the binary row format, are missing if the table cannot be captured. An undo stops before it gets here with such a
+//! table, so the results for that case are never used.
 //!
 //! `Tx::runner` locks a table, and gives the role under which its statements run. A `Query` lists the types of its result in
 //! `columns`.
@@ -78,7 +79,7 @@ impl Tx {
         reference: &Reference,
         row: &Row,
     ) -> Result<bool, BackendError> {
-        Ok(!self.pointing(("1", "int4"), "LIMIT 1", entry, reference, row).await?.is_empty())
+        Ok(!self.lock_children(("1", "int4"), "LIMIT 1", entry, reference, row).await?.is_empty())
     }
 
     /// Whether a row of the child table references one of these rows. If so, one such row is locked. It is also true if `entry`
@@ -120,14 +121,15 @@ impl Tx {
         row: &Row,
         child: &Entry,
     ) -> Result<Option<Vec<Captured>>, BackendError> {
-        let rows =
-            self.pointing(("pg_catalog.record_send(child.*)", "bytea"), "", entry, reference, row).await?;
+        let rows = self
+            .lock_children(("pg_catalog.record_send(child.*)", "bytea"), "", entry, reference, row)
+            .await?;
         self.decode(child, &rows).await
     }
 
     /// Locks the rows that reference `row`, and selects the expression `what` from each. `kind` is the name of that expression's
     /// type, and `limit` is a LIMIT clause or empty.
-    async fn pointing(
+    async fn lock_children(
         &mut self,
         (what, kind): (&str, &str),
         limit: &str,
@@ -138,7 +140,7 @@ impl Tx {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
             return Ok(Vec::new());
         };
-        let Some((condition, columns)) = pointing(table, reference) else { return Ok(Vec::new()) };
+        let Some((condition, columns)) = child_condition(table, reference) else { return Ok(Vec::new()) };
         let mut params = Vec::new();
         for column in columns {
             // A foreign key with a NULL references nothing.
@@ -157,7 +159,10 @@ impl Tx {
 
 /// The SQL condition that the row `child` references a given row of `table`, and is not that row itself. The given row's values
 /// are its parameters. The list has the column of `table` for each parameter, in order.
-fn pointing(table: &Table, reference: &Reference) -> Option<(String, Vec<usize>)> {
+///
+/// `None` if a referenced column is generated, and so in no image. A table is refused if such a foreign key cascades
+/// (`Reference::unseen`).
+fn child_condition(table: &Table, reference: &Reference) -> Option<(String, Vec<usize>)> {
     let mut columns = Vec::new();
     let mut is = |name: &str, at: usize| {
         let ColumnKind::Postgres(kind) = &table.columns[at].kind else { return None };

@@ -79,6 +79,7 @@ impl From<Contents> for wire::Contents {
 
 impl From<wire::Contents> for Contents {
     fn from(wire::Contents { resource, server, machine, progress, round, branches }: wire::Contents) -> Self {
+        // An xid that cannot be parsed belongs to no transaction of the coordinator, so it is left out.
         let key = |key: wire::BranchKey| Some((key.xid.parse().ok()?, BranchId::new(key.id)));
         Self {
             resource,

@@ -42,16 +42,19 @@ pub(crate) async fn write_in_global(
     let autocommit = link.state.autocommits();
     let job = Job { plan: &plan, statement, shared: &input.sql.plan, settings: &input.settings, autocommit };
 
-    // Enlist the tables that it writes. `tx.used` has the tables on which the local transaction may hold metadata locks, and
-    // stays exact only if the write reads no other table.
-    //
-    // A write that does read other tables cannot see the rows of a prepared XA branch of its own global transaction. It is
-    // refused if it could miss such rows. `may_prepare` says that the database's mode allows XA branches.
     enlist(link, &plan).await;
     let write = &plan.write;
-    if !write.has_query && write.join.is_none() && write.rows.query.is_none() {
+    let reads_other_tables = write.has_query || write.join.is_some() || write.rows.query.is_some();
+    if !reads_other_tables {
+        // A transaction may pass queued DDL only on the tables that it uses already. Unless the proxy is told which those are,
+        // it assumes that the statement has used any.
         tx.used.uses_only(Some(&plan.entry));
-    } else if link.resource.backend.mode().may_prepare()
+    }
+
+    // A write cannot see the rows of a prepared XA branch of its own global transaction, so it is refused if it could miss such
+    // rows in another table. `may_prepare` says that the database's mode allows XA branches.
+    if reads_other_tables
+        && link.resource.backend.mode().may_prepare()
         && let Err(stopped) = Box::pin(refuse_indirect_reads(link, tx, job.shared, &input.settings)).await
     {
         return Box::pin(stop_write(link, tx, stopped, autocommit)).await;
@@ -74,12 +77,20 @@ pub(crate) async fn write_in_global(
         capture_and_run(link, &mut branch, job).await
     };
 
-    // Check that no row was hidden from it, and that a duplicate which it has met will stay. A write cannot run again if a
-    // rollback would leave effects of it behind, or if it has long data, which the server discards with the first run.
-    let may_repeat = autocommit && job.is_repeatable() && !link.has_long_data(&statement.command);
+    // A write cannot run again if a rollback would leave effects of it behind.
     if !job.is_repeatable() {
         rerun.stop();
     }
+
+    // An autocommit write is a whole transaction, so it may also be rolled back and repeated after a failed check or commit. Long
+    // data rules that out, because the server discards it with the first run.
+    let may_repeat = autocommit && job.is_repeatable() && !link.has_long_data(&statement.command);
+
+    // Check that no row was hidden from it, and that a duplicate which it has met will stay. There are two ways to a next run:
+    //
+    // * `RunAgain`: the change that hid a row has been undone, and the check has already taken this run back.
+    // * `Failed`: the check could not wait for that change, as when its undo needs this write's row locks. Only an autocommit
+    //   write can give those up, and wait without them.
     let checked = match check_undecided_rows(link, tx, job, &ran, rerun).await? {
         AfterRun::Stands => ran,
         AfterRun::RunAgain => return Ok(Attempt::Repeat),
@@ -88,7 +99,6 @@ pub(crate) async fn write_in_global(
                 link.state.server_replied(ok.status);
             }
 
-            // If the write may run again, `after_autocommit_miss` rolls it back and waits for the hidden row.
             if may_repeat && Box::pin(rerun.after_autocommit_miss(link, tx, &error)).await? {
                 return Ok(Attempt::Repeat);
             }

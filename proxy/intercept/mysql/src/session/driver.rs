@@ -1,7 +1,7 @@
 //! The driver: routes a statement, and runs it until the client has its reply.
 //!
-//! This is the only loop that repeats a client's statement. Each run is one call of the stage that the route names. The stage
-//! waits for the statement's rows, runs it and checks it, and returns an [`Attempt`]:
+//! This loop repeats a statement that has met another transaction. Each run is one call of the stage that the route names. The
+//! stage waits for the statement's rows, runs it and checks it, and returns an [`Attempt`]:
 //!
 //! * The client has its reply, which may be an error. The driver is done.
 //! * [`Attempt::Repeat`]: the stage has taken the run back, and the client has seen nothing of it. For example, an autocommit

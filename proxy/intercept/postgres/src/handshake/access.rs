@@ -3,8 +3,13 @@
 //! The server sees the proxy's address and TLS state, which *mask* the client's. Where they differ, the proxy reads the rules
 //! itself.
 //!
-//! In a `Masking`, `address` says that the server sees the proxy's address while the client is elsewhere. `encryption` says that
-//! the server sees TLS or a Unix socket while the client sends plain text.
+//! A `Masking` says in which of four ways the server may trust the proxy more than the client:
+//!
+//! * `address`: it sees the proxy's address, while the client is elsewhere.
+//! * `encryption`: it sees TLS or a Unix socket, while the client sends plain text.
+//! * `socket_user` and `certificate`: it sees the proxy's operating system user, or the proxy's client certificate.
+//!
+//! The first two decide which line of `pg_hba.conf` applies. The others may only spare the client its credentials.
 
 use super::startup::{Applicant, MESSAGE_LIMIT, terminate};
 use crate::{catalog::backend_of, error};
@@ -57,7 +62,8 @@ pub(crate) async fn check_access(
     }
 
     // Describe the connection that the client would have made directly. Without an `address`, it counts as coming from the
-    // proxy's own.
+    // proxy's own. If the proxy reaches the server in plain text, the server may offer no TLS, so the client cannot count on
+    // lines that need it.
     let attempt = Attempt {
         address: masking.address.then_some(origin.address),
         tls: endpoint.route.is_encrypted(origin, client) && (database.is_tls() || database.is_socket()),
@@ -100,7 +106,8 @@ pub(crate) async fn check_access(
         HbaVerdict::Unknown if masking.encryption && database.is_tls() => {
             try_plaintext(endpoint, applicant, masking).await?
         }
-        // The proxy has no ground for a refusal. The server decides, but it must not admit the client on the proxy's trust alone.
+        // The server decides, but it must not admit the client on the proxy's trust alone. `Refused` gets here only if the server
+        // sees the same address and encryption as it would directly, so that it applies the right line itself.
         HbaVerdict::Challenged | HbaVerdict::Refused | HbaVerdict::Unknown => Access::WithCredentials,
     })
 }

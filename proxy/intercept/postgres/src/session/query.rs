@@ -96,87 +96,109 @@ impl Session {
 
     /// Whether the proxy runs the query's statements itself. Otherwise the query is relayed as a whole.
     async fn intercepts(&mut self, query: &Query) -> Result<bool, Stop> {
-        let Self { link, txn, reads, .. } = self;
-
-        // A text that is not UTF-8, or cannot be split, is relayed or refused.
-        let scope = txn.scope(link);
-        match scope {
-            _ if std::str::from_utf8(query.raw()).is_ok() => {}
-            Scope::Unchecked if !reads.is_enabled() => return Ok(false),
-            Scope::Unchecked | Scope::Local => {}
-            Scope::Global => return Err(error::unprotected("a statement that is not UTF-8").into()),
-        }
-        if let Some(error) = query.split_error(|name| link.settings.get(name).unwrap_or_default()) {
-            // It is relayed only if that can bypass no check.
-            let may_hide_write =
-                scope == Scope::Local && *error == SplitError::Ambiguous && query.may_write();
-            if scope != Scope::Global && !may_hide_write && !reads.are_isolated(link, txn).await? {
-                return Ok(false);
-            }
-            let what = match error {
-                SplitError::Ambiguous => &Unsupported::new(UNCLEAR),
-                SplitError::Syntax(what) => {
-                    // Let the server report its own syntax error first.
-                    link.pipeline.parse_query(query.raw());
-                    what
-                }
-            };
-            return Err(if scope == Scope::Global {
-                ClientError::unsupported(what)
-            } else {
-                error::unchecked_write(what)
-            }
-            .into());
+        if self.relays_unreadable(query).await? {
+            return Ok(false);
         }
 
-        // Decide whether one of its statements needs the proxy. That also depends on whether they write or lock through a view or
-        // a function, which is looked up first.
+        // Look up whether its statements write or lock through a view or a function. The tests below depend on that.
         let statements = &query.statements;
-        let is_multi = query.statements.len() > 1;
-        resolve_query_side_effects(link, txn, statements);
-        let has_ddl = txn.targets.has_ddl();
-
-        // `is_isolated`: a statement needs the check of `read_committed`. After DDL in this transaction, or a change of the
-        // setting, that includes statements which seem to read no table.
-        let is_isolated = self.reads.is_enabled()
-            && statements.iter().any(|one| {
-                self.situation(one).isolates(one) && (has_ddl || self.reads.may_have_set())
-                    || !self.link.block.has_failed() && may_read_tables(&self.link, one)
-            });
-        let is_needed = match scope {
-            Scope::Global => true,
-            Scope::Local => {
-                is_isolated
-                    || self.needs_lock_check(statements)
-                    || statements.iter().any(|one| one.plan.definition.may_create_side_effects)
-                    || statements.iter().any(|one| one.plan.traits.takes_transaction_locks)
-            }
-            Scope::Unchecked => is_isolated,
-        };
-        let names_function = |one: &Arc<Statement>| {
-            is_control(one) || matches!(one.class(), Class::Unsupported(Unsupported::Control(_)))
-        };
-        if is_multi && statements.iter().any(is_control) {
+        resolve_query_side_effects(&mut self.link, &self.txn, statements);
+        if statements.len() > 1 && statements.iter().any(is_control) {
             return Err(ClientError::misuse(
                 "an atone function or SET of the xid in a multi-statement query",
             )
             .into());
         }
-        // In a failed block the server returns its own error, so the query is relayed. The exceptions are a query that ends the
-        // failure, and a block for which the proxy has an error of its own (`abort_reason`).
+        if self.fails_in_server(statements) {
+            return Ok(false);
+        }
+
+        // The proxy answers or refuses a call of one of its functions itself.
+        let names_function = |one: &Arc<Statement>| {
+            is_control(one) || matches!(one.class(), Class::Unsupported(Unsupported::Control(_)))
+        };
+
+        // A read cannot see what a prepared XA branch of its own global transaction has written, so the proxy must check it.
+        let may_miss_own_writes =
+            self.txn.binding.may_miss_own_writes() && statements.iter().any(|one| may_read_own_writes(one));
+        if may_miss_own_writes || statements.iter().any(names_function) {
+            return Ok(true);
+        }
+
+        // The proxy must learn of a new view or routine before the client can use it. And a statement that takes an advisory
+        // lock waits for the undecided transactions that have held that lock.
+        let needs_local_step = |one: &Arc<Statement>| {
+            one.plan.definition.may_create_side_effects || one.plan.traits.takes_transaction_locks
+        };
+        Ok(match self.txn.scope(&self.link) {
+            Scope::Global => true,
+            Scope::Local => {
+                self.needs_read_check(statements)
+                    || self.needs_lock_check(statements)
+                    || statements.iter().any(needs_local_step)
+            }
+            Scope::Unchecked => self.needs_read_check(statements),
+        })
+    }
+
+    /// Whether the query is relayed because it is not UTF-8, or cannot be split into statements. It is refused instead if that
+    /// could bypass a check.
+    async fn relays_unreadable(&mut self, query: &Query) -> Result<bool, Stop> {
+        let Self { link, txn, reads, .. } = self;
+        let scope = txn.scope(link);
+        match scope {
+            _ if std::str::from_utf8(query.raw()).is_ok() => {}
+            Scope::Unchecked if !reads.is_enabled() => return Ok(true),
+            Scope::Unchecked | Scope::Local => {}
+            Scope::Global => return Err(error::unprotected("a statement that is not UTF-8").into()),
+        }
+        let Some(error) = query.split_error(|name| link.settings.get(name).unwrap_or_default()) else {
+            return Ok(false);
+        };
+
+        // `are_isolated` asks whether the session is at `read_committed` now.
+        let may_hide_write = scope == Scope::Local && *error == SplitError::Ambiguous && query.may_write();
+        if scope != Scope::Global && !may_hide_write && !reads.are_isolated(link, txn).await? {
+            return Ok(true);
+        }
+        let what = match error {
+            SplitError::Ambiguous => &Unsupported::new(UNCLEAR),
+            SplitError::Syntax(what) => {
+                // Let the server report its own syntax error first.
+                link.pipeline.parse_query(query.raw());
+                what
+            }
+        };
+        Err(if scope == Scope::Global {
+            ClientError::unsupported(what)
+        } else {
+            error::unchecked_write(what)
+        }
+        .into())
+    }
+
+    /// Whether the server will reject these statements because their block has failed. The client then gets the server's own
+    /// error. That is not so if one of them ends the failure, or if the proxy has an error of its own for the block.
+    fn fails_in_server(&self, statements: &[Arc<Statement>]) -> bool {
         let recovers = |one: &Arc<Statement>| {
             one.ends_transaction()
                 || one.prepares_transaction()
                 || matches!(one.class(), Class::RollbackTo(_) | Class::Control(_))
         };
-        let fails = self.link.block.has_failed()
-            && self.link.block.abort_reason().is_none()
-            && !statements.iter().any(recovers);
+        let block = &self.link.block;
+        block.has_failed() && block.abort_reason().is_none() && !statements.iter().any(recovers)
+    }
 
-        // A read cannot see what a prepared XA branch of its own global transaction has written, so the proxy must check it.
-        let may_miss_own_writes =
-            self.txn.binding.may_miss_own_writes() && statements.iter().any(|one| may_read_own_writes(one));
-        Ok((is_needed || may_miss_own_writes || statements.iter().any(names_function)) && !fails)
+    /// Whether the session may be at `read_committed`, and one of these statements may read rows that this level must check.
+    fn needs_read_check(&self, statements: &[Arc<Statement>]) -> bool {
+        // After DDL in this transaction, or a change of the level, each statement that returns rows counts (`isolates`), even if
+        // it seems to read no table.
+        let checks_all_rows = self.txn.targets.has_ddl() || self.reads.may_have_set();
+        let needs_it = |one: &Arc<Statement>| {
+            (checks_all_rows && self.situation(one).isolates(one))
+                || (!self.link.block.has_failed() && may_read_tables(&self.link, one))
+        };
+        self.reads.is_enabled() && statements.iter().any(needs_it)
     }
 
     /// Whether relaying these local statements could write or commit something unchecked.
@@ -208,7 +230,10 @@ impl Session {
             Class::ResetAll | Class::DiscardAll | Class::Commit { .. } | Class::Rollback { .. } => written,
             Class::Savepoint(_) | Class::RollbackTo(_) | Class::Release(_) => written,
         };
-        written && statements.len() > 1 || statements.iter().any(needs_it)
+
+        // If several statements are relayed, only the last status is reported. The proxy would not know what has become of the
+        // earlier writes.
+        (written && statements.len() > 1) || statements.iter().any(needs_it)
     }
 
     /// Runs a query's statements in order, with the transaction blocks that the server would give them.

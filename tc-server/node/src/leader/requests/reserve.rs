@@ -10,13 +10,25 @@
 //!
 //! A reservation has two ids. Its proxy names it by a `Ticket`, and the leader by its `Position`, which is the order of arrival.
 //! A *stream* is one proxy's connection to the leader.
+//!
+//! # Waiting for an undo
+//!
+//! A session may wait here for an undo while that undo waits in the database for the session's row locks. The wait-for graph does
+//! not show this cycle, because it does not know which connection runs an undo. It only knows that the session is *awaited*: some
+//! statement waits for its row locks. So an awaited session stops waiting for an undo, in a way that depends on what it wants:
+//!
+//! | the session waits for | what happens | where |
+//! |---|---|---|
+//! | a row that is being undone | It is refused after `UNDO_GRACE`, and its rollback frees the undo. | `Attempt::refusal` |
+//! | other reservations, which wait for an undo | It passes them after `UNDO_GRACE`. | `Attempt::overtake_stalled_queue` |
+//! | a parent that is being undone | It stops waiting for its parents at once. | `Leader::resolve_cycles` |
 
 use super::wants;
 use crate::leader::{
     Leader,
     locks::{
         reservations::{Position, Reservation},
-        wait::{Connection, Party, WaitKind},
+        wait::{Connection, LockRequest, Party, WaitKind, Wakeup},
     },
     memory::Memory,
     observations::Place,
@@ -62,6 +74,32 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
+/// A reservation that must wait.
+struct Queued {
+    xid: Option<Xid>,
+    party: Party,
+    connection: Connection,
+    /// The first of its keys for which something is in its way.
+    want: LockRequest,
+    wakeup: Arc<Wakeup>,
+}
+
+impl Queued {
+    /// `None` if nothing is in the way of the reservation at this position, or it has ended.
+    fn at(position: Position, state: &State, memory: &Memory) -> Option<Self> {
+        let reservations = &memory.waiters.reservations;
+        let own = reservations.get(position)?;
+        let (want, _blocker) = reservations.blockers(position, state).next()?;
+        Some(Self {
+            xid: own.xid,
+            party: own.party(),
+            connection: own.connection.clone(),
+            want: want.clone(),
+            wakeup: own.wakeup.clone(),
+        })
+    }
+}
+
 /// One request for a queued reservation.
 struct Attempt {
     /// The stream of the session's proxy.
@@ -97,9 +135,8 @@ impl Attempt {
     }
 
     /// Passes the reservations ahead if they wait for a slow undo, while some statement waits for this session's row locks.
-    ///
     /// That statement may be the undo. This session would then wait for those reservations, they for the undo, and the undo for
-    /// this session. The wait-for graph would not show the cycle, because it does not know which connection runs an undo.
+    /// this session.
     fn overtake_stalled_queue(&mut self, state: &State, memory: &mut Memory) {
         let reservations = &mut memory.waiters.reservations;
         let Some(own) = reservations.get(self.position) else { return };
@@ -301,23 +338,17 @@ impl Leader {
         }
         let interval = if ddl.is_some() { DDL_REVIEW_INTERVAL } else { REVIEW_INTERVAL };
 
-        // Try once. `waiting` is set if something is still in its way, and `want` is then the key that it waits for. In that
-        // case, show the wait to operators, and enter it in the wait-for graph.
-        let (answer, waiting) = self.with(|state, memory| {
-            let answer = attempt.decide(state, memory);
-            let reservations = &memory.waiters.reservations;
-            let waiting = reservations.get(position).zip(reservations.blockers(position, state).next());
-            (
-                answer,
-                waiting.map(|(own, (want, _))| {
-                    (own.xid, own.party(), own.connection.clone(), want.clone(), own.wakeup.clone())
-                }),
-            )
+        // Try once. `decide` gives no answer only while something is in the way, so `Queued::at` then finds the reservation.
+        let first_try = self.with(|state, memory| match attempt.decide(state, memory) {
+            Some(answer) => Err(answer),
+            None => Queued::at(position, state, memory).ok_or(Answer::Reserved { waited: false }),
         });
-        let Some((xid, party, connection, want, wakeup)) = waiting else {
-            return answer.unwrap_or(Answer::Reserved { waited: false });
+        let Queued { xid, party, connection, want, wakeup } = match first_try {
+            Ok(queued) => queued,
+            Err(answer) => return answer,
         };
 
+        // Show the wait to operators, and enter it in the wait-for graph.
         // A session outside any global transaction takes no global lock, so operators see its wait as a check.
         let kind = if xid.is_some() { WaitKind::Lock } else { WaitKind::Check };
         let _shown = self.show_wait(kind, xid, Some(&connection), want, Some(Place::Reservation(position)));
@@ -328,23 +359,7 @@ impl Leader {
         // Look for deadlocks, and try again at each wakeup or interval.
         let guard = WaitGuard { leader: self, connection, since };
         loop {
-            self.with(|state, memory| {
-                if memory.waiters.graph.is_awaited(&guard.connection) {
-                    // Another session waits for this one's row locks, and it may be the undo of a parent row that the reservation
-                    // waits for. So the reservation stops waiting for its parents if one is being undone.
-                    memory.waiters.reservations.overtake_undo_of_parent(position, state);
-                }
-                // Every cycle has a member that holds something: a global lock, a row lock that another waits for, or a second
-                // reservation. Only such a waiter searches. Most waiters for a hot row hold nothing.
-                let has_branches =
-                    xid.and_then(|xid| state.transaction(xid)).is_some_and(|tx| !tx.branches.is_empty());
-                if has_branches
-                    || memory.waiters.graph.is_awaited(&guard.connection)
-                    || memory.waiters.reservations.has_several(&party)
-                {
-                    memory.waiters.break_cycles_of(&party, state);
-                }
-            });
+            self.resolve_cycles(position, xid, &party, &guard.connection);
 
             // A wakeup that has a refusal ends the wait at once.
             let review = attempt.deadline.min(Instant::now() + interval);
@@ -355,5 +370,24 @@ impl Leader {
                 return answer;
             }
         }
+    }
+
+    /// Ends the cycles of waits that may run through the reservation at `position`, which belongs to `party` and its `connection`.
+    fn resolve_cycles(&self, position: Position, xid: Option<Xid>, party: &Party, connection: &Connection) {
+        self.with(|state, memory| {
+            let is_awaited = memory.waiters.graph.is_awaited(connection);
+            if is_awaited {
+                // The statement that waits for this session may be the undo of one of the reservation's parents.
+                memory.waiters.reservations.overtake_undo_of_parent(position, state);
+            }
+
+            // Every cycle has a member that holds something: a global lock, a row lock that another waits for, or a second
+            // reservation. Only such a waiter searches. Most waiters for a hot row hold nothing.
+            let has_branches =
+                xid.and_then(|xid| state.transaction(xid)).is_some_and(|tx| !tx.branches.is_empty());
+            if has_branches || is_awaited || memory.waiters.reservations.has_several(party) {
+                memory.waiters.break_cycles_of(party, state);
+            }
+        });
     }
 }
