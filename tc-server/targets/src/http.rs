@@ -226,7 +226,7 @@ mod tests {
             stream
         };
         let (result, _stream) = tokio::join!(http.post(Call { headers, ..Call::default() }), service);
-        result.err().expect("the call fails").why
+        result.expect_err("the call fails").why
     }
 
     #[tokio::test]
