@@ -180,7 +180,10 @@ impl Sessions<'_> {
     /// The rows in the binary protocol, which has their bytes as they are stored. Atone reads them through expressions, as text.
     async fn rows(&mut self) -> Vec<String> {
         let mut list = Vec::new();
-        for column in &self.table.columns {
+
+        // A virtual column is not stored, and `check_indexes` covers its index. A read computes it, and may fail in another
+        // `sql_mode` than the writers', as `c0 - 1` does for an unsigned 0.
+        for column in self.table.columns.iter().filter(|column| !column.is_virtual) {
             let name = &column.name;
             list.push(name.clone());
             match &*column.data_type {
@@ -243,12 +246,13 @@ impl Sessions<'_> {
 
         // A direct run shows which of the writes the server takes.
         let before = self.rows().await;
-        let mut passes = Vec::new();
-        run_text(&mut self.direct, "BEGIN").await.unwrap();
-        for write in &writes {
-            passes.push(write.send(&mut self.direct, "").await.is_ok());
+        let mut passes = self.run_directly(&writes).await;
+
+        // That run may have raised the AUTO_INCREMENT counter to its limit, which no rollback takes back. Only a second run then
+        // meets the table as the proxy's will.
+        if self.table.script.iter().any(|line| line.contains("AUTO_INCREMENT")) {
+            passes = self.run_directly(&writes).await;
         }
-        run_text(&mut self.direct, "ROLLBACK").await.unwrap();
 
         let xid = sql::create(&mut self.fixture.control).await.unwrap();
         let refusals = self.run_tagged(&writes, &passes, is_explicit, &xid).await;
@@ -278,6 +282,17 @@ impl Sessions<'_> {
             return Err(difference(&before, &after));
         }
         self.check_indexes().await
+    }
+
+    /// Runs the writes without the proxy, and rolls them back. Returns for each whether it has passed.
+    async fn run_directly(&mut self, writes: &[Write]) -> Vec<bool> {
+        let mut passes = Vec::new();
+        run_text(&mut self.direct, "BEGIN").await.unwrap();
+        for write in writes {
+            passes.push(write.send(&mut self.direct, "").await.is_ok());
+        }
+        run_text(&mut self.direct, "ROLLBACK").await.unwrap();
+        passes
     }
 
     /// Runs the writes through the proxy, and returns its refusals of those that pass directly.

@@ -67,6 +67,7 @@ pub(super) struct Column {
     /// The catalog's `DATA_TYPE`.
     pub data_type: String,
     pub is_generated: bool,
+    pub is_virtual: bool,
 }
 
 pub(super) struct Table {
@@ -148,15 +149,18 @@ impl Builder<'_> {
     }
 
     async fn read_columns(&mut self) {
-        let query = "SELECT COLUMN_NAME, DATA_TYPE, IFNULL(GENERATION_EXPRESSION, '') <> '' FROM information_schema.COLUMNS \
-             WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = ? ORDER BY ORDINAL_POSITION LIMIT 100";
-        let column = |(name, data_type, is_generated)| Column { name, data_type, is_generated };
-        let found: Vec<(String, String, Option<bool>)> =
-            self.conn.exec(query, (&self.table.name,)).await.unwrap();
-        self.table.columns = found
-            .into_iter()
-            .map(|(name, kind, generated)| column((name, kind, generated == Some(true))))
-            .collect();
+        let query = "SELECT COLUMN_NAME, DATA_TYPE, IFNULL(GENERATION_EXPRESSION, '') <> '', EXTRA LIKE '%VIRTUAL%' \
+             FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = ? ORDER BY ORDINAL_POSITION LIMIT 100";
+        let column =
+            |(name, data_type, is_generated, is_virtual): (String, String, Option<bool>, Option<bool>)| {
+                Column {
+                    name,
+                    data_type,
+                    is_generated: is_generated == Some(true),
+                    is_virtual: is_virtual == Some(true),
+                }
+            };
+        self.table.columns = self.conn.exec_map(query, (&self.table.name,), column).await.unwrap();
     }
 
     fn any_column(&mut self) -> String {
