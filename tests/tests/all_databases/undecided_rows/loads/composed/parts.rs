@@ -101,7 +101,8 @@ pub(crate) const PATHS: &[Path] = &[
         "SELECT <columns> FROM (SELECT id, shelf, label FROM @product UNION ALL SELECT id, shelf, label FROM @gadget) p \
          WHERE <condition>",
     ),
-    Path::alone("SELECT <columns> FROM (SELECT * FROM @gadget UNION SELECT * FROM @product) p WHERE <condition>"),
+    // Without its ORDER BY, the order of the rows would depend on whether PostgreSQL removes duplicates by hashing or by sorting.
+    Path::alone("SELECT <columns> FROM (SELECT * FROM @gadget UNION SELECT * FROM @product ORDER BY 1) p WHERE <condition>"),
     Path::alone("SELECT <columns> FROM @product p WHERE p.shelf = 9 \
          UNION ALL SELECT <columns> FROM @product p WHERE <condition>"),
     // Subqueries. Drizzle writes the last one for a relation.
