@@ -451,7 +451,7 @@ async fn more_rows_than_are_kept_are_checked_by_their_table() {
 async fn a_query_within_a_pipeline_does_not_hide_a_write() {
     for kind in Kind::postgres_versions() {
         let schema = impatient_schema(kind, "local_within", TABLE).await;
-        let _holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
+        let mut holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         for read in ["SELECT 2", "SELECT 2; SELECT 3", "", "SET work_mem = 1000"] {
             let mut writer = schema.raw(true).await.unwrap();
             let run = |name: &str, sql: &str| {
@@ -466,6 +466,7 @@ async fn a_query_within_a_pipeline_does_not_hide_a_write() {
             let (state, message) = error_in(&writer.until(b'Z').await.unwrap());
             assert_eq!(state, "55P03", "{kind:?}: behind {read:?}: {message}");
         }
+        assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
     }
 }
 

@@ -166,3 +166,24 @@ async fn no_form_of_statement_hides_the_write_of_its_function() {
         assert!(wrong.is_empty(), "{kind:?}: {wrong:#?}");
     }
 }
+
+/// The proxy finds a table's rules and triggers by its name, so a write also follows those of a namesake in another schema.
+#[tokio::test]
+async fn code_that_names_its_schema_waits_for_no_table_of_another() {
+    const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 10)";
+    for code in [
+        "CREATE RULE kept AS ON UPDATE TO t DO INSTEAD NOTHING",
+        "CREATE FUNCTION total() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.v = (SELECT sum(v) FROM shop_coded.t); RETURN NEW; END';
+         CREATE TRIGGER totals BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION total()",
+    ] {
+        let fixture = PgFixture::private(Kind::Pg15);
+        fixture.schema(Kind::Pg15, "coded", &format!("{TABLE}; {code}")).await;
+        let mut holder = fixture.schema(Kind::Pg15, "held", TABLE).await.raw(true).await.unwrap();
+        holder.one("SELECT atone_begin('holder')").await.unwrap();
+        holder.one("UPDATE t SET v = 11 WHERE id = 1 RETURNING v").await.unwrap();
+
+        let mut writer = fixture.schema(Kind::Pg15, "written", TABLE).await.impatient().raw(true).await.unwrap();
+        let answer = writer.query("UPDATE t SET v = 12 WHERE id = 1").await.unwrap();
+        assert_eq!(error_in(&answer), Default::default(), "{code}");
+    }
+}

@@ -189,10 +189,25 @@ pub(super) async fn uses_of_query(
 /// may have read that namesake: the proxy's cache of names follows only the client's statements, but a trigger or a view can
 /// change the `search_path` too.
 pub(super) fn may_be_mistaken(link: &Link, statement: &Statement, uses: &TableUses, since: Moment) -> bool {
-    let names = &statement.plan.reads(backend_of(&link.resource)).names;
-    let is_known = |table: &str| uses.restricted().any(|rows| rows.entry.name == table);
-    link.resource.undecided.view().peek(|view| view.has_changed_namesake(since, names, is_known))
+    let reads = statement.plan.reads(backend_of(&link.resource));
+    let is_settled = |table: &str| {
+        uses.restricted().any(|rows| rows.entry.name == table)
+            || is_only_in_other_schemas(&reads.found.searches, table)
+    };
+    link.resource.undecided.view().peek(|view| view.has_changed_namesake(since, &reads.names, is_settled))
         == Some(true)
+}
+
+/// Whether the searches name this `schema.table` only with other schemas. No `search_path` can then lead them to it.
+fn is_only_in_other_schemas(searches: &Searches, table: &str) -> bool {
+    let Searches::Listed(searches) = searches else { return false };
+    let table = table.to_lowercase();
+    let mut namesakes = searches
+        .iter()
+        .filter_map(|search| Some((search, table.strip_suffix(&search.name)?.strip_suffix('.')?)))
+        .peekable();
+    namesakes.peek().is_some()
+        && namesakes.all(|(search, schema)| search.schema.as_ref().is_some_and(|written| written != schema))
 }
 
 /// Asks the server whether each name of a statement that [may be mistaken](may_be_mistaken) means one of the tables in `uses`, or
