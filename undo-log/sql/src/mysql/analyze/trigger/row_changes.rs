@@ -27,7 +27,7 @@ pub(super) enum Part {
 }
 
 impl Part {
-    /// Whether it is one of the space-separated words or signs in `list`.
+    /// Whether this part is one of the space-separated keywords or operators in `list`.
     pub(super) fn is_among(&self, list: &str) -> bool {
         matches!(self, Self::Other(text) if list.split_whitespace().any(|word| word == text))
     }
