@@ -102,10 +102,20 @@ pub struct Branch<D> {
     /// MySQL: the UPDATEs and DELETEs whose rows were captured before they ran. The commit compares each with the server's count
     /// of changed rows, to prove that it has changed no others (`crate::changed_rows`).
     pub(crate) counted: Vec<CountedWrite>,
-    /// The savepoints, oldest first: the name, the number of changes before it, and the `bytes` of those changes.
-    savepoints: Vec<(String, usize, usize)>,
+    /// The savepoints, oldest first.
+    savepoints: Vec<Savepoint>,
     /// The share of the proxy's memory budget that the images occupy.
     memory: Charge,
+}
+
+/// A savepoint, with the size that the branch had when it was set.
+#[derive(Debug)]
+struct Savepoint {
+    name: String,
+    /// The number of changes before the savepoint.
+    changes: usize,
+    /// The `Branch::bytes` of those changes.
+    bytes: usize,
 }
 
 /// An UPDATE or DELETE, with the number of rows that the server says it has changed.
@@ -274,13 +284,13 @@ impl<D: DialectBranch> Branch<D> {
     pub fn table(&mut self, entry: &Arc<Entry>) -> usize {
         self.specific.table_used();
         let is_same = |other: &Arc<Entry>| {
-            Arc::ptr_eq(other, entry) || other.name == entry.name && other.table == entry.table
+            Arc::ptr_eq(other, entry) || (other.name == entry.name && other.table == entry.table)
         };
-        let known = self.tables.iter().position(is_same);
-        known.unwrap_or_else(|| {
-            self.tables.push(entry.clone());
-            self.tables.len() - 1
-        })
+        if let Some(index) = self.tables.iter().position(is_same) {
+            return index;
+        }
+        self.tables.push(entry.clone());
+        self.tables.len() - 1
     }
 
     /// Gives the table at the index `old` its current definition. The caller has converted its images to that definition already.
@@ -361,7 +371,8 @@ impl<D: DialectBranch> Branch<D> {
                 }
                 Change::Moved(_, from, to) => {
                     *result = Some(to);
-                    later.extend([((table, &to.key.bytes), None), ((table, &from.key.bytes), Some(from))]);
+                    later.insert((table, &to.key.bytes), None);
+                    later.insert((table, &from.key.bytes), Some(from));
                 }
                 Change::Resolved(_, rows) => {
                     later.extend(rows.iter().map(|row| ((table, &row.key.bytes), None)))
@@ -398,9 +409,11 @@ impl<D: DialectBranch> Branch<D> {
     pub fn moved(&mut self, table: usize, pairs: Vec<(Captured, Captured)>) {
         for (from, to) in pairs {
             self.bytes += from.row.size() + to.row.size();
-            self.changes.push(match from.key.bytes == to.key.bytes {
-                true => Change::Updated(table, from),
-                false => Change::Moved(table, from, to),
+            let keeps_key = from.key.bytes == to.key.bytes;
+            self.changes.push(if keeps_key {
+                Change::Updated(table, from)
+            } else {
+                Change::Moved(table, from, to)
             });
         }
     }
@@ -495,23 +508,26 @@ impl<D: DialectBranch> Branch<D> {
 
     /// PostgreSQL's SAVEPOINT: a later one with the same name hides this one until it is released.
     pub fn savepoint_nested(&mut self, name: String) {
-        self.savepoints.push((name, self.changes.len(), self.bytes));
+        self.savepoints.push(Savepoint { name, changes: self.changes.len(), bytes: self.bytes });
     }
 
     /// ROLLBACK TO the latest savepoint with this name.
     pub fn rollback_to(&mut self, name: &str) {
-        // An unknown savepoint predates the first write, so everything is undone.
-        let at = self.savepoints.iter().rposition(|s| s.0 == name);
-        let (changes, bytes) = at.map_or((0, 0), |at| (self.savepoints[at].1, self.savepoints[at].2));
+        // The savepoint itself stays. An unknown one predates the first write, so everything is undone.
+        let position = self.savepoints.iter().rposition(|savepoint| savepoint.name == name);
+        self.savepoints.truncate(position.map_or(0, |at| at + 1));
+        let (changes, bytes) = match self.savepoints.last() {
+            Some(savepoint) => (savepoint.changes, savepoint.bytes),
+            None => (0, 0),
+        };
         self.truncate(changes);
         self.bytes = bytes;
         self.memory.lower_to(for_images(changes, bytes));
-        self.savepoints.truncate(at.map_or(0, |at| at + 1));
     }
 
     /// RELEASE of the latest savepoint with this name, and of all later ones.
     pub fn release_nested(&mut self, name: &str) {
-        match self.savepoints.iter().rposition(|s| s.0 == name) {
+        match self.savepoints.iter().rposition(|savepoint| savepoint.name == name) {
             Some(at) => self.savepoints.truncate(at),
             // The savepoint predates the first write, so all known ones are later.
             None => self.savepoints.clear(),
@@ -520,13 +536,13 @@ impl<D: DialectBranch> Branch<D> {
 
     /// MySQL's SAVEPOINT: it replaces an earlier one with the same name.
     pub fn savepoint(&mut self, name: String) {
-        self.savepoints.retain(|s| s.0 != name);
-        self.savepoints.push((name, self.changes.len(), self.bytes));
+        self.savepoints.retain(|savepoint| savepoint.name != name);
+        self.savepoints.push(Savepoint { name, changes: self.changes.len(), bytes: self.bytes });
     }
 
     /// MySQL's RELEASE SAVEPOINT, which also releases all later savepoints.
     pub fn release(&mut self, name: &str) {
-        if let Some(at) = self.savepoints.iter().position(|s| s.0 == name) {
+        if let Some(at) = self.savepoints.iter().position(|savepoint| savepoint.name == name) {
             self.savepoints.truncate(at);
         }
     }

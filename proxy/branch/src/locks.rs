@@ -33,16 +33,52 @@ use atone_sql::table::{Captured, Table};
 use foldhash::fast::RandomState;
 use std::collections::{BTreeSet, HashMap, hash_map::Entry};
 
+/// The states that a branch's rows have had before its end.
+struct EarlierStates<'b> {
+    /// Each row as it was before the branch, by table index and key. `None` if it did not exist.
+    initial: HashMap<(usize, &'b [u8]), Option<&'b Captured>, RandomState>,
+    /// The undo passes through these states, and the server checks foreign keys at each step.
+    intermediate: Vec<IntermediateState<'b>>,
+}
+
+/// A row between two of the branch's changes.
+struct IntermediateState<'b> {
+    table: usize,
+    /// The row before the branch, if it existed.
+    initial: Option<&'b Captured>,
+    row: &'b Captured,
+}
+
+/// Whether an image shows a row that a change has found, or one that it has made.
+#[derive(PartialEq, Eq)]
+enum Origin {
+    Existed,
+    Created,
+}
+
+impl<'b> EarlierStates<'b> {
+    /// Notes an image from the next change. A row's first image gives its initial state, and any later one an intermediate state.
+    fn note(&mut self, branch: &Branch<impl DialectBranch>, table: usize, row: &'b Captured, origin: Origin) {
+        match self.initial.entry((table, key_of(row))) {
+            Entry::Vacant(slot) => {
+                slot.insert(if origin == Origin::Existed { Some(row) } else { None });
+            }
+            // An intermediate state needs no locks if the undo checks foreign keys only at its end.
+            Entry::Occupied(_) if branch.tables[table].undo_defers_foreign_keys() => {}
+            Entry::Occupied(initial) => {
+                self.intermediate.push(IntermediateState { table, initial: *initial.get(), row });
+            }
+        }
+    }
+}
+
 /// The locks of a branch. Without `after` images, updated rows are assumed to keep their references.
 pub fn locks_of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>) -> Locks {
     let mut locks = Locks::default();
-    // Each row as it was before the branch, by table index and key. `None` if it did not exist.
-    let mut before: HashMap<(usize, &[u8]), Option<&Captured>, _> =
-        HashMap::with_capacity_and_hasher(branch.changes.len(), RandomState::default());
-
-    // Intermediate states, each as the table index, the row before the branch, and the row in between. The undo passes through
-    // them, and the server checks foreign keys at each step.
-    let mut between = Vec::new();
+    let mut states = EarlierStates {
+        initial: HashMap::with_capacity_and_hasher(branch.changes.len(), RandomState::default()),
+        intermediate: Vec::new(),
+    };
     let name = |table: usize| branch.tables[table].name.as_str();
 
     // Lock the rows of each change, and note the first known state of each row.
@@ -52,27 +88,26 @@ pub fn locks_of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>
             continue;
         }
 
-        // Notes a state of a row. `was` is false if the change has created the row. A later change of the same row gives an
-        // intermediate state, which needs no locks if the undo checks foreign keys only at its end.
-        let mut first = |table: usize, row, was: bool| match before.entry((table, key_of(row))) {
-            Entry::Vacant(place) => drop(place.insert(was.then_some(row))),
-            Entry::Occupied(first) if !branch.tables[table].undo_defers_foreign_keys() => {
-                between.push((table, *first.get(), row));
-            }
-            Entry::Occupied(_) => {}
-        };
         match change {
-            Change::Updated(table, row) | Change::Deleted(table, row) => first(*table, row, true),
-            Change::Moved(table, from, to) => {
-                first(*table, from, true);
-                first(*table, to, false);
+            Change::Updated(table, row) | Change::Deleted(table, row) => {
+                states.note(branch, *table, row, Origin::Existed);
             }
-            Change::Resolved(table, rows) => rows.iter().for_each(|row| first(*table, row, false)),
+            Change::Moved(table, from, to) => {
+                states.note(branch, *table, from, Origin::Existed);
+                states.note(branch, *table, to, Origin::Created);
+            }
+            Change::Resolved(table, rows) => {
+                for row in rows {
+                    states.note(branch, *table, row, Origin::Created);
+                }
+            }
             Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => {}
         }
+
         // Rows without a key have no after image: each change adds or removes a whole row.
-        let keyless = branch.description(change.table()).is_some_and(Table::is_keyless);
-        add_change(&mut locks, name, change, after.is_none() || keyless);
+        let is_keyless = branch.description(change.table()).is_some_and(Table::is_keyless);
+        let lacks_after_images = after.is_none() || is_keyless;
+        add_change(&mut locks, name, change, lacks_after_images);
     }
 
     // Lock the keys and unique values of the after images, and the references that differ between the two images, which
@@ -80,23 +115,23 @@ pub fn locks_of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>
     if let Some(after) = after {
         let written = || after.iter().filter(|(id, _)| !branch.counter_rows.contains(id));
         for ((table, key), row) in written() {
-            // A row in `before` has had its key locked above.
-            if !before.contains_key(&(*table, key.as_slice())) {
+            // A row with an initial state has had its key locked above.
+            if !states.initial.contains_key(&(*table, key.as_slice())) {
                 locks.exclusive.insert(lock_key(name(*table), &row.key));
             }
             locks.exclusive.extend(row.uniques.iter().map(|unique| lock_key(name(*table), unique)));
         }
         // Only a row with foreign-key values, before or after, can have changed any.
         let linked_before =
-            before.iter().filter(|(_, row)| row.is_some_and(has_references)).map(|(id, _)| *id);
+            states.initial.iter().filter(|(_, row)| row.is_some_and(has_references)).map(|(id, _)| *id);
         let linked_after = written().filter(|(_, row)| has_references(row));
         let rows = linked_before.chain(linked_after.map(|((table, key), _)| (*table, key.as_slice())));
         for (table, key) in rows.collect::<BTreeSet<_>>() {
-            let was = before.get(&(table, key)).copied().flatten();
-            locks.changed(name(table), was, after.get(&(table, key.into())));
+            let initial = states.initial.get(&(table, key)).copied().flatten();
+            locks.changed(name(table), initial, after.get(&(table, key.into())));
         }
-        for (table, was, row) in between {
-            locks.changed(name(table), was, Some(row));
+        for IntermediateState { table, initial, row } in states.intermediate {
+            locks.changed(name(table), initial, Some(row));
         }
     }
 
@@ -113,9 +148,13 @@ pub fn locks_since(branch: &Branch<impl DialectBranch>, first: usize) -> Locks {
     let mut locks = Locks::default();
     let name = |table: usize| branch.tables[table].name.as_str();
     for (at, change) in branch.changes.iter().enumerate().skip(first).take(MAX_KEYS) {
-        match change.updated_row().filter(|_| branch.counter_changes.contains(&at)) {
-            Some(row) => locks.counter_row(name(change.table()), row),
-            None => add_change(&mut locks, name, change, true),
+        if let Some(row) = change.updated_row()
+            && branch.counter_changes.contains(&at)
+        {
+            locks.counter_row(name(change.table()), row);
+        } else {
+            let lacks_after_images = true;
+            add_change(&mut locks, name, change, lacks_after_images);
         }
     }
     locks
@@ -123,37 +162,45 @@ pub fn locks_since(branch: &Branch<impl DialectBranch>, first: usize) -> Locks {
 
 /// Adds the locks of one change. `name` gives the name of a table index.
 ///
-/// `unread` means that there are no after images to compare with. All references of an added or removed row are then locked.
-fn add_change<'b>(locks: &mut Locks, name: impl Fn(usize) -> &'b str, change: &Change, unread: bool) {
-    // Locks the keys and unique values of some rows. With `linked`, it also locks all their references.
-    let mut rows = |table: usize, rows: &[&Captured], linked: bool| {
-        for row in rows {
-            locks.row(name(table), row);
-            if linked {
-                locks.references(name(table), row);
-            }
+/// Without after images to compare with, all references of an added or removed row are locked.
+fn add_change<'b>(
+    locks: &mut Locks,
+    name: impl Fn(usize) -> &'b str,
+    change: &Change,
+    lacks_after_images: bool,
+) {
+    let table = change.table();
+    let mut lock_added_or_removed = |row: &Captured| {
+        locks.row(name(table), row);
+        if lacks_after_images {
+            locks.references(name(table), row);
         }
     };
     match change {
-        Change::Updated(table, row) => rows(*table, &[row], false),
-        Change::Deleted(table, row) => rows(*table, &[row], unread),
-        Change::Moved(table, from, to) => rows(*table, &[from, to], unread),
-        Change::Resolved(table, made) => made.iter().for_each(|row| rows(*table, &[row], unread)),
-        // PostgreSQL: `linked` says that references may have changed. If the old row is known, only those that differ are locked.
-        // Otherwise all of the returned row's are.
-        Change::Returned { table, row, old, linked, .. } => {
-            let expected = old.row();
-            rows(*table, &[row], *linked && expected.is_none());
-            expected.into_iter().for_each(|old| rows(*table, &[old], false));
-            if *linked && let Some(old) = expected {
-                locks.changed(name(*table), Some(old), Some(row));
+        Change::Updated(_, row) => locks.row(name(table), row),
+        Change::Deleted(_, row) => lock_added_or_removed(row),
+        Change::Moved(_, from, to) => {
+            lock_added_or_removed(from);
+            lock_added_or_removed(to);
+        }
+        Change::Resolved(_, rows) => rows.iter().for_each(lock_added_or_removed),
+        // PostgreSQL: if the old row is known, only the references that differ are locked. Otherwise all of the returned row's are.
+        Change::Returned { row, old, linked: may_change_references, .. } => {
+            locks.row(name(table), row);
+            if let Some(old) = old.row() {
+                locks.row(name(table), old);
+                if *may_change_references {
+                    locks.changed(name(table), Some(old), Some(row));
+                }
+            } else if *may_change_references {
+                locks.references(name(table), row);
             }
         }
         // Its lock keys are not known before the rows are read.
         Change::Inserted(..) => {}
-        Change::Locked { table, key, shared } => {
-            let to = if *shared { &mut locks.shared } else { &mut locks.exclusive };
-            to.insert(lock_key(name(*table), key));
+        Change::Locked { key, shared, .. } => {
+            let keys = if *shared { &mut locks.shared } else { &mut locks.exclusive };
+            keys.insert(lock_key(name(table), key));
         }
     }
 }

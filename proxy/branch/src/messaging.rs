@@ -87,16 +87,16 @@ pub(crate) async fn barrier<S: ControlSession>(
     let backend = session.binding().resource().backend.clone();
     let token = token.filter(|token| (1..=MAX_TOKEN).contains(&token.len()));
     let token = token.ok_or_else(|| invalid(format!("a barrier token has 1 to {MAX_TOKEN} bytes")))?;
-    let misuse = if backend.messaging().barrier.is_none() {
-        Some("atone_barrier needs barrier = true in this database's configuration")
-    } else if !session.in_local_transaction() {
-        Some("atone_barrier must be in the local transaction that does the work; send BEGIN first")
-    } else {
+    let misuse = |why: &str| Err(ClientError::misuse(why).into());
+    if backend.messaging().barrier.is_none() {
+        return misuse("atone_barrier needs barrier = true in this database's configuration");
+    }
+    if !session.in_local_transaction() {
+        return misuse("atone_barrier must be in the local transaction that does the work; send BEGIN first");
+    }
+    if session.binding().joined().is_some() {
         // A global rollback would undo the work and leave the barrier row.
-        session.binding().joined().map(|_| "atone_barrier cannot be used in a global transaction")
-    };
-    if let Some(why) = misuse {
-        return Err(ClientError::misuse(why).into());
+        return misuse("atone_barrier cannot be used in a global transaction");
     }
 
     // A TCC cancel reverses a try, and a saga's compensation reverses an action. A call of either first inserts the token of what
@@ -106,8 +106,8 @@ pub(crate) async fn barrier<S: ControlSession>(
         Some(reversed) => session.insert("atone.barrier", &backend.barrier_insert(&reversed)).await?,
         None => false,
     };
-    let first = session.insert("atone.barrier", &backend.barrier_insert(token)).await?;
-    Ok(if first && !nothing_to_reverse { "run" } else { "skip" }.to_owned())
+    let is_first_call = session.insert("atone.barrier", &backend.barrier_insert(token)).await?;
+    Ok(if is_first_call && !nothing_to_reverse { "run" } else { "skip" }.to_owned())
 }
 
 /// Inserts a message into the outbox, and returns its id. Messages with the same target and `key` are delivered in order.
@@ -136,9 +136,10 @@ pub(crate) async fn publish<S: ControlSession>(
     if key.len() > MAX_KEY {
         return Err(invalid(format!("the key of a message has at most {MAX_KEY} bytes")).into());
     }
-    let delay = delay.unwrap_or("0").parse().ok().filter(|ms| *ms <= MAX_DELAY_MS).map(Duration::from_millis);
-    let delay =
-        delay.ok_or_else(|| invalid(format!("the delay must be 0 to {MAX_DELAY_MS} milliseconds")))?;
+    let delay = match delay.unwrap_or("0").parse() {
+        Ok(ms) if ms <= MAX_DELAY_MS => Duration::from_millis(ms),
+        _ => return Err(invalid(format!("the delay must be 0 to {MAX_DELAY_MS} milliseconds")).into()),
+    };
 
     // `is_migrated` says that the table `atone.outbox` has version 2, which lets applications delay a message.
     if !delay.is_zero() && !backend.messaging().is_migrated() {

@@ -210,11 +210,13 @@ impl<'a, L: Local> PhaseOne<'a, L> {
     /// lost.
     pub async fn commit_branch(&mut self, branch: Branch<L::Specific>) -> Result<CommitOutcome, CommitError> {
         let begun = Instant::now();
-        let settled = self.attempt(branch).await;
-        self.backend
-            .metrics()
-            .ended(settled.as_ref().map_or_else(BranchOutcome::from, |_| BranchOutcome::Committed), begun);
-        settled
+        let result = self.attempt(branch).await;
+        let outcome = match &result {
+            Ok(_) => BranchOutcome::Committed,
+            Err(error) => BranchOutcome::from(error),
+        };
+        self.backend.metrics().ended(outcome, begun);
+        result
     }
 
     /// Runs the steps of phase one. `commit_branch` adds the metrics.
@@ -234,10 +236,10 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         branch.find_counter_rows();
         branch.exclude(|table| self.rules.excludes(table));
 
-        // `xa` is set if the branch has writes that were not captured. It cannot be undone, so it is prepared instead. `true`
-        // says that its captured writes can still be checked for global locks by key.
+        // `xa` is set if the branch has writes that were not captured. It cannot be undone, so it is prepared instead.
         if branch.xa.is_some() {
-            return Box::pin(self.prepare_xa(branch, true)).await;
+            let can_check_by_key = true;
+            return Box::pin(self.prepare_xa(branch, can_check_by_key)).await;
         }
 
         // Find the lock keys. If only the after images give them, those are read first. They also come first if a table's own
@@ -286,8 +288,9 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             && failure.error.is_uncapturable()
             && self.local.can_prepare()
         {
-            // `false`: without the images, the written tables are checked for global locks as a whole.
-            return Box::pin(self.prepare_xa(branch, false)).await;
+            // Without the images, the written tables are checked for global locks as a whole.
+            let can_check_by_key = false;
+            return Box::pin(self.prepare_xa(branch, can_check_by_key)).await;
         }
         Err(self.roll_back(branch.id, failure).await)
     }
@@ -457,13 +460,13 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         // `environment` has what the undo needs to know of the writer's session.
         let Branch { id, environment, .. } = branch;
         let id = *id;
-        let largest =
+        let largest_row =
             record.changes.iter().filter_map(|c| c.before.as_ref()).map(Row::size).max().unwrap_or(0);
         let signer =
             Signer { xid: self.xid, branch: id, resource: self.backend.name(), key: SigningKey::Known(key) };
         let bytes = signer.sign(record.encode_with(environment));
         let parts: Vec<&[u8]> = bytes.chunks(self.local.part_limit().clamp(1024, PART_LIMIT)).collect();
-        if largest > self.local.row_limit() || parts.len() > PARTS_LIMIT {
+        if largest_row > self.local.row_limit() || parts.len() > PARTS_LIMIT {
             return Err(self.roll_back(id, Failure::registered(CommitError::TooLarge)).await);
         }
         let outcome = self.end(UndoRows { xid: self.xid, branch: id, parts, prepare: None }).await?;
@@ -517,7 +520,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
     /// The error for a refused local commit. A duplicate key in the undo log means that a global rollback has placed the guard
     /// row first.
     async fn explain(&mut self, error: ServerError) -> CommitError {
-        if (error.code == DUPLICATE_KEY || error.message().contains("undo_log_pkey"))
+        let is_duplicate_key = error.code == DUPLICATE_KEY || error.message().contains("undo_log_pkey");
+        if is_duplicate_key
             && let Ok(Some((status, reason))) = self.coordinator.status(self.xid).await
             && status != TxStatus::Active
         {

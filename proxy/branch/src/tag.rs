@@ -40,10 +40,10 @@ impl Comments {
     /// `None` unless the text has a valid tag, and concerns Atone in no other way. So it must not assign `atone.xid`
     /// (`settings`), or have the word `atone` outside its comments (`names_atone`), as `SELECT atone_leave()` has.
     pub fn of(text: &[u8], carried: &Carried) -> Option<Self> {
-        let tag = read(carried, &[])
-            .ok()
-            .flatten()
-            .filter(|_| !carried.names_atone && carried.settings.is_empty())?;
+        if carried.names_atone || !carried.settings.is_empty() {
+            return None;
+        }
+        let Ok(Some(tag)) = read(carried, &[]) else { return None };
         let trace =
             carrier::traceparent(text).and_then(|trace| TraceParent::parse(std::str::from_utf8(trace).ok()?));
         Some(Self { tag, trace })
@@ -74,9 +74,12 @@ fn resolve<'a>(tags: impl IntoIterator<Item = &'a String>) -> Result<Option<Xid>
     for tag in tags {
         let malformed = |error| ClientError::misuse(format!("the statement's xid is malformed: {error}"));
         let xid: Xid = tag.parse().map_err(malformed)?;
-        if let Some(other) = found.replace(xid).filter(|other| *other != xid) {
+        if let Some(other) = found
+            && other != xid
+        {
             return Err(ClientError::misuse(format!("the statement carries two xids, {other} and {xid}")));
         }
+        found = Some(xid);
     }
     Ok(found)
 }
@@ -115,18 +118,20 @@ pub async fn follow<S: ControlSession>(
     let recorded = binding.recorded_tag();
     let Some(mut tag) = tag.or(recorded) else { return Ok(()) };
 
-    // Case 1. `same` is an error if the session has joined another xid. `binding.inherited` says that only inherited tags have
-    // bound the session, so an explicit tag clears it.
-    let same = binding.check_same(tag.xid);
-    if binding.is_bound() && same.is_ok() {
+    // Case 1. `binding.inherited` says that only inherited tags have bound the session, so an explicit tag clears it.
+    let no_other_xid = binding.check_same(tag.xid);
+    if binding.is_bound() && no_other_xid.is_ok() {
         binding.inherited &= tag.inherited;
         return Ok(());
     }
 
     // The tag counts as explicit where late writes are not allowed, or if an earlier statement has given this xid explicitly.
-    tag.inherited &= !requires_xid
-        && !binding.resource().rules.refuses_late_writes
-        && recorded.is_none_or(|recorded| recorded.inherited || recorded.xid != tag.xid);
+    let forbids_late_writes = requires_xid || binding.resource().rules.refuses_late_writes;
+    let was_given_explicitly =
+        recorded.is_some_and(|recorded| !recorded.inherited && recorded.xid == tag.xid);
+    if forbids_late_writes || was_given_explicitly {
+        tag.inherited = false;
+    }
 
     // Case 2. The write presumes that the transaction is active, which saves a request to the coordinator. It does not if the
     // session has joined a transaction, knows of the commit, or has seen another xid since, which suggests a stale tag.
@@ -152,17 +157,21 @@ pub async fn follow<S: ControlSession>(
         }
     }
 
-    // `checked` says whether the session may join. It is `same`, with one more check for the first tagged read: that read must
-    // not follow writes that had no xid. A refusal waits until case 4, because case 3 may make the tag irrelevant.
-    let checked = match same {
+    // Find out whether the session may join. The first tagged read must not follow writes that had no xid. A refusal waits until
+    // case 4, because case 3 may make the tag irrelevant.
+    let may_join = match no_other_xid {
+        Err(refusal) => Err(ControlError::from(refusal)),
         Ok(()) if !enters && joined.is_none() => session.check_unwritten().await,
-        same => same.map_err(ControlError::from),
+        Ok(()) => Ok(()),
     };
 
     // Case 3. `is_decisive` says that the tag would make the statement enter the transaction or be refused. Only then is the
     // status of an inherited xid worth a request. If the transaction has committed, the statement runs as if it had no tag.
-    let is_decisive =
-        checked.as_ref().map_or_else(|error| matches!(error, ControlError::Refused(_)), |()| enters);
+    let is_decisive = match &may_join {
+        Ok(()) => enters,
+        Err(ControlError::Refused(_)) => true,
+        Err(ControlError::End(_)) => false,
+    };
     if tag.inherited && is_decisive && session.binding().has_committed(tag.xid).await {
         // The session has joined another transaction, so the statement belongs to that one.
         if joined.is_some_and(|joined| joined != tag.xid) {
@@ -178,7 +187,7 @@ pub async fn follow<S: ControlSession>(
     }
 
     // Cases 4 and 5.
-    checked?;
+    may_join?;
     if enters {
         session.prepare_to_enter().await?;
         session.binding().bind(tag.xid, Scope::LocalTransaction);

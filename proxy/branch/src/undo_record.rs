@@ -44,22 +44,22 @@ pub(crate) fn record(
     // Give each changed row one place in the record, and each change the before image that undoes it.
     for change in changes {
         if branch.description(change.table()).is_some_and(Table::is_keyless) {
-            builder.copies(&change, &mut surplus)?;
+            builder.add_copies(&change, &mut surplus)?;
             continue;
         }
         match change {
             Change::Updated(table, Captured { key, row, .. }) => {
-                let place = builder.place(table, key, &row, true)?;
+                let place = builder.place(table, key, &row, Afterwards::Exists)?;
                 builder.record.changes.push(Undo { row: place, before: Some(row), moved_to: None });
             }
             Change::Deleted(table, Captured { key, row, .. }) => {
-                let place = builder.place(table, key, &row, false)?;
+                let place = builder.place(table, key, &row, Afterwards::Gone)?;
                 builder.record.changes.push(Undo { row: place, before: Some(row), moved_to: None });
             }
             // An update has changed the row's key. The row has one place under its old key, and another under its new one.
             Change::Moved(table, from, to) => {
-                let to_place = builder.place(table, to.key, &to.row, true)?;
-                let from_place = builder.place(table, from.key, &from.row, false)?;
+                let to_place = builder.place(table, to.key, &to.row, Afterwards::Exists)?;
+                let from_place = builder.place(table, from.key, &from.row, Afterwards::Gone)?;
                 builder.record.changes.push(Undo {
                     row: from_place,
                     before: Some(from.row),
@@ -69,7 +69,7 @@ pub(crate) fn record(
             // `Resolved` has inserted rows that have been read back. They have no before image.
             Change::Resolved(table, rows) => {
                 for Captured { key, row, .. } in rows {
-                    let place = builder.place(table, key, &row, true)?;
+                    let place = builder.place(table, key, &row, Afterwards::Exists)?;
                     builder.record.changes.push(Undo { row: place, before: None, moved_to: None });
                 }
             }
@@ -84,13 +84,28 @@ pub(crate) fn record(
     builder.describe_counters(counters)?;
 
     // A row must have an after image exactly if its last change has left it in the table.
-    let fits =
-        builder.rows.values().all(|(at, stays)| builder.record.rows[*at as usize].after.is_some() == *stays);
-    if fits {
-        Ok(builder.record)
-    } else {
-        Err(CommitError::Malformed("a row's after image contradicts its captured changes"))
+    for row in builder.rows.values() {
+        let has_after_image = builder.record.rows[row.place as usize].after.is_some();
+        let should_exist = row.afterwards == Afterwards::Exists;
+        if has_after_image != should_exist {
+            return Err(CommitError::Malformed("a row's after image contradicts its captured changes"));
+        }
     }
+    Ok(builder.record)
+}
+
+/// What a change leaves under a row's key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Afterwards {
+    Exists,
+    Gone,
+}
+
+/// A row that is in the record already.
+struct PlacedRow {
+    place: u32,
+    /// What its latest change has left.
+    afterwards: Afterwards,
 }
 
 /// For each row of a table without a key: the copies that the branch added, less those that it removed.
@@ -118,8 +133,9 @@ fn surplus(branch: &Branch<impl DialectBranch>) -> Surplus {
         branch.changes.iter().filter(|c| branch.description(c.table()).is_some_and(Table::is_keyless))
     {
         let (rows, sign) = copies(change);
-        rows.iter()
-            .for_each(|row| *surplus.entry((change.table(), row.key.bytes.clone())).or_default() += sign);
+        for row in rows {
+            *surplus.entry((change.table(), row.key.bytes.clone())).or_default() += sign;
+        }
     }
     surplus
 }
@@ -130,9 +146,8 @@ struct Builder<'a, D> {
     /// The after images that are not in the record yet.
     after: AfterImages,
     record: UndoRecord,
-    /// Each row's place, and whether it exists after its last change. The key is the branch's table index and the row's key
-    /// bytes.
-    rows: HashMap<(usize, Datum), (u32, bool), RandomState>,
+    /// The rows that have a place, by the branch's table index and the row's key bytes.
+    rows: HashMap<(usize, Datum), PlacedRow, RandomState>,
     /// For each table index of the branch: the table's index in the record.
     tables: BTreeMap<usize, u32>,
 }
@@ -143,8 +158,8 @@ impl<D: DialectBranch> Builder<'_, D> {
     fn describe_counters(&mut self, declared: &DeclaredCounters) -> Result<(), CommitError> {
         for (&at, &table) in &self.tables {
             let entry = &self.branch.tables[at];
-            let rows = self.branch.counter_rows.iter().filter(|row| row.0 == at);
-            let rows: BTreeSet<u32> = rows.filter_map(|id| Some(self.rows.get(id)?.0)).collect();
+            let rows = self.branch.counter_rows.iter().filter(|(row_table, _)| *row_table == at);
+            let rows: BTreeSet<u32> = rows.filter_map(|id| self.rows.get(id)).map(|row| row.place).collect();
             match declared.of(entry) {
                 Some(found) => {
                     let columns = found.counters.into_iter().map(|(name, _)| name).collect();
@@ -158,17 +173,18 @@ impl<D: DialectBranch> Builder<'_, D> {
     }
 
     /// Adds an entry for each copy that no other change cancels.
-    fn copies(&mut self, change: &Change, surplus: &mut Surplus) -> Result<(), CommitError> {
-        let (table, (rows, sign)) = (change.table(), copies(change));
+    fn add_copies(&mut self, change: &Change, surplus: &mut Surplus) -> Result<(), CommitError> {
+        let table = change.table();
+        let (rows, sign) = copies(change);
         if sign == 0 && !matches!(change, Change::Locked { .. }) {
             return Err(CommitError::Malformed("a row without a key was captured by key"));
         }
         for row in rows {
-            let left = surplus.entry((table, row.key.bytes.clone())).or_default();
+            let unrecorded = surplus.entry((table, row.key.bytes.clone())).or_default();
 
             // Record the copy only while a surplus in its direction is left. The other copies cancel each other.
-            if left.signum() == sign {
-                *left -= sign;
+            if unrecorded.signum() == sign {
+                *unrecorded -= sign;
                 let image = Some(row.row.clone());
                 let (before, after) = if sign > 0 { (None, image) } else { (image, None) };
                 let row = self.new_entry(table, row.key.clone(), &row.row, after)?;
@@ -178,20 +194,25 @@ impl<D: DialectBranch> Builder<'_, D> {
         Ok(())
     }
 
-    /// Returns the row's index in the record. The row is added with its after image when it is first seen. `stays`: the row
-    /// exists after this change.
-    fn place(&mut self, table: usize, key: Canonical, image: &Row, stays: bool) -> Result<u32, CommitError> {
+    /// Returns the row's index in the record. The row is added with its after image when it is first seen.
+    fn place(
+        &mut self,
+        table: usize,
+        key: Canonical,
+        image: &Row,
+        afterwards: Afterwards,
+    ) -> Result<u32, CommitError> {
         let id = (table, key.bytes);
-        if let Some((place, exists)) = self.rows.get_mut(&id) {
-            *exists = stays;
-            return Ok(*place);
+        if let Some(placed) = self.rows.get_mut(&id) {
+            placed.afterwards = afterwards;
+            return Ok(placed.place);
         }
         let (canonical, after) = match self.after.remove_entry(&id) {
             Some(((_, canonical), after)) => (canonical, Some(after.row)),
             None => (id.1.clone(), None),
         };
         let place = self.new_entry(table, Canonical { bytes: canonical, ..key }, image, after)?;
-        self.rows.insert(id, (place, stays));
+        self.rows.insert(id, PlacedRow { place, afterwards });
         Ok(place)
     }
 
@@ -208,8 +229,8 @@ impl<D: DialectBranch> Builder<'_, D> {
 
         // Add the table's description, its `Shape`, with the first row of that table.
         let shape = *self.tables.entry(table).or_insert_with(|| {
-            tables
-                .push(self.branch.tables[table].shape.get_or_init(|| Shape::of(description).into()).clone());
+            let cached_shape = self.branch.tables[table].shape.get_or_init(|| Shape::of(description).into());
+            tables.push(cached_shape.clone());
             tables.len() as u32 - 1
         });
         let place = self.record.rows.len() as u32;
@@ -236,13 +257,17 @@ pub(crate) fn overwritten_tables(record: &UndoRecord, entries: &[Arc<Entry>]) ->
     for (name, columns) in record.overwritten() {
         let entry =
             entries.iter().find(|entry| entry.table.as_ref().is_ok_and(|table| table.full_name() == name));
-        let known = tables.entry(entry.map_or(name, |entry| entry.name.clone())).or_insert(Some(Vec::new()));
+        let lock_name = entry.map_or(name, |entry| entry.name.clone());
+        let merged = tables.entry(lock_name).or_insert(Some(Vec::new()));
 
         // Merge the columns of several partitions. `None` means that a row was deleted, and overrides any list.
-        *known = known
-            .take()
-            .zip(columns)
-            .map(|(some, more)| BTreeSet::from_iter(some.into_iter().chain(more)).into_iter().collect());
+        *merged = match (merged.take(), columns) {
+            (Some(earlier), Some(columns)) => {
+                let distinct = BTreeSet::from_iter(earlier.into_iter().chain(columns));
+                Some(distinct.into_iter().collect())
+            }
+            _ => None,
+        };
     }
     tables.into_iter().map(|(table, columns)| TableColumns { table, columns }).collect()
 }

@@ -93,6 +93,19 @@ enum Read {
 }
 
 impl State {
+    /// The id that a repetition must have to withdraw the failure of the current statement, which has this shape.
+    fn id_of_failure(&self, shape: &Shape, cause: Cause) -> WriteId {
+        if cause == Cause::Refused {
+            // A refused statement whose values are not known must never count as repeated. So it gets an id that no write
+            // reports: the bitwise complement of its shape's id.
+            self.exact_id.unwrap_or(!shape.id)
+        } else if let Read::Failed(_, exact_id) = self.read {
+            exact_id
+        } else {
+            shape.id
+        }
+    }
+
     /// Adds the current statement to the local transaction's writes, if it has begun to write in a global transaction.
     fn add_running(&mut self) {
         if let Some(shape) = &self.writing {
@@ -150,6 +163,11 @@ impl WriteLog {
         xid.strict_option().unwrap_or(self.resource.rules.is_strict_by_default)
     }
 
+    /// The xid, if there is one and its transaction is strict.
+    fn if_strict(&self, xid: Option<Xid>) -> Option<Xid> {
+        xid.filter(|xid| self.is_strict(*xid))
+    }
+
     /// A statement has arrived, with this xid in its tag or its session.
     pub fn statement_begun(&self, xid: Option<Xid>, statement: Arc<dyn HasShape>) {
         let mut state = self.state();
@@ -168,10 +186,8 @@ impl WriteLog {
     /// failure is reported anew.
     pub fn before_run<V: Hash>(&self, values: impl FnOnce() -> V) {
         let mut state = self.state();
-        let (Some(xid), Some(running)) = (state.xid.filter(|xid| self.is_strict(*xid)), &state.running)
-        else {
-            return;
-        };
+        let Some(xid) = self.if_strict(state.xid) else { return };
+        let Some(running) = &state.running else { return };
         let shape = running.shape();
 
         // `writes` means that the statement may write or lock rows, and `reads` that it is a query which the server runs.
@@ -212,7 +228,8 @@ impl WriteLog {
     /// The client has its reply, so the text is no longer needed.
     pub fn statement_ended(&self) {
         let mut state = self.state();
-        (state.running, state.writing) = (None, None);
+        state.running = None;
+        state.writing = None;
     }
 
     /// The statement is about to write or lock rows, in a global transaction or not. This logs it if it is global. It also counts
@@ -220,7 +237,10 @@ impl WriteLog {
     /// the same shape, so that the caller need not record its text again.
     pub fn note_write(&self, is_global: bool) -> bool {
         let mut state = self.state();
-        let Some(running) = state.running.as_ref().filter(|_| state.writing.is_none()) else { return true };
+        if state.writing.is_some() {
+            return true;
+        }
+        let Some(running) = &state.running else { return true };
         let shape = running.shape().clone();
         if !shape.table.is_empty() {
             if is_global {
@@ -245,7 +265,9 @@ impl WriteLog {
         let is_running = |shape: &Shape| state.writing.as_ref().is_some_and(|running| running.id == shape.id);
         let writes = state.writes.ids(|shape| !was_rolled_back || is_running(shape));
         state.writes.clear();
-        if let Some(xid) = state.xid.filter(|_| !writes.is_empty()) {
+        if let Some(xid) = state.xid
+            && !writes.is_empty()
+        {
             let resource = self.resource.backend.name().to_owned();
             self.resource.coordinator.report_writes(WritesCommitted { xid, branch, resource, writes });
         }
@@ -272,7 +294,9 @@ impl WriteLog {
         let mut state = self.state();
         let lost = state.writes.effective.iter().map(|write| self.failed_write(write, Cause::CommitFailed));
         let writes = Vec::from_iter(lost);
-        if let Some(xid) = state.xid.filter(|xid| self.is_strict(*xid) && !writes.is_empty()) {
+        if let Some(xid) = self.if_strict(state.xid)
+            && !writes.is_empty()
+        {
             state.unreported.get_or_insert(WritesFailed { xid, branch: None, writes });
         }
     }
@@ -313,6 +337,7 @@ impl WriteLog {
             state.read = Read::Failed(xid, id);
         }
         let is_failed_read = matches!(state.read, Read::Failed(..));
+        let is_refusal = cause == Cause::Refused;
 
         // Find the failed statement. It counts if it is a write or a failed read. It also counts if it is unsupported, because a
         // read is refused that way only if it may write.
@@ -323,27 +348,20 @@ impl WriteLog {
             // Remove it from the writes. Otherwise the commit of this local transaction would count as its repetition.
             let exact_id = state.exact_id;
             state.writes.remove(shape, exact_id);
-            if cause == Cause::Refused {
+            if is_refusal {
                 self.resource.backend.metrics().refused_statements.inc();
                 self.resource.backend.write_counts().count(&self.activity.account(), shape, Counted::Refused);
             }
         }
 
         // A NOWAIT statement has asked for its lock error, so only a refusal of it is reported.
-        let is_exempt = cause != Cause::Refused && shape.as_ref().is_some_and(|shape| shape.is_nowait);
-        let Some(xid) = xid.filter(|xid| self.is_strict(*xid) && !is_exempt) else { return };
-        let is_refusal = cause == Cause::Refused;
-        let own = shape.map(|shape| {
+        if !is_refusal && shape.as_ref().is_some_and(|shape| shape.is_nowait) {
+            return;
+        }
+        let Some(xid) = self.if_strict(xid) else { return };
+        let failed_statement = shape.map(|shape| {
             let key = error.key().filter(|key| is_own_row(key, &shape)).cloned();
-            let id = if is_refusal {
-                // A refused statement whose values are not known must never count as repeated. So it gets an id that no write
-                // reports: the bitwise complement of its shape's id.
-                state.exact_id.unwrap_or(!shape.id)
-            } else if let Read::Failed(_, exact_id) = state.read {
-                exact_id
-            } else {
-                shape.id
-            };
+            let id = state.id_of_failure(&shape, cause);
             FailedWrite { key, ..self.failed_write(&Write { shape, id }, cause) }
         });
 
@@ -351,7 +369,7 @@ impl WriteLog {
         // refusal, and otherwise by their shapes.
         let earlier = if is_refusal { &state.writes.exact } else { &state.writes.shapes };
         let earlier = earlier.iter().map(|write| self.failed_write(write, cause));
-        let writes = Vec::from_iter(own.into_iter().chain(earlier));
+        let writes = Vec::from_iter(failed_statement.into_iter().chain(earlier));
         if !writes.is_empty() {
             state.unreported.get_or_insert(WritesFailed { xid, branch: None, writes });
         }
@@ -380,7 +398,8 @@ impl WriteLog {
             state.is_rolled_back = true;
             state.writes.shapes.iter().map(|write| self.failed_write(write, Cause::CommitFailed)).collect()
         };
-        let (coordinator, (done, reported)) = (self.resource.coordinator.clone(), oneshot::channel());
+        let coordinator = self.resource.coordinator.clone();
+        let (done, reported) = oneshot::channel();
         tasks::spawn("report a failed branch", async move {
             coordinator.writes_failed(WritesFailed { xid, branch: Some(branch), writes }).await;
             // Nobody listens after the wait.
