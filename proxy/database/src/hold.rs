@@ -56,10 +56,20 @@ impl Hold {
     ) -> Result<bool, BackendError> {
         let Some(tx) = &mut self.tx else { return Ok(false) };
         let taken = timeout_at(self.until, tx.hold((entry, table), keys, weak)).await;
-        if !matches!(taken, Ok(Ok(_))) {
-            self.tx = None;
+        match taken {
+            Ok(Ok(shared)) => {
+                self.shared.extend(shared);
+                Ok(true)
+            }
+            Ok(Err(error)) => {
+                self.tx = None;
+                Err(error)
+            }
+            Err(_timed_out) => {
+                self.tx = None;
+                Ok(false)
+            }
         }
-        taken.map_or(Ok(false), |taken| taken.map(|shared| self.shared.extend(shared)).map(|()| true))
     }
 
     /// Adds rows with shared locks, which the holds of other sessions can have too. Returns whether it has certainly locked all
@@ -111,12 +121,12 @@ impl Hold {
     /// cannot pass a request that waits, so another connection then gets fewer rows than the hold did.
     async fn until_wanted(mysql: Option<Arc<MySql>>, shared: &[(String, usize)]) {
         let Some(mysql) = mysql else { return std::future::pending().await };
-        let (queries, mut pause) =
-            (Vec::from_iter(shared.iter().map(|(query, _)| query.clone())), FIRST_LOOK);
+        let queries = Vec::from_iter(shared.iter().map(|(query, _)| query.clone()));
+        let mut pause = FIRST_LOOK;
         loop {
             sleep(pause).await;
-            let now = mysql.read_rows(Visibility::Committed, &queries).await.unwrap_or_default();
-            if now.iter().zip(shared).any(|(rows, (_, held))| rows.len() < *held) {
+            let results = mysql.read_rows(Visibility::Committed, &queries).await.unwrap_or_default();
+            if results.iter().zip(shared).any(|(rows, (_, held))| rows.len() < *held) {
                 return;
             }
             pause *= 2;

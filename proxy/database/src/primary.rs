@@ -25,10 +25,15 @@ pub struct PrimaryInfo {
     pub refused: Option<String>,
 }
 
+/// The result of the last probe, and the pools to that server.
+struct Current<P> {
+    info: PrimaryInfo,
+    pools: P,
+}
+
 /// The current primary and its connection pools.
 pub(crate) struct Primary<P> {
-    /// The result of the last probe, and the pools to that server.
-    now: Mutex<(PrimaryInfo, P)>,
+    current: Mutex<Current<P>>,
     /// Serializes probes, so that the last to finish is the newest.
     turn: Semaphore,
     /// The coordinator's client, and the probed address. The coordinator gets the result of each probe before the proxy uses it.
@@ -38,7 +43,8 @@ pub(crate) struct Primary<P> {
 impl<P: Clone> Primary<P> {
     /// Starts with the server found at startup.
     pub(crate) fn new(primary_info: PrimaryInfo, pools: P) -> Self {
-        Self { now: Mutex::new((primary_info, pools)), turn: Semaphore::new(1), coordinator: OnceLock::new() }
+        let current = Mutex::new(Current { info: primary_info, pools });
+        Self { current, turn: Semaphore::new(1), coordinator: OnceLock::new() }
     }
 
     /// Whether the proxy is connected to a leader now.
@@ -52,25 +58,25 @@ impl<P: Clone> Primary<P> {
         let _ = self.coordinator.set((coordinator, address));
     }
 
-    fn now(&self) -> MutexGuard<'_, (PrimaryInfo, P)> {
-        self.now.lock().unwrap_or_else(PoisonError::into_inner)
+    fn current(&self) -> MutexGuard<'_, Current<P>> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn primary_info(&self) -> PrimaryInfo {
-        self.now().0.clone()
+        self.current().info.clone()
     }
 
     /// The pools, even if their server is refused.
     pub(crate) fn connections(&self) -> P {
-        self.now().1.clone()
+        self.current().pools.clone()
     }
 
     /// The primary's pools and identity. Fails if the server is refused. `name` is the database's name, for that error.
     fn pools(&self, name: &str) -> Result<(P, Arc<str>), BackendError> {
-        let now = self.now();
-        match &now.0.refused {
+        let current = self.current();
+        match &current.info.refused {
             Some(what) => Err(BackendError::misconfigured(name, what)),
-            None => Ok((now.1.clone(), now.0.primary.clone())),
+            None => Ok((current.pools.clone(), current.info.primary.clone())),
         }
     }
 }
@@ -109,9 +115,9 @@ pub(crate) trait Server: Sync {
 
     /// Replaces the pools, after the settings for new connections have changed.
     fn renew_pools(&self) {
-        let mut now = self.primary().now();
-        let pools = self.pools(&now.0.primary);
-        let old = Self::disconnect(std::mem::replace(&mut now.1, pools));
+        let mut current = self.primary().current();
+        let pools = self.pools(&current.info.primary);
+        let old = Self::disconnect(std::mem::replace(&mut current.pools, pools));
         atone_proxy_io::tasks::spawn("connections with old settings", async move {
             // Requests that wait for the old pools still get their connections.
             tokio::time::sleep(crate::pool_limits::CONNECT_TIMEOUT).await;
@@ -126,7 +132,8 @@ pub(crate) trait Server: Sync {
         unless: impl Fn(&PrimaryInfo) -> bool + Send + Sync,
     ) -> impl Future<Output = Result<PrimaryInfo, BackendError>> + Send {
         async move {
-            let (name, primary) = (self.name(), self.primary());
+            let name = self.name();
+            let primary = self.primary();
             let Ok(_turn) = primary.turn.acquire().await else { return Ok(primary.primary_info()) };
             let before = primary.primary_info();
             if unless(&before) {
@@ -165,7 +172,7 @@ pub(crate) trait Server: Sync {
                 );
             }
             if primary_info.primary == before.primary {
-                primary.now().0 = primary_info.clone();
+                primary.current().info = primary_info.clone();
                 return Ok(primary_info);
             }
             if primary_info.refused.is_none() {
@@ -174,7 +181,8 @@ pub(crate) trait Server: Sync {
 
             // The server has changed, so replace the pools and drop the caches.
             let pools = self.pools(&primary_info.primary);
-            let (_, old) = std::mem::replace(&mut *primary.now(), (primary_info.clone(), pools));
+            let new = Current { info: primary_info.clone(), pools };
+            let old = std::mem::replace(&mut *primary.current(), new).pools;
             self.forget();
             // Work on the old connections either fails or was valid before the change.
             atone_proxy_io::tasks::spawn("connections to an old primary", Self::disconnect(old));

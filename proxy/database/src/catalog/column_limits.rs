@@ -49,9 +49,12 @@ enum Range {
 impl ColumnLimits {
     /// From the catalog's `DATA_TYPE`, `COLUMN_TYPE` and `CHARACTER_SET_NAME`.
     pub(crate) fn of(data_type: &str, full_type: &str, charset: Option<&str>, is_nullable: bool) -> Self {
-        let integers = |bits: u32| match full_type.contains("unsigned") {
-            true => Range::Integers(0, (1 << bits) - 1),
-            false => Range::Integers(-(1 << (bits - 1)), (1 << (bits - 1)) - 1),
+        let integers = |bits: u32| {
+            if full_type.contains("unsigned") {
+                Range::Integers(0, (1 << bits) - 1)
+            } else {
+                Range::Integers(-(1 << (bits - 1)), (1 << (bits - 1)) - 1)
+            }
         };
 
         // The numbers in parentheses, as in `decimal(10,2)`.
@@ -151,12 +154,12 @@ impl ColumnLimits {
 
     /// Whether this column can hold any text of `length` characters that is made of the values of the columns `sources`.
     pub(crate) fn holds_text<'c>(&self, length: u64, mut sources: impl Iterator<Item = &'c Self>) -> bool {
-        let Range::Length(own) = self.range else { return false };
+        let Range::Length(capacity) = self.range else { return false };
 
         // TEXT and binary strings count bytes, of which a character has up to four. LONGTEXT and LONGBLOB (`u32::MAX`) count as
         // long enough for anything.
-        let counts_bytes = !self.full_type.contains("char");
-        let is_long_enough = own == u32::MAX || length * if counts_bytes { 4 } else { 1 } <= own.into();
+        let needed = if self.counts_characters() { length } else { length * 4 };
+        let is_long_enough = capacity == u32::MAX || needed <= capacity.into();
         is_long_enough && sources.all(|source| self.has_characters_of(source))
     }
 
@@ -167,7 +170,7 @@ impl ColumnLimits {
             // This column is binary, so it takes any bytes.
             (None, _) => true,
             (Some(own), Some(other)) => {
-                own == other || own == "utf8mb4" || own == "utf8mb3" && other == "latin1"
+                own == other || own == "utf8mb4" || (own == "utf8mb3" && other == "latin1")
             }
             // The other column has no character set. The text of a number or time is ASCII, and JSON needs `utf8mb4`. Raw bytes
             // may be invalid in any character set.
@@ -177,22 +180,22 @@ impl ColumnLimits {
 
     /// Whether this column can hold every value of the other column but NULL. It is false when in doubt.
     pub(crate) fn holds_values_of(&self, other: &Self) -> bool {
-        // The sign is no obstacle if this column is signed, or the other has no negative values either.
-        let is_signed = !self.full_type.contains("unsigned") || other.full_type.contains("unsigned");
+        if self.full_type == other.full_type && self.charset == other.charset {
+            return true;
+        }
+        let sign_fits = !self.is_unsigned() || other.is_unsigned();
         match (self.range, other.range) {
-            _ if self.full_type == other.full_type && self.charset == other.charset => true,
             (Range::Integers(least, most), Range::Integers(low, high)) => least <= low && high <= most,
             // A DECIMAL needs as many digits before its point as the largest integer has.
             (Range::Decimal(digits), Range::Integers(_, high)) => {
-                is_signed && high.to_string().len() <= digits as usize
+                sign_fits && high.to_string().len() <= digits as usize
             }
             // This column may have fewer decimals, and rounding may then carry into a further digit: 9.99 becomes 10.0. So it
             // needs more digits before its point than the other.
-            (Range::Decimal(digits), Range::Decimal(other)) => is_signed && other < digits,
+            (Range::Decimal(digits), Range::Decimal(other)) => sign_fits && other < digits,
             // Two strings whose lengths count the same unit, characters or bytes.
             (Range::Length(own), Range::Length(length))
-                if self.charset == other.charset
-                    && self.full_type.contains("char") == other.full_type.contains("char") =>
+                if self.charset == other.charset && self.counts_characters() == other.counts_characters() =>
             {
                 length <= own
             }
@@ -217,7 +220,7 @@ impl ColumnLimits {
     pub(crate) fn holds_number(&self, number: f64) -> bool {
         // An `f64` is exact up to this size.
         const LARGEST: f64 = 1e15;
-        if number.abs() > LARGEST || number < 0.0 && self.full_type.contains("unsigned") {
+        if number.abs() > LARGEST || (number < 0.0 && self.is_unsigned()) {
             return false;
         }
 
@@ -239,7 +242,7 @@ impl ColumnLimits {
     pub(crate) fn holds_string(&self, text: &str) -> bool {
         match self.range {
             Range::Length(length) => {
-                let size = if self.full_type.contains("char") { text.chars().count() } else { text.len() };
+                let size = if self.counts_characters() { text.chars().count() } else { text.len() };
                 size <= length as usize && (text.is_ascii() || self.charset.as_deref() == Some("utf8mb4"))
             }
             Range::Json => ["{}", "[]"].contains(&text),
@@ -275,7 +278,16 @@ impl ColumnLimits {
             (Range::Decimal(_), Range::Decimal(_)) => true,
             _ => false,
         };
-        is_symmetric && ![self, other].iter().any(|column| column.full_type.contains("unsigned"))
+        is_symmetric && !self.is_unsigned() && !other.is_unsigned()
+    }
+
+    fn is_unsigned(&self) -> bool {
+        self.full_type.contains("unsigned")
+    }
+
+    /// Whether a string column's length is in characters, as for CHAR and VARCHAR. The other string types count bytes.
+    fn counts_characters(&self) -> bool {
+        self.full_type.contains("char")
     }
 
     fn is_exact_number(&self) -> bool {

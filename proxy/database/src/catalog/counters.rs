@@ -17,12 +17,18 @@ use atone_sql::{
 use atone_undo_log::record::DeclaredColumns;
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Names of types, on MySQL and on PostgreSQL.
-type Types = [&'static str; 2];
+/// A set of column types. Each list has their names, separated by spaces.
+struct Types {
+    mysql: &'static str,
+    postgres: &'static str,
+}
 
-const COUNTER_TYPES: Types = ["tinyint smallint mediumint int bigint decimal", "int2 int4 int8 numeric"];
-const VERSION_TYPES: Types =
-    ["tinyint smallint mediumint int bigint datetime timestamp", "int2 int4 int8 timestamp timestamptz"];
+const COUNTER_TYPES: Types =
+    Types { mysql: "tinyint smallint mediumint int bigint decimal", postgres: "int2 int4 int8 numeric" };
+const VERSION_TYPES: Types = Types {
+    mysql: "tinyint smallint mediumint int bigint datetime timestamp",
+    postgres: "int2 int4 int8 timestamp timestamptz",
+};
 
 /// The declarations of one database.
 #[derive(Debug, Clone, Default)]
@@ -110,13 +116,16 @@ impl DeclaredCounters {
         // only for one of the `versions`, which the undo advances.
         let is_ignored = |one: &Assignment| {
             let allowed = if one.direction.is_some() { &columns.versions } else { &columns.ignored };
-            spelled(table, &one.column).is_ok_and(|name| allowed.contains(&name))
+            catalog_spelling(table, &one.column).is_ok_and(|name| allowed.contains(&name))
         };
-        let adds = |one: &Assignment| {
-            let (Ok(name), Some(change)) = (spelled(table, &one.column), one.direction) else { return false };
+        let adds_to_counter = |one: &Assignment| {
+            let (Ok(name), Some(change)) = (catalog_spelling(table, &one.column), one.direction) else {
+                return false;
+            };
             columns.counters.iter().any(|(counter, shared)| *counter == name && shared.covers(change))
         };
-        assignments().is_some_and(|all| all.iter().all(|one| adds(one) || is_ignored(one)))
+        let Some(assignments) = assignments() else { return false };
+        assignments.iter().all(|one| adds_to_counter(one) || is_ignored(one))
     }
 }
 
@@ -132,13 +141,13 @@ impl CounterColumns {
         }
 
         // Find the ignored columns. Timestamps with `ON UPDATE` count as versions without being declared.
-        let name = spelled(table, &counter.column)?;
+        let name = catalog_spelling(table, &counter.column)?;
         let mut ignored: Vec<String> =
-            counter.ignored().map(|name| spelled(table, name)).collect::<Result<_, _>>()?;
+            counter.ignored().map(|name| catalog_spelling(table, name)).collect::<Result<_, _>>()?;
         let timestamps = automatic_columns(entry).into_iter();
         let mut versions = Vec::from_iter(timestamps.map(|at| table.columns[at].name.clone()));
         if let Some(name) = &counter.version_column {
-            let name = spelled(table, name)?;
+            let name = catalog_spelling(table, name)?;
             if !has_type(entry, table, &name, &VERSION_TYPES) {
                 return Err(format!("its version column {name} is neither an integer nor a timestamp"));
             }
@@ -147,18 +156,12 @@ impl CounterColumns {
         ignored.extend(versions.iter().cloned());
 
         // Neither the counter nor an ignored column may be part of a key. On PostgreSQL it is not known which columns an index
-        // expression or condition reads, so any such unique index rules the table out. `table.derived` has the keys on
-        // expressions and generated columns, and a part of one that is no stored column is such an expression.
-        if !entry.knows_index_inputs()
-            && table.derived.iter().flat_map(|index| index.names()).any(|part| table.column(part).is_none())
-        {
+        // expression or condition reads, so any such unique index rules the table out. A part of a derived key that
+        // is no stored column is such an expression.
+        if !entry.knows_index_inputs() && derived_key_parts(table).any(|part| table.column(part).is_none()) {
             return Err("the table has a unique index with an expression or a condition".into());
         }
-        let is_key = |name: &&String| {
-            table.is_in_a_key(name)
-                || table.derived.iter().flat_map(|index| index.names()).any(|part| part == *name)
-        };
-        if let Some(name) = [&name].into_iter().chain(&ignored).find(is_key) {
+        if let Some(name) = [&name].into_iter().chain(&ignored).find(|name| is_in_any_key(table, name)) {
             return Err(format!("{name} is part of a primary, unique or foreign key"));
         }
         // An undo changes only the counter, whatever has happened to other columns since. So it could violate a CHECK that
@@ -179,16 +182,24 @@ pub fn version_column(entry: &Entry, column: &str) -> Result<String, String> {
     if table.is_keyless() {
         return Err("the table has no primary key".into());
     }
-    let name = spelled(table, column)?;
-    if table.is_in_a_key(&name)
-        || table.derived.iter().flat_map(|index| index.names()).any(|part| part == name)
-    {
+    let name = catalog_spelling(table, column)?;
+    if is_in_any_key(table, &name) {
         return Err(format!("{name} is part of a primary, unique or foreign key"));
     }
     if !has_type(entry, table, &name, &VERSION_TYPES) {
         return Err(format!("{name} is neither an integer nor a timestamp"));
     }
     Ok(name)
+}
+
+/// The names of the values in the table's *derived* keys, which are those on expressions and generated columns.
+fn derived_key_parts(table: &Table) -> impl Iterator<Item = &str> {
+    table.derived.iter().flat_map(|key| key.names())
+}
+
+/// Whether the column is part of a primary, unique or foreign key, including a derived one.
+fn is_in_any_key(table: &Table, column: &str) -> bool {
+    table.is_in_a_key(column) || derived_key_parts(table).any(|part| part == column)
 }
 
 /// The indexes of the columns with `ON UPDATE CURRENT_TIMESTAMP`.
@@ -209,7 +220,7 @@ pub fn quantity_columns(entry: &Entry) -> BTreeSet<usize> {
 }
 
 /// Whether a column has one of the types that are listed for its dialect. A MySQL column with ZEROFILL never counts.
-fn has_type(entry: &Entry, table: &Table, column: &str, [mysql, postgres]: &Types) -> bool {
+fn has_type(entry: &Entry, table: &Table, column: &str, Types { mysql, postgres }: &Types) -> bool {
     match table.column(column).map(|at| &table.columns[at].kind) {
         Some(ColumnKind::Postgres(kind)) => {
             let kind = kind.strip_prefix("pg_catalog.").unwrap_or_default().trim_matches('"');
@@ -223,7 +234,7 @@ fn has_type(entry: &Entry, table: &Table, column: &str, [mysql, postgres]: &Type
 }
 
 /// The name of a stored column as the catalog spells it.
-fn spelled(table: &Table, name: &str) -> Result<String, String> {
+fn catalog_spelling(table: &Table, name: &str) -> Result<String, String> {
     let at = table.column(name).ok_or_else(|| format!("the table has no stored column {name}"))?;
     Ok(table.columns[at].name.clone())
 }

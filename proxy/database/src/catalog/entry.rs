@@ -378,7 +378,7 @@ impl Entry {
     /// applications insert.
     pub fn is_unprotected(&self, rules: &atone_proxy_config::WriteRules) -> bool {
         rules.excludes(&self.name)
-            || rules.excludes_sequence_tables && self.is_sequence_table() && self.cascades.is_empty()
+            || (rules.excludes_sequence_tables && self.is_sequence_table() && self.cascades.is_empty())
     }
 
     /// Whether it is one of the application's tables that are never locked or undone.
@@ -394,27 +394,29 @@ impl Entry {
 
     /// Whether the two entries have the same description, triggers and foreign keys, so that a write has the same effects.
     pub fn acts_like(&self, other: &Self) -> bool {
-        (&self.table, &self.triggers, self.has_suppressed_triggers())
-            == (&other.table, &other.triggers, other.has_suppressed_triggers())
-            && (&self.suppressible_foreign_keys, &self.cascades)
-                == (&other.suppressible_foreign_keys, &other.cascades)
+        self.table == other.table
+            && self.triggers == other.triggers
+            && self.has_suppressed_triggers() == other.has_suppressed_triggers()
+            && self.suppressible_foreign_keys == other.suppressible_foreign_keys
+            && self.cascades == other.cascades
     }
 }
 
 impl Reference {
     /// MySQL: why its cascade from `parent` to `child` cannot be captured, if it cannot.
     pub fn unfollowable(&self, parent: &Table, child: Option<&Entry>) -> Option<String> {
-        let zoned = |(_, own): &(String, String)| {
-            parent.column(own).is_some_and(|at| parent.columns[at].kind == ColumnKind::Timestamp)
+        let is_timestamp = |(_, referenced): &(String, String)| {
+            parent.column(referenced).is_some_and(|at| parent.columns[at].kind == ColumnKind::Timestamp)
         };
-        Some(self.unprotected(&match child.map(Entry::protectable) {
+        let why = match child.map(Entry::protectable) {
             None => "the service account cannot see it".to_owned(),
             Some(Err(why)) => why,
-            Some(Ok(_)) if self.columns.iter().any(zoned) => {
+            Some(Ok(_)) if self.columns.iter().any(is_timestamp) => {
                 "the foreign key has a TIMESTAMP column (use DATETIME)".to_owned()
             }
             Some(Ok(_)) => return None,
-        }))
+        };
+        Some(self.unprotected(&why))
     }
 
     /// The reason for refusing a cascade to a child that cannot be protected.

@@ -124,18 +124,15 @@ impl Entry {
             }
             DialectEntry::Postgres(postgres) => {
                 let unlisted = &postgres.unlisted;
-                reasons.extend(
-                    self.depends_on_session()
-                        .then(|| "expressions that may depend on the session".to_owned()),
-                );
-                reasons
-                    .extend(self.has_unvalidated_constraint().then(|| "a NOT VALID constraint".to_owned()));
-                reasons.extend(
-                    unlisted
-                        .columns
-                        .iter()
-                        .map(|name| format!("the column {name}, of a type that is not listed")),
-                );
+                if self.depends_on_session() {
+                    reasons.push("expressions that may depend on the session".to_owned());
+                }
+                if self.has_unvalidated_constraint() {
+                    reasons.push("a NOT VALID constraint".to_owned());
+                }
+                for name in &unlisted.columns {
+                    reasons.push(format!("the column {name}, of a type that is not listed"));
+                }
 
                 // `statements` says why the server may reject a kind of statement, and `storage` names an unlisted index or
                 // property.
@@ -143,11 +140,11 @@ impl Entry {
 
                 // An UPDATE cannot assign an identity column, so the undo could not take back a trigger's change of it.
                 let is_in_key = |name: &str| self.table.as_ref().is_ok_and(|table| table.is_in_a_key(name));
-                let counters =
-                    postgres.identities.iter().filter(|name| self.has_triggers() && !is_in_key(name));
-                reasons.extend(
-                    counters.map(|name| format!("the identity column {name}, which a trigger may change")),
-                );
+                for name in &postgres.identities {
+                    if self.has_triggers() && !is_in_key(name) {
+                        reasons.push(format!("the identity column {name}, which a trigger may change"));
+                    }
+                }
             }
         }
         reasons
@@ -156,16 +153,19 @@ impl Entry {
     /// MySQL: the first column that the undo must write, and in which it could not store this before image. `result` is the row
     /// after an UPDATE that has kept its key. It is `None` if the undo writes the whole row.
     pub fn unstorable_column(&self, before: &Row, result: Option<&Row>) -> Option<&str> {
-        let columns = self.table.as_ref().ok()?.columns.iter().enumerate();
-
-        // The undo writes the columns that have changed, or all of them if it must insert the row again.
-        let mut written =
-            columns.filter(|(at, _)| result.is_none_or(|result| result.0[*at] != before.0[*at]));
-        let (_, column) = written.find(|(at, column)| {
-            let limits = self.column_limits(&column.name.to_lowercase());
-            limits.zip(before.0[*at].as_deref()).is_some_and(|(limits, value)| !limits.stores_exactly(value))
-        })?;
-        Some(&column.name)
+        let table = self.table.as_ref().ok()?;
+        for (at, column) in table.columns.iter().enumerate() {
+            // The undo writes the columns that have changed, or all of them if it must insert the row again.
+            let is_written = result.is_none_or(|result| result.0[at] != before.0[at]);
+            if is_written
+                && let Some(old_value) = before.0[at].as_deref()
+                && let Some(limits) = self.column_limits(&column.name.to_lowercase())
+                && !limits.stores_exactly(old_value)
+            {
+                return Some(&column.name);
+            }
+        }
+        None
     }
 
     /// Whether each stored column may be NULL, if that is known.

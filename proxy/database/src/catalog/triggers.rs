@@ -118,24 +118,28 @@ struct Fired<'a> {
 impl Fired<'_> {
     /// What the trigger does that cannot be protected, and the way out.
     fn obstacle(&self) -> Option<String> {
-        // The rules of `obstacle_to_capture` hold for every trigger. The others apply only if the write has an undo. A trigger
-        // that skips the undo must maintain no copy. A trigger that the undo fires must let it restore the row. Finally, the undo
-        // must restore each copy of a trigger that does not skip it.
-        let is_local = self.firing.by_undo.is_empty();
         if let Some(obstacle) = self.obstacle_to_capture() {
-            Some(obstacle)
-        } else if self.trigger.skips_undo() && !is_local {
-            self.obstacle_to_skipping()
-        } else if self.firing.by_undo.contains(&self.trigger.event)
+            return Some(obstacle);
+        }
+
+        // The other rules apply only if the write has an undo.
+        if self.firing.by_undo.is_empty() {
+            return None;
+        }
+        if self.trigger.skips_undo() {
+            return self.obstacle_to_skipping();
+        }
+
+        // A trigger that the undo fires must let it restore the row.
+        if self.firing.by_undo.contains(&self.trigger.event)
             && let Some(obstacle) = self.obstacle_to_undo()
         {
             let way_out = if self.can_be_converted() { CONVERT } else { "Do its work in the application" };
-            Some(format!("{obstacle}. {way_out}, or set mode = \"xa\""))
-        } else if is_local {
-            None
-        } else {
-            copies::unrestored_copy(self)
+            return Some(format!("{obstacle}. {way_out}, or set mode = \"xa\""));
         }
+
+        // The undo must also restore each copy that the trigger maintains.
+        copies::unrestored_copy(self)
     }
 
     fn used_function(&self) -> Option<&UsedFunction> {
@@ -201,7 +205,7 @@ impl Entry {
     pub(crate) fn fired<'a>(&'a self, firing: &'a Firing) -> impl Iterator<Item = &'a Trigger> {
         self.analyzed_triggers().iter().filter(|trigger| {
             firing.by_write.contains(&trigger.event)
-                || firing.by_undo.contains(&trigger.event) && !trigger.skips_undo()
+                || (firing.by_undo.contains(&trigger.event) && !trigger.skips_undo())
         })
     }
 

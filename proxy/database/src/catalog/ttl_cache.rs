@@ -16,18 +16,18 @@ use tokio::sync::Mutex;
 /// Maximum number of cached unknown names. Beyond it, unknown names no longer force a reload.
 const MAX_UNKNOWN_NAMES: usize = 50_000;
 
-struct Known<T> {
+/// The result of a load.
+struct Loaded<T> {
     /// When the load began.
-    asked: Instant,
-    /// The time to live, counted from `asked`.
-    fresh: Duration,
-    all: Arc<T>,
+    began: Instant,
+    /// The time to live, counted from `began`.
+    ttl: Duration,
+    value: Arc<T>,
 }
 
 pub(crate) struct TtlCache<T> {
-    /// The minimum time to live.
-    fresh: Duration,
-    known: RwLock<Option<Known<T>>>,
+    min_ttl: Duration,
+    loaded: RwLock<Option<Loaded<T>>>,
     /// Incremented on invalidation, so that a load in progress is not stored.
     generation: AtomicU64,
     /// One load at a time. Callers that arrived before it started share its result.
@@ -37,26 +37,31 @@ pub(crate) struct TtlCache<T> {
 }
 
 impl<T> TtlCache<T> {
-    pub(crate) fn new(fresh: Duration) -> Self {
-        let (known, generation) = (RwLock::new(None), AtomicU64::new(0));
-        Self { fresh, known, generation, reading: Mutex::new(()), unknown_names: DashSet::new() }
+    pub(crate) fn new(min_ttl: Duration) -> Self {
+        Self {
+            min_ttl,
+            loaded: RwLock::new(None),
+            generation: AtomicU64::new(0),
+            reading: Mutex::new(()),
+            unknown_names: DashSet::new(),
+        }
     }
 
     /// The last value, however old.
     pub(crate) fn last(&self) -> Option<Arc<T>> {
-        self.known().map(|(_, _, all)| all)
+        self.last_load().map(|loaded| loaded.value)
     }
 
-    /// Compares the cached value with `now`, a newer one that the caller has begun to read at `asked`. If they differ, the cached
-    /// value expires. If they are equal, it lasts for twice the minimum time to live, counted from `asked`. With a minimum of 1
+    /// Compares the cached value with a `newer` one that the caller has begun to read at `began`. If they differ, the cached
+    /// value expires. If they are equal, it lasts for twice the minimum time to live, counted from `began`. With a minimum of 1
     /// s, the caller renews it every second, and the further second gives the next read time to finish.
-    pub(crate) fn renew(&self, asked: Instant, now: &T)
+    pub(crate) fn renew(&self, began: Instant, newer: &T)
     where
         T: PartialEq,
     {
-        if let Some(known) = &mut *self.known.write().unwrap_or_else(PoisonError::into_inner) {
-            known.fresh = if *known.all == *now {
-                known.fresh.max(asked - known.asked + 2 * self.fresh)
+        if let Some(loaded) = &mut *self.loaded.write().unwrap_or_else(PoisonError::into_inner) {
+            loaded.ttl = if *loaded.value == *newer {
+                loaded.ttl.max(began - loaded.began + 2 * self.min_ttl)
             } else {
                 Duration::ZERO
             };
@@ -65,59 +70,61 @@ impl<T> TtlCache<T> {
 
     /// Drops the value, and any load that is in progress.
     pub(crate) fn forget(&self) {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = self.loaded.write().unwrap_or_else(PoisonError::into_inner);
         self.generation.fetch_add(1, Ordering::Relaxed);
-        *known = None;
+        *loaded = None;
     }
 
-    /// The cached value. It is loaded again by `read` if it has expired, if `now` is set, or if `missing` returns a name that was
-    /// not seen before. `missing` gives the names in the caller's statement that a value does not have.
+    /// The cached value. It is loaded again by `read` if it has expired, if `force_reload` is set, or if `missing` returns a name
+    /// that was not seen before. `missing` gives the names in the caller's statement that a value does not have.
     pub(crate) async fn get<E>(
         &self,
-        now: bool,
+        force_reload: bool,
         missing: impl Fn(&T) -> Vec<String>,
         read: impl AsyncFnOnce() -> Result<T, E>,
     ) -> Result<Arc<T>, E> {
-        let begun = Instant::now();
-        if let (Some((asked, fresh, all)), false) = (self.known(), now)
-            && asked.elapsed() < fresh
-            && (missing(&all).iter().all(|name| self.unknown_names.contains(name)) || self.is_full())
+        let called_at = Instant::now();
+        if !force_reload
+            && let Some(loaded) = self.last_load()
+            && loaded.began.elapsed() < loaded.ttl
         {
-            return Ok(all);
+            let has_new_name = missing(&loaded.value).iter().any(|name| !self.unknown_names.contains(name));
+            if !has_new_name || self.is_full() {
+                return Ok(loaded.value);
+            }
         }
 
         // Load the value, unless another caller has begun a load since this call.
         let _reading = self.reading.lock().await;
-        let all = match self.known() {
-            Some((asked, _, all)) if asked >= begun => all,
+        let value = match self.last_load() {
+            Some(loaded) if loaded.began >= called_at => loaded.value,
             Some(_) | None => {
-                let asked = Instant::now();
-                let before = self.generation.load(Ordering::Relaxed);
-                let all = Arc::new(read().await?);
+                let began = Instant::now();
+                let generation_before = self.generation.load(Ordering::Relaxed);
+                let value = Arc::new(read().await?);
                 // A slow load is repeated less often.
-                let fresh = self.fresh.max(asked.elapsed() * 3);
-                let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-                if self.generation.load(Ordering::Relaxed) == before {
-                    *known = Some(Known { asked, fresh, all: all.clone() });
+                let ttl = self.min_ttl.max(began.elapsed() * 3);
+                let mut loaded = self.loaded.write().unwrap_or_else(PoisonError::into_inner);
+                if self.generation.load(Ordering::Relaxed) == generation_before {
+                    *loaded = Some(Loaded { began, ttl, value: value.clone() });
                 }
-                all
+                value
             }
         };
-        // Remember the names that are still missing, so that they cause no further reload. A caller that sets `now` does not,
-        // because it reloads anyway. Its name may be a procedure's, and would then hide a new function of that name from the
-        // other callers.
-        if !now && !self.is_full() {
-            for name in missing(&all) {
+        // Remember the names that are still missing, so that they cause no further reload. A caller that forces a reload does
+        // not need that. Its name may be a procedure's, and would then hide a new function of that name from the other callers.
+        if !force_reload && !self.is_full() {
+            for name in missing(&value) {
                 self.unknown_names.insert(name);
             }
         }
-        Ok(all)
+        Ok(value)
     }
 
-    /// The start of the last load, the time to live, and the cached value.
-    fn known(&self) -> Option<(Instant, Duration, Arc<T>)> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        known.as_ref().map(|known| (known.asked, known.fresh, known.all.clone()))
+    /// A copy of the last load, so that the caller holds no lock.
+    fn last_load(&self) -> Option<Loaded<T>> {
+        let loaded = self.loaded.read().unwrap_or_else(PoisonError::into_inner);
+        loaded.as_ref().map(|loaded| Loaded { value: loaded.value.clone(), ..*loaded })
     }
 
     fn is_full(&self) -> bool {

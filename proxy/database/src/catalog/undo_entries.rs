@@ -38,9 +38,15 @@ impl Validity {
     /// Whether the caller may use the cached entry. The first caller after [`UNDO_REFRESH`] may not, and so reloads it.
     fn admits(&self, version: Option<Version>, now: Instant) -> bool {
         let age = now - self.asked;
-        Some(self.version) == version
-            && age < UNDO_TTL
-            && (age < UNDO_REFRESH || self.refreshing.swap(true, Ordering::Relaxed))
+        if Some(self.version) != version || age >= UNDO_TTL {
+            return false;
+        }
+        if age < UNDO_REFRESH {
+            return true;
+        }
+
+        // Only the first caller finds the flag unset.
+        self.refreshing.swap(true, Ordering::Relaxed)
     }
 }
 
@@ -62,7 +68,9 @@ impl<K: Eq + Hash + Clone> UndoEntries<K> {
         if let Some((_, entry)) = known {
             return Ok(Some(entry));
         }
-        let (asked, entry) = (Instant::now(), read.await?.map(Arc::new));
+        let asked = Instant::now();
+        let entry = read.await?.map(Arc::new);
+
         // An entry that blocks the undo is read again, because a grant may be the fix.
         if let (Some(entry), Some(version)) = (&entry, version)
             && entry.table.is_ok()

@@ -58,7 +58,10 @@ impl Postgres {
     pub async fn entry_named(&self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         let oid = match self.catalog.oid_of(schema, table) {
             // Only other proxies have written the table so far. `number` asks the server for its OID.
-            None => self.query_connection().await?.0.number(schema, table).await?,
+            None => {
+                let (mut session, _) = self.query_connection().await?;
+                session.number(schema, table).await?
+            }
             known => known,
         };
         let Some(oid) = oid else { return Ok(None) };
@@ -74,15 +77,15 @@ struct Reads<'k> {
 }
 
 impl<'k> Reads<'k> {
-    /// Builds the statement. `also` are further parts of its WITH clause, such as `MARK_UNDONE`. They use the first
+    /// Builds the statement. `extra_parts` are further parts of its WITH clause, such as `MARK_UNDONE`. They use the first
     /// `params_before` parameters, and the keys follow those. The tables are numbered from `first_number` on.
     fn new(
         wanted: &'k [KeyedRows<'_>],
-        also: Option<&str>,
+        extra_parts: Option<&str>,
         params_before: usize,
         first_number: usize,
     ) -> Self {
-        let mut parts = Vec::from_iter(also.map(str::to_owned));
+        let mut parts = Vec::from_iter(extra_parts.map(str::to_owned));
         let mut reads = Vec::new();
         let mut keys = Vec::new();
         for (number, rows) in (first_number..).zip(wanted) {
@@ -110,6 +113,14 @@ fn owner_of<'a>(rows: &KeyedRows<'a>) -> Option<&'a String> {
 fn may_reach_neighbors(entry: &Entry) -> bool {
     let postgres = entry.as_postgres();
     postgres.has_neighbors && !(postgres.has_triggers && postgres.is_simple)
+}
+
+/// Whether the table still has the version of its entry. Each row of the `results` has a table's OID, and then its version.
+fn is_current(entry: &Entry, results: &[Vec<Row>]) -> bool {
+    let oid = entry.as_postgres().layout.as_ref().map(|layout| layout.oid);
+    let row = results.iter().flatten().find(|row| row.try_get(0).ok() == oid);
+    let current_version = row.and_then(|row| version::read(row, 1).ok().flatten());
+    entry.confirmed.is_at(current_version)
 }
 
 impl Tx {
@@ -144,14 +155,10 @@ impl Tx {
             requests.push(Request::query(version::QUERY, vec![(&layout.oid, Type::OID)]));
         }
 
-        // The results up to here have a row for each table, with its OID and then its version.
-        let with_versions = requests.len();
+        // The results of the requests up to here have the versions.
+        let version_requests = requests.len();
         let are_current = |results: &[Vec<Row>]| {
-            wanted.iter().all(|KeyedRows { entry, .. }| {
-                let oid = entry.as_postgres().layout.as_ref().map(|layout| layout.oid);
-                let row = results[..with_versions].iter().flatten().find(|row| row.try_get(0).ok() == oid);
-                entry.confirmed.is_at(row.and_then(|row| version::read(row, 1).ok()?))
-            })
+            wanted.iter().all(|rows| is_current(rows.entry, &results[..version_requests]))
         };
 
         // Assert that no other role's code can run. For a simple table, the query of its version has done so.

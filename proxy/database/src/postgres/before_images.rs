@@ -44,7 +44,8 @@ impl Postgres {
         entry: &Entry,
         rows: &[&Captured],
     ) -> Result<Vec<Captured>, BackendError> {
-        self.read_committed_rows(self.query_connection().await?.0, entry, rows).await
+        let (session, _primary) = self.query_connection().await?;
+        self.read_committed_rows(session, entry, rows).await
     }
 
     /// Opens a reader, and takes its advisory lock. The client's session waits for that lock during the read. If the read then
@@ -52,7 +53,8 @@ impl Postgres {
     /// `deadlock_timeout` if it may, so that this check runs soon.
     #[dyn_future]
     pub async fn awaited_reader(&self) -> Result<AwaitedReader, BackendError> {
-        let (mut session, key) = (self.query_connection().await?.0, rand::random::<i64>().saturating_abs());
+        let (mut session, _primary) = self.query_connection().await?;
+        let key = rand::random::<i64>().saturating_abs();
         let lock = format!(
             "; SELECT pg_advisory_xact_lock({key}); \
              SELECT set_config('deadlock_timeout', '50ms', true) WHERE has_parameter_privilege('deadlock_timeout', 'SET')"
@@ -79,7 +81,10 @@ impl Postgres {
         entry: &Entry,
         rows: &[&Captured],
     ) -> Result<Vec<Captured>, BackendError> {
-        let (Ok(table), false) = (&entry.table, rows.is_empty()) else { return Ok(Vec::new()) };
+        let Ok(table) = &entry.table else { return Ok(Vec::new()) };
+        if rows.is_empty() {
+            return Ok(Vec::new());
+        }
         let key = |row: &&Captured| table.key_of(&row.row);
         let wanted: Vec<Vec<Datum>> = rows.iter().map(key).collect();
 
@@ -102,7 +107,7 @@ impl Postgres {
                 Ok(Some(found)) => return self.decode(&mut session, entry, &found).await,
                 Ok(None) => {}
                 // The table or the owner's function has changed. The slower way below looks both up again.
-                Err(error) if error.refusal().is_some() || session.is_spoiled && error.is_permanent() => {}
+                Err(error) if error.refusal().is_some() || (session.is_spoiled && error.is_permanent()) => {}
                 Err(error) => return Err(error),
             }
 
@@ -118,7 +123,8 @@ impl Postgres {
         let runner = session.begin_reading(entry, (&table.schema, &table.name), &self.trusted_owners).await?;
         let mut found = Vec::with_capacity(wanted.len());
         for keys in wanted.chunks(tx::keys_per_query(table, runner.owner.is_some())) {
-            let (sql, params) = (before_images(table, keys.len()), tx::parameters(entry, keys));
+            let sql = before_images(table, keys.len());
+            let params = tx::parameters(entry, keys);
             let query = Query { sql: &sql, params: &tx::bound(&params), columns: COLUMNS };
             found.extend(session.read_as(&runner, query).await?);
         }

@@ -3,7 +3,7 @@
 //! After that second, one query reads the *versions* of several tables in use. Those are cheap digests of their definitions
 //! (`super::version`). An entry whose versions are unchanged is *renewed* without being read again.
 //!
-//! This file only stores. `Postgres::entry` runs the queries. A parameter named `asked` is the time at which the query was sent,
+//! This file only stores. `Postgres::entry` runs the queries. A parameter named `queried_at` is the time at which the query was sent,
 //! from which the age of its result is counted.
 
 use super::{footprint::CatalogObject, knock_on::KnockOn, neighborhoods::Neighborhoods};
@@ -32,11 +32,42 @@ const IN_USE: usize = 16;
 /// types.
 type Versions = [Option<Version>; 2];
 
+/// What the cache has of one table.
+#[derive(Clone)]
+struct CachedTable {
+    /// `None` if the table does not exist or is temporary.
+    entry: Option<Arc<Entry>>,
+    /// The versions that were read before the entry.
+    versions: Versions,
+}
+
+/// Whether the database has any deferrable trigger or constraint.
+#[derive(Clone, Copy)]
+struct Deferrable {
+    exists: bool,
+    queried_at: Instant,
+}
+
+/// Whether equal versions prove that an entry is still right. That is so only for a table without code or index expressions.
+fn is_covered_by_versions(entry: &Entry) -> bool {
+    let postgres = entry.as_postgres();
+
+    // The owner must be `trusted`, which means that the owner's code may run as the service account. That is not needed if the
+    // table has no place for code, or if the service account's statements on it run as the owner.
+    let is_safe_from_owner = postgres.trusted || postgres.is_simple || postgres.is_read_as_owner();
+
+    // A `self_contained` table has no triggers, cascades or user functions. A `derived` key is one on an expression or a
+    // generated column.
+    postgres.self_contained
+        && is_safe_from_owner
+        && entry.restorable().is_ok_and(|table| table.derived.is_empty())
+}
+
 /// The caches of one database, shared by all sessions. `forget` clears those that expire by time. It keeps `oids`, `expressions`
 /// and `for_undo`, which hold what was last known, however old.
 pub(super) struct Catalog {
-    /// The entries by OID. An entry is `None` if the table does not exist or is temporary.
-    tables: TableCache<u32, (Option<Arc<Entry>>, Versions)>,
+    /// The entries by OID.
+    tables: TableCache<u32, CachedTable>,
     /// The OID that each schema and name had last.
     oids: Cache<(String, String), u32>,
     /// The tables that were last found expired, the most recent first. They are the candidates for a renewal.
@@ -45,8 +76,7 @@ pub(super) struct Catalog {
     pub turns: LoadTurns,
     /// The last known expressions of each table's unique indexes. They stand in if the server refuses the query that reads them.
     expressions: Cache<u32, IndexValues>,
-    /// Whether any trigger is deferrable, and when that was asked.
-    deferrable: Mutex<Option<(Instant, bool)>>,
+    deferrable: Mutex<Option<Deferrable>>,
     /// For each table name: the tables that foreign keys connect with a table of that name.
     pub neighborhoods: Neighborhoods,
     /// For each table: the tables that its triggers and cascades may write.
@@ -60,25 +90,23 @@ pub(super) struct Catalog {
 
 impl Catalog {
     pub(crate) fn new() -> Self {
-        let (tables, expressions, deferrable) = (TableCache::new(), Cache::new(CAPACITY), Mutex::default());
-        let (turns, neighborhoods, for_undo) = Default::default();
         Self {
-            tables,
+            tables: TableCache::new(),
             oids: Cache::new(CAPACITY),
             in_use: Mutex::default(),
-            turns,
-            expressions,
-            deferrable,
-            neighborhoods,
+            turns: LoadTurns::default(),
+            expressions: Cache::new(CAPACITY),
+            deferrable: Mutex::default(),
+            neighborhoods: Neighborhoods::default(),
             knock_on: TableCache::new(),
-            for_undo,
+            for_undo: Arc::default(),
             procedures: TtlCache::new(TTL),
         }
     }
 
     /// The entry, if it was read or renewed within `TTL`. `Some(None)` means that the table does not exist or is temporary.
     pub(crate) fn recent(&self, oid: u32) -> Option<Option<Arc<Entry>>> {
-        self.tables.recent(&oid).map(|(entry, _)| entry)
+        self.tables.recent(&oid).map(|cached| cached.entry)
     }
 
     pub(crate) fn oid_of(&self, schema: &str, table: &str) -> Option<u32> {
@@ -97,28 +125,17 @@ impl Catalog {
         oids
     }
 
-    /// The time since the entry's last renewal, if its versions may renew it. Equal versions prove that an entry is still right
-    /// only for a table without code or index expressions. Any other entry is read again in full.
+    /// The time since the entry's last renewal, if its versions may renew it. Any other entry is read again in full.
     fn renewable(&self, oid: u32) -> Option<Duration> {
-        // A `self_contained` table has no triggers, cascades or user functions. Its owner must be `trusted`, which means that the
-        // owner's code may run as the service account. That is not needed if the table has no place for code (`is_simple`) or if
-        // the service account's statements on it run as the owner. An undo must be able to restore the table. The table must have
-        // no `derived` key, which is one on an expression or a generated column.
-        let is_plain = |entry: &Arc<Entry>| {
-            entry.as_postgres().self_contained
-                && (entry.as_postgres().trusted
-                    || entry.as_postgres().is_simple
-                    || entry.as_postgres().is_read_as_owner())
-                && entry.restorable().is_ok_and(|table| table.derived.is_empty())
-        };
-        let ((entry, _), age) = self.tables.renewable(&oid)?;
-        entry.as_ref().is_some_and(is_plain).then_some(age)
+        let (cached, age) = self.tables.renewable(&oid)?;
+        let entry = cached.entry?;
+        is_covered_by_versions(&entry).then_some(age)
     }
 
     /// Makes the entry valid for another `TTL`, if it is renewable and `versions` equal those that it was stored with.
-    pub(crate) fn renew(&self, oid: u32, asked: Instant, versions: Versions) {
+    pub(crate) fn renew(&self, oid: u32, queried_at: Instant, versions: Versions) {
         if self.renewable(oid).is_some() {
-            self.tables.renew(oid, asked, |(_, known)| *known == versions);
+            self.tables.renew(oid, queried_at, |cached| cached.versions == versions);
         }
     }
 
@@ -132,11 +149,17 @@ impl Catalog {
     }
 
     /// Stores an entry that has just been read, with the versions that were read before it.
-    pub(crate) fn remember(&self, oid: u32, asked: Instant, entry: Option<Arc<Entry>>, versions: Versions) {
+    pub(crate) fn remember(
+        &self,
+        oid: u32,
+        queried_at: Instant,
+        entry: Option<Arc<Entry>>,
+        versions: Versions,
+    ) {
         if let Some(Ok(table)) = entry.as_ref().map(|entry| &entry.table) {
             self.oids.insert((table.schema.clone(), table.name.clone()), oid);
         }
-        self.tables.insert(oid, (entry, versions), asked);
+        self.tables.insert(oid, CachedTable { entry, versions }, queried_at);
     }
 
     /// Clears the caches that expire by time, because the catalog is known to have changed.
@@ -148,16 +171,17 @@ impl Catalog {
         *self.deferrable() = None;
     }
 
-    /// Whether the database has a deferrable trigger or constraint. `None` if that was not asked within `TTL`.
+    /// Whether the database has a deferrable trigger or constraint. `None` if that was not queried within `TTL`.
     pub(crate) fn recently_deferrable(&self) -> Option<bool> {
-        self.deferrable().filter(|(asked, _)| asked.elapsed() < TTL).map(|(_, some)| some)
+        let known = (*self.deferrable())?;
+        if known.queried_at.elapsed() < TTL { Some(known.exists) } else { None }
     }
 
-    pub(crate) fn remember_deferrable(&self, asked: Instant, some: bool) {
-        *self.deferrable() = Some((asked, some));
+    pub(crate) fn remember_deferrable(&self, queried_at: Instant, exists: bool) {
+        *self.deferrable() = Some(Deferrable { exists, queried_at });
     }
 
-    fn deferrable(&self) -> MutexGuard<'_, Option<(Instant, bool)>> {
+    fn deferrable(&self) -> MutexGuard<'_, Option<Deferrable>> {
         self.deferrable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -55,23 +55,29 @@ impl Postgres {
         reference: &Reference,
         child: &Entry,
     ) -> Result<Vec<Captured>, BackendError> {
-        let (Ok(source), Ok(table), false) = (&parent.table, &child.table, rows.is_empty()) else {
+        let (Ok(parent_table), Ok(child_table)) = (&parent.table, &child.table) else {
             return Ok(Vec::new());
         };
-        let column = |(_, referenced): &(String, String)| source.column(referenced);
-        let columns: Vec<(&str, usize)> =
-            reference.columns.iter().filter_map(|pair| Some((pair.0.as_str(), column(pair)?))).collect();
-
-        // The parent's entry lacks a referenced column, so the two entries are from before and after a schema change.
-        if columns.len() < reference.columns.len() {
-            return Err(self.changed_meanwhile(parent));
+        if rows.is_empty() {
+            return Ok(Vec::new());
         }
-        let (mut session, runner) = self.reader(child, (&table.schema, &table.name)).await?;
+
+        // Pair the name of each child column with the position of the parent column that it references.
+        let mut columns: Vec<(&str, usize)> = Vec::new();
+        for (child_column, parent_column) in &reference.columns {
+            let Some(position) = parent_table.column(parent_column) else {
+                // The two entries are from before and after a schema change.
+                return Err(self.changed_meanwhile(parent));
+            };
+            columns.push((child_column, position));
+        }
+
+        let (mut session, runner) = self.reader(child, (&child_table.schema, &child_table.name)).await?;
         let mut found = Vec::new();
         for rows in rows.chunks(rows_per_query(columns.len())) {
-            let matching = Matching::columns(source, &columns, rows);
-            let (sql, params) =
-                (matching.select("pg_catalog.record_send(t.*)", table), values(parent, &matching));
+            let matching = Matching::columns(parent_table, &columns, rows);
+            let sql = matching.select("pg_catalog.record_send(t.*)", child_table);
+            let params = values(parent, &matching);
             let query = Query { sql: &sql, params: &bound(&params), columns: &["bytea"] };
             found.extend(session.read_as(&runner, query).await?);
         }
@@ -96,11 +102,17 @@ impl Postgres {
             let (name, violates, column): (String, String, Option<&str>) = session.finish(read())?;
             // A domain is checked only where the undo assigns its column.
             let column = column.and_then(|column| table.column(column));
-            let assigned = |(before, after): &&(&Row, Option<&Row>)| {
-                column.zip(*after).is_none_or(|(at, after)| before.0[at] != after.0[at])
-            };
-            let rows: Vec<&Row> = rows.iter().filter(assigned).map(|(before, _)| *before).collect();
-            for rows in rows.chunks(rows_per_query(table.columns.len())) {
+            let mut rows_to_check: Vec<&Row> = Vec::new();
+            for (before, after) in rows {
+                let is_assigned = match (column, after) {
+                    (Some(column), Some(after)) => before.0[column] != after.0[column],
+                    _ => true,
+                };
+                if is_assigned {
+                    rows_to_check.push(before);
+                }
+            }
+            for rows in rows_to_check.chunks(rows_per_query(table.columns.len())) {
                 let matching = Matching::rows(table, rows);
                 // The condition is in the select list, so the server evaluates it only for these rows. In the WHERE clause it
                 // could raise an error for another row.
@@ -119,7 +131,8 @@ impl Postgres {
                 }
             }
         }
-        session.end_reading().await.map(|()| None)
+        session.end_reading().await?;
+        Ok(None)
     }
 
     /// The indexes of those `rows` whose foreign key `key` references no row. The caller passes the before images whose foreign
@@ -139,47 +152,49 @@ impl Postgres {
             return Ok(Vec::new());
         };
         // A foreign key with a NULL references nothing.
-        let mut asked: Vec<usize> = (0..rows.len()).collect();
-        asked.retain(|at| columns.iter().all(|column| rows[*at].0[*column].is_some()));
-        if asked.is_empty() {
-            return Ok(asked);
+        let mut candidates: Vec<usize> = (0..rows.len()).collect();
+        candidates.retain(|at| columns.iter().all(|column| rows[*at].0[*column].is_some()));
+        if candidates.is_empty() {
+            return Ok(candidates);
         }
         let (mut session, runner) = self.reader(&parent, (&key.table.0, &key.table.1)).await?;
         let mut orphans = Vec::new();
-        for asked in asked.chunks(rows_per_query(columns.len())) {
+        for candidates in candidates.chunks(rows_per_query(columns.len())) {
             let value =
                 |at: usize, column: usize| (Raw(rows[at].0[column].as_deref()), type_of(layout, column));
             let params: Vec<_> =
-                asked.iter().flat_map(|at| columns.iter().map(|column| value(*at, *column))).collect();
-            let sql = without_parent(table, key, &columns, asked.len());
+                candidates.iter().flat_map(|at| columns.iter().map(|column| value(*at, *column))).collect();
+            let sql = without_parent(table, key, &columns, candidates.len());
             let query = Query { sql: &sql, params: &bound(&params), columns: &["int4"] };
             let found = session.read_as(&runner, query).await?;
             let found: Vec<i32> = session.finish(found.iter().map(|row| row.try_get(0)).collect())?;
-            orphans.extend(found.into_iter().filter_map(|at| asked.get(usize::try_from(at).ok()?)));
+            orphans.extend(found.into_iter().filter_map(|at| candidates.get(usize::try_from(at).ok()?)));
         }
-        session.end_reading().await.map(|()| orphans)
+        session.end_reading().await?;
+        Ok(orphans)
     }
 }
 
 /// The query that returns the numbers, from 0, of those among `count` foreign key values that have no parent. Each row of its
 /// VALUES list has that number as `column1`, and the key's columns from `column2` on.
 fn without_parent(table: &Table, key: &Parent, columns: &[usize], count: usize) -> String {
-    let kind = |at: usize| match &table.columns[columns[at]].kind {
-        ColumnKind::Postgres(kind) => kind.as_str(),
+    let type_name = |at: usize| match &table.columns[columns[at]].kind {
+        ColumnKind::Postgres(type_name) => type_name.as_str(),
         _ => "pg_catalog.bytea",
     };
-    let row = |row: usize| {
+    let values_row = |row: usize| {
         let values =
-            (0..columns.len()).map(|at| format!(", ${}::{}", row * columns.len() + at + 1, kind(at)));
+            (0..columns.len()).map(|at| format!(", ${}::{}", row * columns.len() + at + 1, type_name(at)));
         format!("({row}{})", values.collect::<String>())
     };
-    let same = |(at, (_, theirs)): (usize, &(String, String))| {
-        format!("p.{} {} v.column{}", quote(theirs), equals(kind(at)), at + 2)
+    let comparison = |(at, (_, parent_column)): (usize, &(String, String))| {
+        format!("p.{} {} v.column{}", quote(parent_column), equals(type_name(at)), at + 2)
     };
+    let (parent_schema, parent_name) = &key.table;
     format!(
         "SELECT v.column1 FROM (VALUES {}) v WHERE NOT EXISTS (SELECT FROM {} p WHERE {})",
-        (0..count).map(row).collect::<Vec<_>>().join(", "),
-        qualified(&key.table.0, &key.table.1),
-        key.columns.iter().enumerate().map(same).collect::<Vec<_>>().join(" AND ")
+        (0..count).map(values_row).collect::<Vec<_>>().join(", "),
+        qualified(parent_schema, parent_name),
+        key.columns.iter().enumerate().map(comparison).collect::<Vec<_>>().join(" AND ")
     )
 }

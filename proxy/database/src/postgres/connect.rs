@@ -113,10 +113,11 @@ fn config(account: &Account) -> Config {
     let mut config = Config::new();
 
     // The driver takes the socket's directory, and finds the file by the port. The port is the extension in `.s.PGSQL.5432`.
-    let socket = account
-        .socket
-        .as_ref()
-        .and_then(|path| Some((path.parent()?, path.extension()?.to_str()?.parse().ok()?)));
+    let socket = account.socket.as_ref().and_then(|path| {
+        let directory = path.parent()?;
+        let port = path.extension()?.to_str()?.parse().ok()?;
+        Some((directory, port))
+    });
     match socket {
         Some((directory, port)) => config.host_path(directory).port(port),
         None => config.host(&account.host).port(account.port),
@@ -177,7 +178,8 @@ struct Encrypted(Box<TlsStream<Socket>>);
 impl tls::TlsStream for Encrypted {
     fn channel_binding(&self) -> tls::ChannelBinding {
         // A SCRAM login ties itself to this TLS connection by a hash of the server's certificate.
-        let certificate = self.0.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let (_socket, connection) = self.0.get_ref();
+        let certificate = connection.peer_certificates().and_then(<[_]>::first);
         let hash = certificate.and_then(server_tls::end_point);
         hash.map_or_else(tls::ChannelBinding::none, tls::ChannelBinding::tls_server_end_point)
     }

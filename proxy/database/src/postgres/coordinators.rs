@@ -28,10 +28,9 @@ impl Postgres {
         let rows = session.query(&query, &[(&asker, Type::TEXT)]).await?;
         let known = |row: &Row| {
             let entry = row.try_get::<_, i64>("entry")?.try_into().unwrap_or_default();
-            let (cluster, run) = (row.try_get("cluster")?, row.try_get("run")?);
             Ok::<_, Error>(Known {
-                cluster,
-                run,
+                cluster: row.try_get("cluster")?,
+                run: row.try_get("run")?,
                 entry,
                 alive: row.try_get("is_alive")?,
                 open: row.try_get("is_open")?,
@@ -49,7 +48,8 @@ impl Postgres {
              seen = excluded.seen WHERE coordinators.cluster = $4 AND coordinators.seen <= now() - interval '{} s'",
             expiry(now, before.unwrap_or_default()).as_secs()
         );
-        let (entry, before) = (entry(now), before.unwrap_or_default());
+        let entry = entry(now);
+        let before = before.unwrap_or_default();
         let (mut session, _) = self.query_connection().await?;
         let params = [
             (&now.cluster as _, Type::TEXT),
@@ -75,7 +75,8 @@ impl Postgres {
             "UPDATE atone.coordinators SET run = CASE WHEN entry <= $2 THEN $3 ELSE run END, \
             entry = CASE WHEN entry <= $2 OR run = $3 THEN greatest(entry, $4) ELSE entry END, seen = {seen} WHERE cluster = $1"
         );
-        let (entry, since) = (entry(now), i64::try_from(now.since).unwrap_or(i64::MAX));
+        let entry = entry(now);
+        let since = i64::try_from(now.since).unwrap_or(i64::MAX);
         let (mut session, _) = self.query_connection().await?;
         let params = [
             (&now.cluster as _, Type::TEXT),

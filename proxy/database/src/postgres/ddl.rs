@@ -117,7 +117,8 @@ impl Postgres {
         // adds indexes.
         if *adds_partition {
             return Ok(session.query(HAS_DEFAULT_PARTITION, &[(&table, Type::TEXT)]).await?.is_empty());
-        } else if !changes_columns {
+        }
+        if !changes_columns {
             // A hash index stores only a hash of the value.
             return Ok(match index_method.as_deref() {
                 Some("hash") => true,
@@ -138,25 +139,31 @@ impl Postgres {
                 .map_or(word.as_str(), |(_, name)| name);
             let types = session.query(TYPES_NAMED, &[(&name, Type::TEXT)]).await?;
             let is_plain = |row: &Row| Ok::<_, Error>(row.try_get(0)? && is_plain_type(row.try_get(1)?));
-            let plain: Vec<bool> = session.finish(types.iter().map(is_plain).collect())?;
-            if plain.is_empty() || plain.contains(&false) {
+            let are_plain: Vec<bool> = session.finish(types.iter().map(is_plain).collect())?;
+            if are_plain.is_empty() || are_plain.contains(&false) {
                 return Ok(false);
             }
         }
 
-        // `has_key` is the whole first result of `COLUMN`, which above all needs a primary key. Each redefined column must only
-        // become wider. The last round, with `None`, checks only the table, because there may be no redefined column.
-        for new in redefined.iter().map(Some).chain([None]) {
-            let column = new.map_or("", |new| &new.column);
+        // The table must be extensible, which above all needs a primary key. Each redefined column must only become wider. The
+        // last round, with `None`, checks only the table, because there may be no redefined column.
+        for redefinition in redefined.iter().map(Some).chain([None]) {
+            let column = redefinition.map_or("", |redefinition| &redefinition.column);
             for row in session.query(COLUMN, &[(&table, Type::TEXT), (&column, Type::TEXT)]).await? {
-                let has_key: bool = session.finish(row.try_get(0))?;
-                let old = session.finish(row.try_get::<_, Option<&str>>(1))?.unwrap_or_default().as_bytes();
+                let is_extensible: bool = session.finish(row.try_get(0))?;
 
-                // `old` is the column's current type. It is empty for a column in a key, so such a column fails. Both `true`
-                // arguments stand for PostgreSQL's syntax: standard strings for the lexer, and its type names for `widens`.
-                if !has_key
-                    || new.is_some_and(|new| !tokens(old, true).is_ok_and(|all| new.widens(old, &all, true)))
-                {
+                // The type is empty for a column in a key, so such a column fails.
+                let old_type =
+                    session.finish(row.try_get::<_, Option<&str>>(1))?.unwrap_or_default().as_bytes();
+                if !is_extensible {
+                    return Ok(false);
+                }
+                let Some(redefinition) = redefinition else { continue };
+
+                // Both `true` arguments stand for PostgreSQL's syntax: standard strings for the lexer, and its type names for
+                // `widens`.
+                let Ok(old_tokens) = tokens(old_type, true) else { return Ok(false) };
+                if !redefinition.widens(old_type, &old_tokens, true) {
                     return Ok(false);
                 }
             }
@@ -175,8 +182,8 @@ impl Postgres {
         tables: &[&str],
         session: u64,
     ) -> Result<BTreeSet<String>, BackendError> {
-        let ((mut connection, _), session) =
-            (self.query_connection().await?, i32::try_from(session).unwrap_or_default());
+        let (mut connection, _) = self.query_connection().await?;
+        let session = i32::try_from(session).unwrap_or_default();
         let rows = connection.query(USERS, &[(&tables, Type::TEXT_ARRAY), (&session, Type::INT4)]).await?;
         connection.finish(rows.iter().map(|row| row.try_get(0)).collect())
     }
@@ -185,7 +192,8 @@ impl Postgres {
     #[dyn_future]
     pub async fn family_named(&self, tables: &BTreeSet<String>) -> Result<Family, BackendError> {
         let oids: Vec<u32> = {
-            let ((mut session, _), tables) = (self.query_connection().await?, Vec::from_iter(tables));
+            let (mut session, _) = self.query_connection().await?;
+            let tables = Vec::from_iter(tables);
             let rows = session.query(NAMED, &[(&tables, Type::TEXT_ARRAY)]).await?;
             session.finish(rows.iter().map(|row| row.try_get(0)).collect())?
         };

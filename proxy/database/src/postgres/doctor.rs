@@ -48,7 +48,8 @@ impl Postgres {
         let identity = identity_query.identify(&client).await.map_err(database)?;
         let pools =
             Pools::new(name, &connector, PoolLimits::new(account, None), (identity_query, &identity.name));
-        let (mut session, mut entries) = (pools.queries.get().await?, Vec::new());
+        let mut session = pools.queries.get().await?;
+        let mut entries = Vec::new();
         for table in session.query(TABLES, &[]).await? {
             if let Some(mut entry) = session.describe(table.try_get(0).map_err(database)?).await? {
                 // Each of these three may mark the table as one that cannot be captured. `limit_to` does so if the key `schemas`
@@ -103,14 +104,14 @@ impl Postgres {
         surroundings::check_pooler(&client, &connector, name).await?;
         let row = client.query_typed_one(ABOUT, &[]).await.map_err(database)?;
         let version: String = row.try_get(0).map_err(database)?;
-        let (flushed, tls): (bool, bool) =
-            (row.try_get(1).map_err(database)?, row.try_get(2).map_err(database)?);
-        let is = format!("connected as '{}', version {version}", account.user);
+        let is_durable: bool = row.try_get(1).map_err(database)?;
+        let offers_tls: bool = row.try_get(2).map_err(database)?;
+        let connected = format!("connected as '{}', version {version}", account.user);
 
         // `Finding::of` reports a required check, with the text for its success. `Finding::unless` reports a recommended setting,
         // with one text for when it holds and one for when it does not.
         let mut found = vec![
-            Finding::of(name, Ok(()), &is),
+            Finding::of(name, Ok(()), &connected),
             Finding::of(
                 name,
                 requirements::check(&client, name).await,
@@ -123,14 +124,14 @@ impl Postgres {
             ),
             Finding::unless(
                 name,
-                flushed,
+                is_durable,
                 "commits are durable",
                 "fsync or synchronous_commit is off: a crash can lose commits (with fsync off, \
                      including those of global transactions)",
             ),
             Finding::unless(
                 name,
-                tls,
+                offers_tls,
                 "it offers TLS, which sessions use",
                 "it offers no TLS: session traffic to it is not encrypted",
             ),
@@ -139,8 +140,8 @@ impl Postgres {
         // Check replication: whether commits wait for a standby, whether the server's restarts and failovers can be detected, and
         // whether a publication includes the schema `atone`.
         if let Ok(row) = client.query_typed_one(STANDBYS, &[]).await {
-            let (standbys, is_synchronous): (i64, bool) =
-                (row.try_get(0).map_err(database)?, row.try_get(1).map_err(database)?);
+            let standbys: i64 = row.try_get(0).map_err(database)?;
+            let is_synchronous: bool = row.try_get(1).map_err(database)?;
             found.extend(Finding::of_standbys(name, standbys.unsigned_abs(), is_synchronous));
         }
         found.push(IdentityQuery::choose(&client).await.map_err(database)?.finding(name));

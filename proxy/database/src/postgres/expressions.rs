@@ -53,6 +53,42 @@ const CONDITIONS: &str = "SELECT e.name, CASE WHEN tree.oid = $1 THEN e.fails \
             ('record_send(ROW((%s)::%s)) <> record_send(ROW(%I))', true)) g (form, needs_row) \
         WHERE attrelid = $1 AND tree.oid = $1 AND attgenerated = 's') e (name, fails, needs_row)";
 
+/// A row of [`CONDITIONS`].
+struct Condition {
+    name: String,
+    fails: String,
+    subject: Subject,
+}
+
+/// What a condition runs on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Subject {
+    Image,
+    StoredRow,
+}
+
+impl Condition {
+    fn read(row: &tokio_postgres::Row) -> Result<Self, tokio_postgres::Error> {
+        Ok(Self {
+            name: row.try_get(0)?,
+            fails: row.try_get(1)?,
+            subject: if row.try_get(2)? { Subject::StoredRow } else { Subject::Image },
+        })
+    }
+}
+
+/// A CASE that gives the index of the first failing condition on this subject, or NULL. `WHEN false` keeps it valid if there is
+/// no such condition.
+fn first_failing(conditions: &[Condition], subject: Subject) -> String {
+    let mut cases = String::new();
+    for (at, condition) in conditions.iter().enumerate() {
+        if condition.subject == subject {
+            cases += &format!(" WHEN {} THEN {at}", condition.fails);
+        }
+    }
+    format!("CASE WHEN false THEN 0{cases} END")
+}
+
 /// The advice in the error for a row that an expression rejects.
 const ROW_REMEDY: &str =
     "Correct or delete the row outside a global transaction, or write it in the time zone of its author";
@@ -82,7 +118,8 @@ impl Postgres {
             }
             Err(error) => return Err(error),
         };
-        session.end_reading().await.map(|()| why)
+        session.end_reading().await?;
+        Ok(why)
     }
 }
 
@@ -102,40 +139,29 @@ impl Session {
             self.query_as(runner, Query { sql: &only_planned(table), params: &[], columns: &[] }).await?;
         }
         let found = self.recurring_query(&format!("{TREE}{CONDITIONS}"), &[(&layout.oid, Type::OID)]).await?;
-        let conditions: Vec<(String, String, bool)> = self.finish(
-            found.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?))).collect(),
-        )?;
-
-        // Builds a CASE that gives the index of the first failing condition, or NULL. It has either the conditions that run on
-        // the stored row, or those that run on the image. `WHEN false` keeps it valid if there is none.
-        let first_failing = |of_stored_row: bool| {
-            let own =
-                conditions.iter().enumerate().filter(|(_, (_, _, needs_row))| *needs_row == of_stored_row);
-            let cases = String::from_iter(own.map(|(at, (_, fails, _))| format!(" WHEN {fails} THEN {at}")));
-            format!("CASE WHEN false THEN 0{cases} END")
-        };
+        let conditions: Vec<Condition> = self.finish(found.iter().map(Condition::read).collect())?;
 
         // Run the conditions for each chunk of rows: one query on the images, and if necessary another on the stored rows with
         // their keys.
         for rows in rows.chunks(rows_per_query(table.columns.len())) {
             // `images` is a FROM item that builds the rows from parameters. The server checks the domains when it receives them.
             let params = image_values(layout, rows);
-            let mut queries = vec![(
-                format!("SELECT {} FROM {}", first_failing(false), images(table, layout, rows.len())),
-                params,
-            )];
-            if conditions.iter().any(|(_, _, needs_row)| *needs_row) {
+            let on_images = first_failing(&conditions, Subject::Image);
+            let sql = format!("SELECT {on_images} FROM {}", images(table, layout, rows.len()));
+            let mut queries = vec![(sql, params)];
+            if conditions.iter().any(|condition| condition.subject == Subject::StoredRow) {
                 // `Matching` is a condition that finds these rows in the table, and `values` are its parameters.
                 let stored = Matching::rows(table, rows);
-                queries.push((stored.select(&first_failing(true), table), values(entry, &stored)));
+                let sql = stored.select(&first_failing(&conditions, Subject::StoredRow), table);
+                queries.push((sql, values(entry, &stored)));
             }
             for (sql, params) in queries {
-                for row in self
+                let found = self
                     .query_as(runner, Query { sql: &sql, params: &bound(&params), columns: &["int4"] })
-                    .await?
-                {
+                    .await?;
+                for row in found {
                     if let Some(at) = self.finish(row.try_get::<_, Option<i32>>(0))? {
-                        return Ok(Some(conditions[at as usize].0.clone()));
+                        return Ok(Some(conditions[at as usize].name.clone()));
                     }
                 }
             }
@@ -151,7 +177,10 @@ impl Session {
         entry: &mut Entry,
         trusted: &TrustedOwners,
     ) -> Result<(), BackendError> {
-        let (Ok(table), true) = (&entry.table, entry.depends_on_session()) else { return Ok(()) };
+        let Ok(table) = &entry.table else { return Ok(()) };
+        if !entry.depends_on_session() {
+            return Ok(());
+        }
         let runner = self.begin_reading(entry, (&table.schema, &table.name), trusted).await?;
         let sql = only_planned(table);
         match self.read_as(&runner, Query { sql: &sql, params: &[], columns: &[] }).await {

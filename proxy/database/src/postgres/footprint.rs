@@ -106,8 +106,7 @@ impl Postgres {
     #[dyn_future]
     pub async fn commits(&self, text: &str) -> Result<bool, BackendError> {
         // The called name is the last word before the first parenthesis. The list of procedures is cached. It is loaded again if
-        // it has expired, or if `missing` returns a name that the cache has not been asked for before. The `false` means that no
-        // reload is forced.
+        // it has expired, or if `missing` returns a name that the cache has not been asked for before.
         let called = text.split_once('(').and_then(|(head, _)| each_word(head).last());
         let missing = |all: &Vec<CatalogObject>| {
             called
@@ -116,7 +115,9 @@ impl Postgres {
                 .cloned()
                 .collect()
         };
-        let procedures = self.catalog.procedures.get(false, missing, async || self.objects(PROCEDURES).await);
+        let force_reload = false;
+        let procedures =
+            self.catalog.procedures.get(force_reload, missing, async || self.objects(PROCEDURES).await);
         let (seen_words, _) = follow(&procedures.await?, text, None);
         Ok(seen_words.contains("commit") || seen_words.contains("rollback"))
     }
@@ -133,9 +134,9 @@ impl Postgres {
 
         // Dynamic SQL may name any table. For `Follow::Writes`, any EXECUTE counts as that. Otherwise it counts only if the text
         // may also be built, with `format` or `||`.
-        let builds = seen_words.contains("format") || text.contains("||");
-        let dynamic = (how == Follow::Writes || builds) && seen_words.contains("execute");
-        Ok(if dynamic { Reach::Everything } else { Reach::Tables(tables) })
+        let may_build_sql = seen_words.contains("format") || text.contains("||");
+        let has_dynamic_sql = (how == Follow::Writes || may_build_sql) && seen_words.contains("execute");
+        Ok(if has_dynamic_sql { Reach::Everything } else { Reach::Tables(tables) })
     }
 
     /// A text with the same reach as a call of the function with this OID. If the service account cannot see the function,
@@ -172,31 +173,33 @@ impl Postgres {
 
 /// All words reachable from a text, and the tables found on the way.
 fn follow(objects: &[CatalogObject], text: &str, path: Option<&str>) -> (WordSet, Tables) {
-    let (mut seen_words, mut tables, path) = (words(text), Tables::default(), path.map(words));
+    let mut seen_words = words(text);
+    let mut tables = Tables::default();
+    let path = path.map(words);
 
     // A replacement character shows that the text was in a different encoding. Any name that is not ASCII may then be in it.
     let garbled = text.contains(char::REPLACEMENT_CHARACTER);
-    let mut left: Vec<&CatalogObject> = objects.iter().collect();
+    let mut unreached: Vec<&CatalogObject> = objects.iter().collect();
+    let is_on_path = |object: &CatalogObject| match &path {
+        Some(path) => object.schema.is_subset(path) || (object.personal && path.contains("user")),
+        None => true,
+    };
     loop {
-        let on_path = |object: &CatalogObject| {
-            path.as_ref()
-                .is_none_or(|path| object.schema.is_subset(path) || object.personal && path.contains("user"))
-        };
-
         // An object can be found if its schema is on the search path or among the words. A routine may also change the search
         // path, with `set_config`.
-        let found = |object: &CatalogObject| {
-            on_path(object) || object.schema.is_subset(&seen_words) || seen_words.contains("set_config")
+        let can_be_found = |object: &CatalogObject| {
+            is_on_path(object) || object.schema.is_subset(&seen_words) || seen_words.contains("set_config")
         };
-        let says = |word: &String| seen_words.contains(word) || garbled && !word.is_ascii();
+        let is_seen = |word: &String| seen_words.contains(word) || (garbled && !word.is_ascii());
 
         // Take out the objects whose names have been seen. Their words may reach further ones in the next round.
-        let named: Vec<&CatalogObject> =
-            left.extract_if(.., |object| object.name.iter().all(says) && found(object)).collect();
-        if named.is_empty() {
+        let reached: Vec<&CatalogObject> = unreached
+            .extract_if(.., |object| object.name.iter().all(is_seen) && can_be_found(object))
+            .collect();
+        if reached.is_empty() {
             return (seen_words, tables);
         }
-        for object in named {
+        for object in reached {
             seen_words.extend(object.leads_to.iter().cloned());
             tables.written.extend(object.written.clone());
             tables.referred.extend(object.referred.clone());

@@ -81,19 +81,18 @@ struct Link {
 
 /// One referencing column, and the column that it references.
 struct Pair {
-    child: End,
-    parent: End,
+    child: KeyColumn,
+    parent: KeyColumn,
     /// Neither column has a nondeterministic collation.
     deterministic: bool,
 }
 
 /// One column of a `Pair`.
-struct End {
+struct KeyColumn {
     name: String,
-    /// The OID of its type.
-    kind: u32,
-    /// The base type of a domain, or else the type itself.
-    base: u32,
+    type_oid: u32,
+    /// The OID of a domain's base type, or else that of the type itself.
+    base_type: u32,
     generated: bool,
 }
 
@@ -104,23 +103,24 @@ const SIMPLE: [u32; 14] = [16, 17, 20, 21, 23, 25, 26, PADDED, 1043, 1082, 1114,
 const PADDED: u32 = 1042;
 /// The OIDs of `int8`, `int2` and `int4`.
 const INTEGERS: [u32; 3] = [20, 21, 23];
+/// The OIDs of `text`, `character` and `varchar`.
+const TEXTS: [u32; 3] = [25, PADDED, 1043];
 
 /// Whether equal values of the two types have the same canonical bytes.
 fn alike(child: u32, parent: u32) -> bool {
-    // The second family is `text`, `character` and `varchar`.
-    let families = [INTEGERS, [25, PADDED, 1043]];
+    let families = [INTEGERS, TEXTS];
     child == parent || families.iter().any(|all| all.contains(&child) && all.contains(&parent))
 }
 
-impl End {
+impl KeyColumn {
     /// Reads the columns whose names begin with `side`, which is `child` or `parent`.
     fn read(row: &Row, side: &str) -> Result<Self, Error> {
-        let kind = row.try_get(&*format!("{side}_type"))?;
-        let base = row.try_get(&*format!("{side}_base_type"))?;
+        let type_oid = row.try_get(&*format!("{side}_type"))?;
+        let base_type = row.try_get(&*format!("{side}_base_type"))?;
         Ok(Self {
             name: row.try_get(&*format!("{side}_name"))?,
-            kind,
-            base: if base == 0 { kind } else { base },
+            type_oid,
+            base_type: if base_type == 0 { type_oid } else { base_type },
             generated: row.try_get(&*format!("{side}_is_generated"))?,
         })
     }
@@ -129,7 +129,11 @@ impl End {
 impl Pair {
     fn read(row: &Row) -> Result<Self, Error> {
         let deterministic = row.try_get("is_deterministic")?;
-        Ok(Self { child: End::read(row, "child")?, parent: End::read(row, "parent")?, deterministic })
+        Ok(Self {
+            child: KeyColumn::read(row, "child")?,
+            parent: KeyColumn::read(row, "parent")?,
+            deterministic,
+        })
     }
 
     /// Whether both columns are in their tables' images and are compared as their own types.
@@ -137,39 +141,45 @@ impl Pair {
         let Self { child, parent, deterministic } = self;
 
         // The referenced `character(n)` ignores trailing spaces, but the bytes of a referencing `text` keep them.
-        let pads = parent.kind == PADDED && child.kind != PADDED;
-        *deterministic && !child.generated && !parent.generated && alike(child.kind, parent.kind) && !pads
+        let only_parent_is_padded = parent.type_oid == PADDED && child.type_oid != PADDED;
+        let are_stored = !child.generated && !parent.generated;
+        *deterministic && are_stored && alike(child.type_oid, parent.type_oid) && !only_parent_is_padded
     }
 
     /// The type as which the values of `own`, which is one of the two columns, get their lock key. `None` if it is not known that
     /// equal values of both columns then have the same bytes.
-    fn compared_as(&self, own: &End) -> Option<Type> {
-        let (child, parent) = (self.child.base, self.parent.base);
-
-        // The types can be compared if they are alike, or if an integer references a `numeric`.
-        let meet = alike(child, parent) || INTEGERS.contains(&child) && parent == Type::NUMERIC.oid();
-        let known = self.deterministic && meet && SIMPLE.contains(&own.base);
+    fn compared_as(&self, own: &KeyColumn) -> Option<Type> {
+        let child = self.child.base_type;
+        let parent = self.parent.base_type;
+        let integer_references_numeric = INTEGERS.contains(&child) && parent == Type::NUMERIC.oid();
+        let are_comparable = alike(child, parent) || integer_references_numeric;
+        if !self.deterministic || !are_comparable || !SIMPLE.contains(&own.base_type) {
+            return None;
+        }
 
         // A referenced `character(n)` ignores trailing spaces, so both sides are compared as that type.
-        Type::from_oid(if self.parent.base == PADDED { PADDED } else { own.base }).filter(|_| known)
+        Type::from_oid(if parent == PADDED { PADDED } else { own.base_type })
     }
 }
 
 impl Link {
     /// This table's column of a pair.
-    fn own<'p>(&self, pair: &'p Pair) -> &'p End {
+    fn own<'p>(&self, pair: &'p Pair) -> &'p KeyColumn {
         if self.parent.is_some() { &pair.child } else { &pair.parent }
     }
 
     /// The key for its lock, if it is plain: the row's image has the right bytes for all its columns. `referenced_key` sorts the
     /// columns by their names in the parent, and its `false` keeps the case of those names.
     fn plain(&self, columns: &[Column], forms: &[Option<Form>]) -> Option<table::Key> {
-        let pair = |pair: &Pair| {
-            let at =
-                place(columns, &self.own(pair).name).filter(|at| pair.is_plain() && forms[*at].is_some())?;
-            Some((pair.parent.name.clone(), at))
-        };
-        Some(referenced_key(self.pairs.iter().map(pair).collect::<Option<_>>()?, false))
+        let mut key_columns = Vec::new();
+        for pair in &self.pairs {
+            let at = place(columns, &self.own(pair).name)?;
+            if !pair.is_plain() || forms[at].is_none() {
+                return None;
+            }
+            key_columns.push((pair.parent.name.clone(), at));
+        }
+        Some(referenced_key(key_columns, false))
     }
 
     /// The lock for a foreign key on generated columns, domains, or types that only the server can compare.
@@ -203,7 +213,7 @@ impl Link {
 pub(super) fn read(children: &[Row], parents: &[Row]) -> Result<AllForeignKeys, Error> {
     let mut all = AllForeignKeys::default();
     let key_oid = |row: &Row| row.try_get::<_, u32>("key_oid").ok();
-    for (rows, is_own) in [(children, false), (parents, true)] {
+    for (rows, table_is_child) in [(children, false), (parents, true)] {
         // A foreign key has one row for each of its columns.
         for rows in rows.chunk_by(|one, next| key_oid(one) == key_oid(next)) {
             let pairs = rows.iter().map(Pair::read).collect::<Result<Vec<_>, _>>()?;
@@ -217,7 +227,7 @@ pub(super) fn read(children: &[Row], parents: &[Row]) -> Result<AllForeignKeys, 
 
             // A foreign key of a single partition does not cover all rows. It is locked, but is not listed in `keys`.
             let covers_all_rows = row.try_get("covers_all_rows")?;
-            if covers_all_rows && is_own {
+            if covers_all_rows && table_is_child {
                 all.keys.parents.push(Parent { table: other, oid, columns });
             } else if covers_all_rows {
                 let sets_null = row.try_get("sets_null")?;
@@ -230,8 +240,10 @@ pub(super) fn read(children: &[Row], parents: &[Row]) -> Result<AllForeignKeys, 
                     on_update,
                 });
             }
-            all.cascades |= !is_own && (on_delete || on_update);
-            all.links.push(Link { parent: is_own.then_some(row.try_get("other_locked_as")?), pairs });
+            if !table_is_child && (on_delete || on_update) {
+                all.cascades = true;
+            }
+            all.links.push(Link { parent: table_is_child.then_some(row.try_get("other_locked_as")?), pairs });
         }
     }
     Ok(all)
@@ -241,9 +253,18 @@ impl AllForeignKeys {
     /// Whether the table has a column in a foreign key whose type is not `SIMPLE`. Its form must then be read from the catalog.
     /// `fields` gives each column's type, with its index in `columns`.
     pub(super) fn unclear(&self, columns: &[Column], fields: &[Field]) -> bool {
-        let mut all = self.links.iter().flat_map(|link| link.pairs.iter().map(|pair| link.own(pair)));
-        let simple = |at| fields.iter().any(|f| f.column == Some(at) && SIMPLE.contains(&f.kind));
-        all.any(|own| place(columns, &own.name).is_some_and(|at| !simple(at)))
+        let has_simple_type =
+            |at| fields.iter().any(|field| field.column == Some(at) && SIMPLE.contains(&field.kind));
+        for link in &self.links {
+            for pair in &link.pairs {
+                if let Some(at) = place(columns, &link.own(pair).name)
+                    && !has_simple_type(at)
+                {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     /// The lock names of the referenced tables.

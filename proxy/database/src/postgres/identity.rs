@@ -90,7 +90,8 @@ impl IdentityQuery {
     /// Reads the current identity of the connection's server, and the pinned one if there is any.
     pub(super) async fn identify(self, client: &Client) -> Result<Identity, Error> {
         let row = client.query_typed_one(&format!("SELECT ({}), {CAN_PIN}", self.0), &[]).await?;
-        let (current, can_pin): (Arc<str>, bool) = (row.try_get::<_, &str>(0)?.into(), row.try_get(1)?);
+        let current: Arc<str> = row.try_get::<_, &str>(0)?.into();
+        let can_pin: bool = row.try_get(1)?;
         let mut pinned = None;
         let mut unpinned = false;
         if can_pin {

@@ -33,14 +33,56 @@ use tokio_postgres::types::Type;
 
 const ROWS_PER_QUERY: usize = 200;
 
-/// A row of the catalog query [`EXPRESSIONS`], which runs on the table and its partitions (`TREE`). Its fields are:
-///
-/// * 0: the name of the index, or of the column whose collation the row gives.
-/// * 1: the expression's position in the index. `None` stands for the index's predicate, and -1 for a column's collation.
-/// * 2: the SQL of the expression, predicate or collation.
-/// * 3: whether the expression may fail for rows that the index has never seen.
-/// * 4: the partition's constraint, if the index belongs to a single partition.
-type Expression = (String, Option<i32>, Option<String>, bool, Option<String>);
+/// A row of the catalog query [`EXPRESSIONS`], which runs on the table and its partitions (`TREE`).
+struct Expression {
+    /// The name of the index, or of the column whose collation the row gives.
+    name: String,
+    /// The expression's position in the index, or else `PREDICATE` or `COLLATION`.
+    position: Option<i32>,
+    /// The SQL of the expression, predicate or collation.
+    sql: Option<String>,
+    /// The expression may fail for rows that the index has never seen.
+    may_fail: bool,
+    /// The partition's constraint, if the index belongs to a single partition.
+    partition_constraint: Option<String>,
+}
+
+/// The position that stands for the predicate of a partial index.
+const PREDICATE: Option<i32> = None;
+/// The position that stands for a column's collation.
+const COLLATION: Option<i32> = Some(-1);
+
+impl Expression {
+    fn read(row: &tokio_postgres::Row) -> Result<Self, tokio_postgres::Error> {
+        Ok(Self {
+            name: row.try_get(0)?,
+            position: row.try_get(1)?,
+            sql: row.try_get(2)?,
+            may_fail: row.try_get(3)?,
+            partition_constraint: row.try_get(4)?,
+        })
+    }
+
+    /// The name under which the decoder of the rows looks up the expression's result.
+    fn value_name(&self) -> String {
+        index_value(&self.name, self.position.and_then(|position| usize::try_from(position).ok()))
+    }
+
+    /// The SQL that computes the index value. It evaluates the expression only for rows that meet the index's `predicate` and the
+    /// partition's constraint, because it may fail for others. It gives NULL for those. A predicate itself becomes true or NULL.
+    fn guarded_sql(&self, predicate: Option<String>) -> Option<String> {
+        let text = self.sql.as_ref()?;
+        let sql = match (self.position, predicate) {
+            (PREDICATE, _) => format!("CASE WHEN {text} THEN true END"),
+            (Some(_), Some(predicate)) => format!("CASE WHEN {predicate} THEN {text} END"),
+            (Some(_), None) => text.clone(),
+        };
+        Some(match &self.partition_constraint {
+            Some(constraint) => format!("CASE WHEN {constraint} THEN {sql} END"),
+            None => sql,
+        })
+    }
+}
 
 /// The OID of a column's type, and its value in binary form.
 type Value<'r> = (u32, Option<&'r [u8]>);
@@ -91,61 +133,47 @@ fn names(table: &Table, layout: &Layout) -> Vec<String> {
 }
 
 impl Session {
-    /// Reads the SQL of those index expressions and predicates that the table's lock keys use. `index_value` gives each a name,
-    /// from its index and position, under which the decoder of the rows looks up its result.
+    /// Reads the SQL of those index expressions and predicates that the table's lock keys use.
     async fn expressions(&mut self, table: &Table, layout: &Layout) -> Result<IndexValues, BackendError> {
         let wanted = wanted(table);
         let rows = self.query(&format!("{TREE}{EXPRESSIONS}"), &[(&layout.oid, Type::OID)]).await?;
-        let read = |row: &tokio_postgres::Row| {
-            Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?, row.try_get(3)?, row.try_get(4)?))
+        let fetched: Vec<Expression> = self.finish(rows.iter().map(Expression::read).collect())?;
+        let sql_at = |name: &str, position: Option<i32>| {
+            let expression = fetched.iter().find(|row| row.name == name && row.position == position)?;
+            expression.sql.clone()
         };
-        let fetched: Vec<Expression> = self.finish(rows.iter().map(read).collect())?;
+        let mut columns = Vec::new();
+        for name in names(table, layout) {
+            let collation = sql_at(&name, COLLATION);
+            columns.push((name, collation));
+        }
 
-        // `found` gives the SQL text for a name and a position, as `Expression` defines them. `self.finish` above only marks the
-        // connection idle and converts the driver's error.
-        let found = |name: &String, at: Option<i32>| {
-            fetched
-                .iter()
-                .find(|fetched| fetched.0 == *name && fetched.1 == at)
-                .and_then(|fetched| fetched.2.clone())
-        };
-        let columns = names(table, layout).into_iter().map(|name| {
-            let collation = found(&name, Some(-1));
-            (name, collation)
-        });
-        let columns: Vec<_> = columns.collect();
+        let mut guarded = Vec::new();
+        let mut as_indexed = Vec::new();
+        for expression in fetched.iter().filter(|row| row.position != COLLATION) {
+            let name = expression.value_name();
+            if wanted.contains(&name.as_str())
+                && let Some(sql) = expression.guarded_sql(sql_at(&expression.name, PREDICATE))
+            {
+                guarded.push((name.clone(), sql));
+            }
 
-        // Wrap each expression in a CASE, so that it is evaluated only for rows that meet its index's predicate and its
-        // partition's constraint. It gives NULL for other rows. A predicate itself becomes true or NULL.
-        let asked = fetched.iter().filter(|fetched| fetched.1 != Some(-1)).filter_map(
-            |(index, at, text, _, partition)| {
-                let name = index_value(index, at.and_then(|at| usize::try_from(at).ok()));
-                let text = text.as_ref().filter(|_| wanted.contains(&name.as_str()))?;
-                // A partial index's expressions may fail for rows outside the index.
-                let sql = match (at, found(index, None)) {
-                    (None, _) => format!("CASE WHEN {text} THEN true END"),
-                    (Some(_), Some(condition)) => format!("CASE WHEN {condition} THEN {text} END"),
-                    (Some(_), None) => text.clone(),
-                };
-                Some((
-                    name,
-                    partition.iter().fold(sql, |sql, within| format!("CASE WHEN {within} THEN {sql} END")),
-                ))
-            },
-        );
-
-        // Also keep the expressions as the indexes have them. Only in that form can the server use an index for a search.
-        let indexed = fetched
-            .iter()
-            .filter(|fetched| fetched.1 != Some(-1) && fetched.4.is_none())
-            .filter_map(|(index, at, text, ..)| {
-                Some((index_value(index, at.and_then(|at| usize::try_from(at).ok())), text.clone()?))
-            });
-        let values = IndexValues::new(&table.schema, &columns, asked).with_indexed(indexed);
+            // Also keep the expression as the index has it. Only in that form can the server use an index for a search.
+            if expression.partition_constraint.is_none()
+                && let Some(sql) = &expression.sql
+            {
+                as_indexed.push((name, sql.clone()));
+            }
+        }
+        let values = IndexValues::new(&table.schema, &columns, guarded).with_indexed(as_indexed);
 
         // The proxy usually adds the expressions to the client's write. If one may fail, it would fail that write, so the service
         // account computes them separately.
-        Ok(if fetched.iter().any(|fetched| fetched.3) { values.apart_from_writes() } else { values })
+        Ok(if fetched.iter().any(|expression| expression.may_fail) {
+            values.apart_from_writes()
+        } else {
+            values
+        })
     }
 
     /// Adds the unique index values of these rows to `folds`. `records` are complete rows in the server's binary format.
@@ -157,38 +185,37 @@ impl Session {
         records: &[&[u8]],
         folds: &mut Folds,
     ) -> Result<(), BackendError> {
-        let (asked, Some(layout)) = (&entry.as_postgres().index_values, &entry.as_postgres().layout) else {
-            return Ok(());
-        };
-        if asked.is_empty() {
+        let expressions = &entry.as_postgres().index_values;
+        let Some(layout) = &entry.as_postgres().layout else { return Ok(()) };
+        if expressions.is_empty() {
             return Ok(());
         }
 
-        // `asked` has the table's expressions. Group the rows by their `inputs`, the values that the expressions read, and take the
-        // known results from the cache. `open` keeps the groups whose results are still missing.
-        let cache = self.answers().of_table(layout.oid, asked);
-        let mut open: BTreeMap<_, Vec<&[u8]>> = BTreeMap::new();
+        // Group the rows by their `inputs`, the values that the expressions read, and take the known results from the cache.
+        let cache = self.index_value_cache().of_table(layout.oid, expressions);
+        let mut uncomputed: BTreeMap<_, Vec<&[u8]>> = BTreeMap::new();
         for record in records {
             // Skip a row that does not have this table's fields. It fails to decode later anyway.
-            let Some(inputs) = asked.inputs(record) else { continue };
-            open.entry(inputs).or_default().push(record);
+            let Some(inputs) = expressions.inputs(record) else { continue };
+            uncomputed.entry(inputs).or_default().push(record);
         }
-        let names: IndexNames = asked.names().map(str::to_owned).collect();
+        let names: IndexNames = expressions.names().map(str::to_owned).collect();
         let owned = |inputs: &[Value<'_>]| -> Inputs {
             inputs.iter().map(|(kind, value)| (*kind, value.map(<[u8]>::to_vec))).collect()
         };
-        open.retain(|inputs, rows| match cache.get(&owned(inputs)) {
-            Some(held) => {
-                rows.iter().for_each(|row| folds.insert_row(row, &names, held.clone()));
+        uncomputed.retain(|inputs, rows| match cache.get(&owned(inputs)) {
+            Some(results) => {
+                rows.iter().for_each(|row| folds.insert_row(row, &names, results.clone()));
                 false
             }
             None => true,
         });
 
         // Have the server compute the others. User-defined functions or types may need the role of the table's owner.
-        let open: Vec<_> = open.into_iter().collect();
-        let Some((first, _)) = open.first() else { return Ok(()) };
-        let built_in = asked.is_built_in() && first.iter().all(|(kind, _)| *kind < FIRST_USER_OID);
+        let uncomputed: Vec<_> = uncomputed.into_iter().collect();
+        let Some((first_inputs, _)) = uncomputed.first() else { return Ok(()) };
+        let built_in =
+            expressions.is_built_in() && first_inputs.iter().all(|(kind, _)| *kind < FIRST_USER_OID);
         let runner = if built_in || entry.as_postgres().needs_no_runner() {
             Runner::default()
         } else {
@@ -196,16 +223,17 @@ impl Session {
         };
 
         // Each input is a parameter, and a query that runs as the owner can have at most `PARAMS_AS_OWNER` of them.
-        for rows in open.chunks(ROWS_PER_QUERY.min(PARAMS_AS_OWNER / first.len().max(1))) {
+        for rows in uncomputed.chunks(ROWS_PER_QUERY.min(PARAMS_AS_OWNER / first_inputs.len().max(1))) {
             let inputs: Vec<_> = rows.iter().map(|(inputs, _)| inputs.as_slice()).collect();
-            let fetched =
-                self.compute(&runner, asked, &inputs).await.map_err(|error| match error.is_permanent() {
-                    true => BackendError::Uncomputed(entry.name.clone(), error.to_string()),
-                    false => error,
-                })?;
-            for ((inputs, rows), held) in rows.iter().zip(fetched) {
-                cache.remember(owned(inputs), &held);
-                rows.iter().for_each(|row| folds.insert_row(row, &names, held.clone()));
+            let fetched = match self.compute(&runner, expressions, &inputs).await {
+                Err(error) if error.is_permanent() => {
+                    return Err(BackendError::Uncomputed(entry.name.clone(), error.to_string()));
+                }
+                fetched => fetched?,
+            };
+            for ((inputs, rows), results) in rows.iter().zip(fetched) {
+                cache.remember(owned(inputs), &results);
+                rows.iter().for_each(|row| folds.insert_row(row, &names, results.clone()));
             }
         }
         Ok(())
@@ -235,7 +263,7 @@ impl Session {
     async fn compute(
         &mut self,
         runner: &Runner,
-        asked: &IndexValues,
+        expressions: &IndexValues,
         rows: &[&[Value<'_>]],
     ) -> Result<Vec<Vec<u8>>, BackendError> {
         // Pass the values on in their binary form (`Raw`), each with the OID of its type.
@@ -249,7 +277,10 @@ impl Session {
             self.begin("").await?;
         }
         let answers = self
-            .query_as(runner, Query { sql: &asked.query(rows.len()), params: &params, columns: &["bytea"] })
+            .query_as(
+                runner,
+                Query { sql: &expressions.query(rows.len()), params: &params, columns: &["bytea"] },
+            )
             .await;
         self.end_reading().await?;
         let answers = answers?;

@@ -94,14 +94,14 @@ const HASH: usize = 100;
 pub(super) struct Index {
     oid: u32,
     name: String,
-    /// It covers every row at all times: valid, not partial and not deferrable.
-    whole: bool,
+    /// The index covers every row at all times: it is valid, not partial and not deferrable.
+    covers_all_rows: bool,
     /// NULLS NOT DISTINCT.
     nulls_equal: bool,
     partial: bool,
     deferrable: bool,
-    /// It backs an exclusion constraint.
-    excludes: bool,
+    /// The index backs an exclusion constraint.
+    is_exclusion: bool,
     parts: Vec<Part>,
 }
 
@@ -110,17 +110,19 @@ struct Part {
     /// None for an expression.
     column: Option<String>,
     /// Equal values have equal bytes under the index's operator class.
-    image: bool,
-    /// It has no collation under which different strings may be equal.
+    is_bytewise: bool,
+    /// The part has no collation under which different strings may be equal.
     deterministic: bool,
-    /// It is text, or contains text.
+    /// The part is text, or contains text.
     collated: bool,
-    /// Its `=` is built in, so it needs no search path.
-    native: bool,
-    /// Its `=` is in the schema of the column's type.
-    own: bool,
-    /// The type's OID (0 if it has no binary format) and its name for a cast.
-    kind: (u32, String),
+    /// The index's `=` is built in, so it needs no search path.
+    has_builtin_equality: bool,
+    /// The index's `=` is in the schema of the column's type.
+    has_own_equality: bool,
+    /// The type's OID, or 0 if it has no binary format.
+    type_oid: u32,
+    /// The type's name for a cast.
+    type_name: String,
 }
 
 /// Parses the result of `QUERY`, which has one row for each part of an index.
@@ -132,23 +134,24 @@ pub(super) fn read(rows: &[Row]) -> Result<Vec<Index>, Error> {
             indexes.push(Index {
                 oid,
                 name: row.try_get("index_name")?,
-                whole: row.try_get("covers_all_rows")?,
+                covers_all_rows: row.try_get("covers_all_rows")?,
                 nulls_equal: row.try_get("nulls_equal")?,
                 partial: row.try_get("is_partial")?,
                 deferrable: row.try_get("is_deferrable")?,
-                excludes: row.try_get("is_exclusion")?,
+                is_exclusion: row.try_get("is_exclusion")?,
                 parts: Vec::new(),
             });
         }
         let type_name = type_in_full(row.try_get("type_schema")?, row.try_get("type_name")?);
         let part = Part {
             column: row.try_get("column_name")?,
-            image: row.try_get("is_bytewise")?,
+            is_bytewise: row.try_get("is_bytewise")?,
             deterministic: row.try_get("is_deterministic")?,
             collated: row.try_get("is_collated")?,
-            native: row.try_get("has_builtin_equality")?,
-            own: row.try_get("has_own_equality")?,
-            kind: (row.try_get("type_oid")?, type_name),
+            has_builtin_equality: row.try_get("has_builtin_equality")?,
+            has_own_equality: row.try_get("has_own_equality")?,
+            type_oid: row.try_get("type_oid")?,
+            type_name,
         };
         if let Some(last) = indexes.last_mut() {
             last.parts.push(part);
@@ -170,65 +173,75 @@ pub(super) fn deferrable(indexes: &[Index]) -> Vec<String> {
 /// The derived keys: those of the indexes that are partial, back an exclusion constraint, contain more than stored columns, or
 /// are not locked by their plain values.
 pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> Vec<Derived> {
-    let derived = |index: &Index| {
-        // `stored` stays true if the index is an ordinary key of stored columns, which needs no derived one. The closure `part`
-        // turns each part of the index into a part of the lock key, or leaves it out. In it, `found` is the part's column, which
-        // is `None` for an expression, and `column` is that column's position among the stored ones.
-        let mut stored = !index.partial && !index.excludes;
-        let part = |(at, part): (usize, &Part)| {
-            let found = match &part.column {
-                Some(name) => Some(described.iter().find(|d| d.name == *name)?),
-                None => None,
-            };
-            let column = found.and_then(|found| found.stored);
-            stored &= column.is_some();
+    indexes.iter().filter_map(|index| derived_key(index, forms, described)).collect()
+}
 
-            // An expression or a generated column is not in `forms`, so its form follows from its type.
-            let other = || Form::of_base(part.kind.0, part.image && part.kind.0 != 0);
-            let form = column.map_or_else(other, |column| forms[column].clone());
+/// The derived key of an index. `None` if the index is an ordinary key of stored columns, which needs none.
+fn derived_key(index: &Index, forms: &[Option<Form>], described: &[Described]) -> Option<Derived> {
+    let mut is_ordinary_key = !index.partial && !index.is_exclusion;
 
-            // The value itself cannot be locked in two cases. One is that equal values may differ in their bytes. The other is a
-            // computed part that has no known form, or that belongs to an exclusion constraint. Text in a unique index is then
-            // locked by its hash, and anything else is left out.
-            if !compares(part, form.as_ref()) || column.is_none() && (form.is_none() || index.excludes) {
-                stored = false;
-                let kind = Some(ColumnKind::Postgres("pg_catalog.int8".into()));
-                let hash =
-                    DerivedPart { value: index_value(&index.name, Some(HASH + at)), kind, prefix: None };
-                return (part.collated && !index.excludes).then_some(hash);
-            }
-
-            // Otherwise the value itself is locked: that of the column, or the server's result for the expression.
-            let (value, kind) = match found {
-                Some(found) => (found.name.clone(), found.kind.clone()),
-                None => (index_value(&index.name, Some(at)), part.kind.1.clone()),
-            };
-            Some(DerivedPart { value, kind: Some(ColumnKind::Postgres(kind)), prefix: None })
+    // Each part of the index becomes a part of the lock key, or is left out.
+    let mut parts = Vec::new();
+    for (position, part) in index.parts.iter().enumerate() {
+        let column = match &part.column {
+            Some(name) => match described.iter().find(|column| column.name == *name) {
+                Some(column) => Some(column),
+                None => continue,
+            },
+            None => None,
         };
-        let parts = index.parts.iter().enumerate().filter_map(part).collect();
 
-        // A row of a partial index takes the lock only if it meets the predicate. `Locked::WithRow` locks the value exclusively
-        // whenever its row is locked. `from` would list the columns that the value depends on, but those of an expression are not
-        // known. So it is empty, and `timed` says that the value may change with any UPDATE.
-        let condition = index.partial.then(|| index_value(&index.name, None));
-        let index = Derived {
-            name: index.name.clone(),
-            locked: Locked::WithRow,
-            parts,
-            condition,
-            from: Vec::new(),
-            timed: true,
+        // An expression or a generated column is *computed*. It is not in `forms`, so its form follows from its type.
+        let stored_position = column.and_then(|column| column.stored);
+        let is_computed = stored_position.is_none();
+        let form = match stored_position {
+            Some(stored_position) => forms[stored_position].clone(),
+            None => Form::of_base(part.type_oid, part.is_bytewise && part.type_oid != 0),
         };
-        (!stored).then_some(index)
-    };
-    indexes.iter().filter_map(derived).collect()
+
+        let equal_values_may_differ = !compares(part, form.as_ref());
+        let is_unusable_computed_part = is_computed && (form.is_none() || index.is_exclusion);
+        let can_lock_value = !equal_values_may_differ && !is_unusable_computed_part;
+        if is_computed || !can_lock_value {
+            is_ordinary_key = false;
+        }
+
+        if can_lock_value {
+            // Lock the value of the column, or the server's result for the expression.
+            let (value, type_name) = match column {
+                Some(column) => (column.name.clone(), column.kind.clone()),
+                None => (index_value(&index.name, Some(position)), part.type_name.clone()),
+            };
+            parts.push(DerivedPart { value, kind: Some(ColumnKind::Postgres(type_name)), prefix: None });
+        } else if part.collated && !index.is_exclusion {
+            // Text in a unique index is locked by its hash.
+            let value = index_value(&index.name, Some(HASH + position));
+            let kind = Some(ColumnKind::Postgres("pg_catalog.int8".into()));
+            parts.push(DerivedPart { value, kind, prefix: None });
+        }
+    }
+    if is_ordinary_key {
+        return None;
+    }
+
+    Some(Derived {
+        name: index.name.clone(),
+        // The value is locked exclusively whenever its row is locked.
+        locked: Locked::WithRow,
+        parts,
+        // A row of a partial index takes the lock only if it meets the predicate.
+        condition: index.partial.then(|| index_value(&index.name, None)),
+        // The columns that an expression depends on are not known, so its value may change with any UPDATE.
+        from: Vec::new(),
+        timed: true,
+    })
 }
 
 /// The names of those of the table's derived keys that have every part of their index, and no hash in place of one. Two rows
 /// share such a lock key only if the index itself takes their values for equal.
 pub(super) fn exact(indexes: &[Index], table: &Table) -> Vec<String> {
     let is_exact = |key: &&Derived| {
-        let index = indexes.iter().find(|index| index.name == key.name && !index.excludes);
+        let index = indexes.iter().find(|index| index.name == key.name && !index.is_exclusion);
         let is_hash =
             |(at, part): (usize, &DerivedPart)| part.value == index_value(&key.name, Some(HASH + at));
         index.is_some_and(|index| index.parts.len() == key.parts.len())
@@ -244,7 +257,8 @@ pub(super) fn unclear(indexes: &[Index], forms: &[Option<Form>], described: &[De
     indexes.iter().flat_map(|index| &index.parts).any(|part| {
         let found = described.iter().find(|d| Some(&d.name) == part.column.as_ref());
         let form = found.and_then(|found| forms.get(found.stored?));
-        form.is_some_and(|form| (part.native || part.own) && !compares(part, form.as_ref()))
+        let has_known_equality = part.has_builtin_equality || part.has_own_equality;
+        form.is_some_and(|form| has_known_equality && !compares(part, form.as_ref()))
     })
 }
 
@@ -260,13 +274,15 @@ pub(super) fn choose(
     let mut chosen = None;
     let mut uniques = Vec::new();
     for index in indexes {
-        match key(index, forms, described) {
+        match stored_key(index, forms, described) {
             // A partial index or an exclusion constraint cannot identify rows. [`derived`] locks its values.
-            Ok(_) if index.partial || index.excludes => {}
-            Ok((key, not_null)) if chosen.is_none() && index.whole && not_null => chosen = Some(key),
-            Ok((key, _)) => uniques.push(key),
+            Ok(_) if index.partial || index.is_exclusion => {}
+            Ok(StoredKey { key, not_null }) if chosen.is_none() && index.covers_all_rows && not_null => {
+                chosen = Some(key)
+            }
+            Ok(StoredKey { key, .. }) => uniques.push(key),
             // This index could not identify rows anyway, so it is no reason for a refusal. [`derived`] locks its values too.
-            Err(_) if !index.whole || index.parts.iter().any(|part| part.column.is_none()) => {}
+            Err(_) if !index.covers_all_rows || index.parts.iter().any(|part| part.column.is_none()) => {}
             Err(why) => reasons.push(format!("{}: {why}", index.name)),
         }
     }
@@ -281,9 +297,17 @@ pub(super) fn choose(
     }
 }
 
-/// The index as a key of stored columns, and whether none of them can be NULL. The error says why it is no such key.
-fn key(index: &Index, forms: &[Option<Form>], described: &[Described]) -> Result<(Key, bool), String> {
-    let (mut parts, mut not_null) = (Vec::new(), true);
+/// A key that consists of stored columns.
+struct StoredKey {
+    key: Key,
+    /// None of the columns can be NULL.
+    not_null: bool,
+}
+
+/// The index as a key of stored columns. The error says why it is no such key.
+fn stored_key(index: &Index, forms: &[Option<Form>], described: &[Described]) -> Result<StoredKey, String> {
+    let mut parts = Vec::new();
+    let mut not_null = true;
     for part in &index.parts {
         let name = part.column.as_ref().ok_or("an expression")?;
         let found = described.iter().find(|d| d.name == *name);
@@ -295,7 +319,7 @@ fn key(index: &Index, forms: &[Option<Form>], described: &[Described]) -> Result
         }
         parts.push(KeyPart { column, prefix: None });
     }
-    Ok((Key { name: index.name.clone(), parts }, not_null))
+    Ok(StoredKey { key: Key { name: index.name.clone(), parts }, not_null })
 }
 
 /// Whether the index considers values of this part equal exactly when their canonical bytes are. That needs the `=` which the
@@ -303,15 +327,15 @@ fn key(index: &Index, forms: &[Option<Form>], described: &[Described]) -> Result
 fn compares(part: &Part, form: Option<&Form>) -> bool {
     match form {
         // The bytes are used as they are, so the index must compare bytewise.
-        None | Some(Form::Plain) => part.native && part.image,
+        None | Some(Form::Plain) => part.has_builtin_equality && part.is_bytewise,
         // These forms imitate the built-in `=`, and no collation is involved.
-        Some(Form::Numeric | Form::Float | Form::Interval | Form::Json) => part.native,
+        Some(Form::Numeric | Form::Float | Form::Interval | Form::Json) => part.has_builtin_equality,
         // These may contain text, which a nondeterministic collation would compare in another way.
         Some(Form::Padded | Form::Array(_) | Form::Range(_) | Form::Multirange(_) | Form::Record(_)) => {
-            part.native && part.deterministic
+            part.has_builtin_equality && part.deterministic
         }
         // The types of extensions (hstore, ltree, citext) bring their own `=`.
-        Some(Form::Sent | Form::Folded) => part.own && part.deterministic,
+        Some(Form::Sent | Form::Folded) => part.has_own_equality && part.deterministic,
     }
 }
 
@@ -337,7 +361,7 @@ mod tests {
             nulls_equal: false,
             partial: name == "partial",
             deferrable: false,
-            excludes: false,
+            is_exclusion: false,
             parts,
         }
     }

@@ -231,8 +231,11 @@ impl Postgres {
     /// A connection outside the pools, which the server ends if the proxy falls silent.
     pub(crate) async fn dedicated_connection(&self) -> Result<Client, BackendError> {
         let client = self.connector.get().connect().await?;
-        let forgets = format!("SET idle_session_timeout = '{}s'", IDLE_TIMEOUT.as_secs());
-        client.batch_execute(&forgets).await.map_err(|error| BackendError::database(&self.name, error))?;
+        let set_idle_timeout = format!("SET idle_session_timeout = '{}s'", IDLE_TIMEOUT.as_secs());
+        client
+            .batch_execute(&set_idle_timeout)
+            .await
+            .map_err(|error| BackendError::database(&self.name, error))?;
         Ok(client)
     }
 
@@ -242,11 +245,11 @@ impl Postgres {
         let client = self.dedicated_connection().await?;
         let until = tokio::time::Instant::now() + wait;
         loop {
-            let asked = client
+            let row = client
                 .query_typed_one("SELECT pg_catalog.pg_try_advisory_lock($1)", &[(&CLAIM, Type::INT8)])
                 .await;
-            let got = asked.and_then(|row| row.try_get(0));
-            if got.map_err(|error| BackendError::database(&self.name, error))? {
+            let has_lock = row.and_then(|row| row.try_get(0));
+            if has_lock.map_err(|error| BackendError::database(&self.name, error))? {
                 return Ok(Some(client));
             }
             if tokio::time::Instant::now() >= until {
@@ -297,21 +300,24 @@ impl Postgres {
         // A *version* is a cheap digest of a table's definition. `surroundings` is the same kind of digest of the other objects
         // on which its entry depends, such as its types. Each row also says whether any trigger is deferrable, and whether the
         // table is *simple*, which means that only its defaults and triggers can run user-defined code.
-        let (asked, oids) = (std::time::Instant::now(), self.catalog.in_use_with(oid));
-        let [mut version, mut surroundings] = [None; 2];
+        let asked = std::time::Instant::now();
+        let oids = self.catalog.in_use_with(oid);
+        let request = Request::query(version::WITH_SURROUNDINGS, vec![(&oids, Type::OID_ARRAY)]);
+        let rows = session.batch(&[request]).await?.concat();
+
+        let mut version = None;
+        let mut surroundings = None;
         let mut is_simple = false;
-        for row in session
-            .batch(&[Request::query(version::WITH_SURROUNDINGS, vec![(&oids, Type::OID_ARRAY)])])
-            .await?
-            .concat()
-        {
-            let read =
-                || Ok((row.try_get(0)?, [version::read(&row, 1)?, version::read(&row, 2)?], row.try_get(3)?));
-            let (table, versions, defers) = session.finish(read())?;
-            self.catalog.remember_deferrable(asked, defers);
-            self.catalog.renew(table, asked, versions);
+        for row in rows {
+            let table: u32 = session.finish(row.try_get(0))?;
+            let table_version = session.finish(version::read(&row, 1))?;
+            let table_surroundings = session.finish(version::read(&row, 2))?;
+            let has_deferrable_trigger = session.finish(row.try_get(3))?;
+            self.catalog.remember_deferrable(asked, has_deferrable_trigger);
+            self.catalog.renew(table, asked, [table_version, table_surroundings]);
             if table == oid {
-                [version, surroundings] = versions;
+                version = table_version;
+                surroundings = table_surroundings;
                 is_simple = session.finish(row.try_get(4))?;
             }
         }
@@ -338,11 +344,8 @@ impl Postgres {
     /// may have waited for DDL that changed the table.
     pub async fn entry_fitting(&self, oid: u32, row: &[u8]) -> Result<Option<Arc<Entry>>, BackendError> {
         let entry = self.entry(oid).await?;
-        if entry
-            .as_ref()
-            .and_then(|entry| entry.as_postgres().layout.as_ref())
-            .is_none_or(|layout| layout.fits(row))
-        {
+        let layout = entry.as_ref().and_then(|entry| entry.as_postgres().layout.as_ref());
+        if layout.is_none_or(|layout| layout.fits(row)) {
             return Ok(entry);
         }
         self.catalog.forget();
@@ -356,10 +359,10 @@ impl Postgres {
         }
         let (mut session, _) = self.query_connection().await?;
         let asked = std::time::Instant::now();
-        let some = "SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable LIMIT 1";
-        let some = !session.query(some, &[]).await?.is_empty();
-        self.catalog.remember_deferrable(asked, some);
-        Ok(some)
+        let query = "SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable LIMIT 1";
+        let has_deferrable_trigger = !session.query(query, &[]).await?.is_empty();
+        self.catalog.remember_deferrable(asked, has_deferrable_trigger);
+        Ok(has_deferrable_trigger)
     }
 
     /// Clears the catalog cache after DDL through this proxy.

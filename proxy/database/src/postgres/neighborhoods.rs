@@ -53,7 +53,7 @@ struct Slot {
 #[derive(Clone)]
 struct Loaded {
     /// When the last load began, which may only have confirmed the versions.
-    asked: Instant,
+    began: Instant,
     /// When the load began that last examined the tables' entries.
     described: Instant,
     /// The OID and version of each relation of that name. It is `None` unless each examined entry is known to match its version.
@@ -77,11 +77,19 @@ impl Neighborhoods {
     }
 }
 
+/// Whether a write to the table has no side effects. A `self_contained` table has no triggers, cascades or user functions. The
+/// proxy's own tables and the system catalogs never count as plain.
+fn is_plain(entry: &Entry) -> bool {
+    let is_internal = ["atone.", "pg_catalog."].iter().any(|schema| entry.name.starts_with(schema));
+    entry.as_postgres().self_contained && !is_internal
+}
+
 impl Postgres {
     /// The combined neighborhoods of all tables of this name, from the cache. It never waits, and starts a load if one is due.
     /// `None` if no recent result is cached, or if a write may have side effects.
     pub fn neighborhood(self: &Arc<Self>, name: &str) -> Option<Neighborhood> {
-        let (mut slots, now) = (self.catalog.neighborhoods.slots(), Instant::now());
+        let mut slots = self.catalog.neighborhoods.slots();
+        let now = Instant::now();
         if !slots.contains_key(name) {
             if slots.len() >= CAPACITY {
                 slots.clear();
@@ -89,13 +97,13 @@ impl Postgres {
             slots.insert(name.to_owned(), Slot::default());
         }
         let slot = slots.get_mut(name)?;
-        let fresh = slot.loaded.as_ref().filter(|loaded| now - loaded.asked < TTL);
+        let fresh = slot.loaded.as_ref().filter(|loaded| now - loaded.began < TTL);
 
         // Start a load when the result is half expired, so that a name in steady use always has one. A running or failed load
         // holds off the next one for `TTL`.
-        if fresh.is_none_or(|loaded| now - loaded.asked > TTL / 2)
-            && slot.loading.is_none_or(|at| now - at > TTL)
-        {
+        let is_load_due = fresh.is_none_or(|loaded| now - loaded.began > TTL / 2);
+        let has_recent_attempt = slot.loading.is_some_and(|at| now - at <= TTL);
+        if is_load_due && !has_recent_attempt {
             slot.loading = Some(now);
             tasks::spawn("table lookup", self.clone().reload(name.to_owned(), now, slot.loaded.clone()));
         }
@@ -110,7 +118,7 @@ impl Postgres {
         let fresh = {
             let slots = self.catalog.neighborhoods.slots();
             let loaded = slots.get(name).and_then(|slot| slot.loaded.as_ref());
-            loaded.filter(|loaded| loaded.asked.elapsed() < TTL).map(|loaded| loaded.entries.clone())
+            loaded.filter(|loaded| loaded.began.elapsed() < TTL).map(|loaded| loaded.entries.clone())
         };
         match fresh {
             Some(entries) => Ok(entries),
@@ -131,12 +139,12 @@ impl Postgres {
         Ok(!session.query(QUERY, &[(&name, Type::TEXT), (&columns, Type::TEXT_ARRAY)]).await?.is_empty())
     }
 
-    /// The background load. It stores its result only if the slot still waits for this load, which began at `asked`.
-    async fn reload(self: Arc<Self>, name: String, asked: Instant, before: Option<Loaded>) {
-        match self.load_neighborhood(&name, asked, before).await {
+    /// The background load. It stores its result only if the slot still waits for this load, which began at `began`.
+    async fn reload(self: Arc<Self>, name: String, began: Instant, before: Option<Loaded>) {
+        match self.load_neighborhood(&name, began, before).await {
             Ok(loaded) => {
                 let mut slots = self.catalog.neighborhoods.slots();
-                if let Some(slot) = slots.get_mut(&name).filter(|slot| slot.loading == Some(asked)) {
+                if let Some(slot) = slots.get_mut(&name).filter(|slot| slot.loading == Some(began)) {
                     *slot = Slot { loaded: Some(loaded), loading: None };
                 }
             }
@@ -151,7 +159,7 @@ impl Postgres {
     async fn load_neighborhood(
         &self,
         name: &str,
-        asked: Instant,
+        began: Instant,
         before: Option<Loaded>,
     ) -> Result<Loaded, BackendError> {
         let mut versions = Vec::new();
@@ -164,44 +172,45 @@ impl Postgres {
                 versions.push((oid, session.schema_version(oid).await?));
             }
         }
-        let same = |before: &Loaded| {
-            before.versions.as_ref() == Some(&versions) && before.described.elapsed() < CONFIRMED_FOR
-        };
-        if let Some(before) = before.filter(same) {
-            return Ok(Loaded { asked, ..before });
+        if let Some(before) = before
+            && before.versions.as_ref() == Some(&versions)
+            && before.described.elapsed() < CONFIRMED_FOR
+        {
+            return Ok(Loaded { began, ..before });
         }
 
-        // `plain`: no table of this name has side effects. `exact`: each entry is known to match the version that was just read.
-        let (mut names, mut plain, mut exact) =
-            (BTreeSet::new(), (1..=MAX_RELATIONS).contains(&versions.len()), true);
+        // Examine the tables, until one is found whose writes may have side effects.
+        let mut names = BTreeSet::new();
         let mut entries = Vec::new();
+        let mut are_all_plain = (1..=MAX_RELATIONS).contains(&versions.len());
+        let mut entries_match_versions = true;
         for (oid, version) in &versions {
-            if !plain {
+            if !are_all_plain {
                 break;
             }
             let entry = self.entry(*oid).await?;
-            exact &= entry.as_ref().is_some_and(|entry| entry.confirmed.is_at(*version));
+            entries_match_versions &= entry.as_ref().is_some_and(|entry| entry.confirmed.is_at(*version));
 
-            // A `self_contained` table has no triggers, cascades or user functions. The proxy's own tables and the system
-            // catalogs never count as plain.
-            let own = |name: &str| ["atone.", "pg_catalog."].iter().any(|schema| name.starts_with(schema));
-            match entry.filter(|entry| entry.as_postgres().self_contained && !own(&entry.name)) {
-                // An entry that does not match the table's version may be out of date. Without a version, there is nothing to
-                // compare.
-                Some(entry) if exact || version.is_none() => {
+            // An entry that does not match the table's version may be out of date. Without a version, there is nothing to
+            // compare.
+            let is_current = entries_match_versions || version.is_none();
+            match entry {
+                Some(entry) if is_current && is_plain(&entry) => {
                     names.extend(entry.neighborhood());
                     entries.push(entry);
                 }
-                Some(_) | None => plain = false,
+                Some(_) | None => are_all_plain = false,
             }
         }
-        let reach = plain.then(|| names.into_iter().collect());
+        if !are_all_plain {
+            entries.clear();
+        }
         Ok(Loaded {
-            asked,
-            described: asked,
-            versions: exact.then_some(versions),
-            reach,
-            entries: entries.into_iter().filter(|_| plain).collect(),
+            began,
+            described: began,
+            versions: entries_match_versions.then_some(versions),
+            reach: are_all_plain.then(|| names.into_iter().collect()),
+            entries: entries.into(),
         })
     }
 }

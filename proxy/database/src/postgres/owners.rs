@@ -114,7 +114,8 @@ impl RunAs {
         let mut authors: Vec<String> = row.try_get("authors")?;
         let service: &str = row.try_get("service_account")?;
         if !row.try_get::<_, bool>("may_write")? {
-            let (owner, service) = (quote(&owner), quote(service));
+            let owner = quote(&owner);
+            let service = quote(service);
             return Ok(Self::Refused(format!(
                 "the service account may not write it. Run GRANT pg_write_all_data TO {service}, or GRANT {owner} TO {service}"
             )));
@@ -239,7 +240,9 @@ impl Session {
                 client.query_opt(&queries.owner, &params),
                 ask_of_neighbors
             );
-            let (row, of_neighbors) = (locked.and(row)?, of_neighbors?);
+            locked?;
+            let row = row?;
+            let of_neighbors = of_neighbors?;
             let dependence = match &row {
                 Some(row) if row.try_get("has_code")? => Dependence::Code,
                 Some(row) if row.try_get("depends_on_session")? => Dependence::Session,
@@ -290,17 +293,16 @@ impl Session {
             }
             RunAs::Refused(why) => Some(why),
         };
-        // The undo also reads the children to which the table cascades. If it suppresses triggers, it checks all foreign keys
-        // itself, and so reads every parent and child. Each of those tables needs a role that may read it.
-        let keys = entry.suppressible_foreign_keys.iter().filter(|_| entry.as_postgres().has_triggers);
-        let children =
-            entry.cascades.iter().chain(keys.clone().flat_map(|keys| &keys.children)).map(|key| &key.child);
-        for (schema, name) in children.chain(keys.flat_map(|keys| &keys.parents).map(|key| &key.table)) {
-            if refusal.is_none()
-                && let (RunAs::Refused(why), _) =
-                    self.run_as_after("", &qualified(schema, name), Access::Read, trusted).await?
-            {
-                refusal = Some(format!("its undo reads {schema}.{name}, and {why}"));
+
+        // Each further table that the undo reads needs a role that may read it.
+        if refusal.is_none() {
+            for (schema, name) in tables_read_by_undo(entry) {
+                let (run_as, _) =
+                    self.run_as_after("", &qualified(schema, name), Access::Read, trusted).await?;
+                if let RunAs::Refused(why) = run_as {
+                    refusal = Some(format!("its undo reads {schema}.{name}, and {why}"));
+                    break;
+                }
             }
         }
         if let Some(why) = refusal {
@@ -309,6 +311,19 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// The other tables that a table's undo reads, by schema and name. Those are the children to which the table cascades. An undo
+/// that suppresses triggers checks all foreign keys itself, and so also reads every child and parent.
+fn tables_read_by_undo(entry: &Entry) -> Vec<&(String, String)> {
+    let mut tables = Vec::from_iter(entry.cascades.iter().map(|key| &key.child));
+    if entry.as_postgres().has_triggers
+        && let Some(keys) = &entry.suppressible_foreign_keys
+    {
+        tables.extend(keys.children.iter().map(|key| &key.child));
+        tables.extend(keys.parents.iter().map(|key| &key.table));
+    }
+    tables
 }
 
 /// The `doctor` check: one warning per table that is refused because of its owner's code. `name` is the database's name.

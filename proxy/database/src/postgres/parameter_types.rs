@@ -66,12 +66,15 @@ impl Types {
 
     /// Whether receiving a value of this type may run code, in the type itself or in any of its parts.
     fn runs_code(&self, oid: u32) -> bool {
-        let (mut open, mut seen) = (vec![oid], BTreeSet::new());
-        while let Some(oid) = open.pop() {
-            match self.0.get(&oid).filter(|_| seen.insert(oid)) {
-                Some(found) if found.has_code => return true,
-                Some(found) => open.extend(&found.parts),
-                None => {}
+        let mut to_visit = vec![oid];
+        let mut seen = BTreeSet::new();
+        while let Some(oid) = to_visit.pop() {
+            let Some(described) = self.0.get(&oid) else { continue };
+            if described.has_code {
+                return true;
+            }
+            if seen.insert(oid) {
+                to_visit.extend(&described.parts);
             }
         }
         false
@@ -82,10 +85,15 @@ impl Types {
     fn without_code(&self, mut oid: u32) -> Option<u32> {
         let mut is_array = false;
         while self.runs_code(oid) {
-            match self.0.get(&oid)? {
-                Described { base: base @ 1.., .. } => oid = *base,
-                Described { element: element @ 1.., .. } if !is_array => (oid, is_array) = (*element, true),
-                Described { .. } => return None,
+            let described = self.0.get(&oid)?;
+            if described.base != 0 {
+                // A domain has the binary form of its base type.
+                oid = described.base;
+            } else if described.element != 0 && !is_array {
+                oid = described.element;
+                is_array = true;
+            } else {
+                return None;
             }
         }
         if is_array {
@@ -108,10 +116,11 @@ impl Session {
             types = self.finish(Types::read(&rows))?;
         }
         let name = |oid: u32| types.0.get(&oid).map(|found| found.name.clone());
-        let of = |&oid: &u32| match types.without_code(oid) {
-            Some(sent_as) => Ok(ParameterType { sent_as, cast: name(oid).filter(|_| sent_as != oid) }),
+        let how_to_send = |&oid: &u32| match types.without_code(oid) {
+            Some(sent_as) if sent_as == oid => Ok(ParameterType { sent_as, cast: None }),
+            Some(sent_as) => Ok(ParameterType { sent_as, cast: name(oid) }),
             None => Err(name(oid).unwrap_or_default()),
         };
-        Ok(oids.iter().map(of).collect())
+        Ok(oids.iter().map(how_to_send).collect())
     }
 }

@@ -63,7 +63,7 @@ struct Manager {
     /// The cached case-folded forms of `citext` values.
     fold_cache: FoldCache,
     /// The cached values of expression indexes.
-    answers: IndexValueCache,
+    index_value_cache: IndexValueCache,
 }
 
 /// What the pool stores.
@@ -79,8 +79,9 @@ impl managed::Manager for Manager {
 
     async fn create(&self) -> Result<Slot, BackendError> {
         let client = self.connector.connect().await?;
-        let here = self.identity_query.identify(&client).await;
-        if here.map_err(|error| BackendError::database(&self.name, error))?.name != self.primary {
+        let identified = self.identity_query.identify(&client).await;
+        let identity = identified.map_err(|error| BackendError::database(&self.name, error))?;
+        if identity.name != self.primary {
             return Err(BackendError::ServerChanged(self.name.clone()));
         }
         let connection = Arc::new(Connection {
@@ -201,11 +202,12 @@ impl Pools {
         limits: PoolLimits,
         (identity_query, primary): (IdentityQuery, &Arc<str>),
     ) -> Self {
-        let (fold_cache, answers) = (FoldCache::default(), IndexValueCache::default());
+        let fold_cache = FoldCache::default();
+        let index_value_cache = IndexValueCache::default();
         let pool = |size: usize| {
             let manager = Manager {
                 fold_cache: fold_cache.clone(),
-                answers: answers.clone(),
+                index_value_cache: index_value_cache.clone(),
                 name: name.to_owned(),
                 connector: connector.clone(),
                 primary: primary.clone(),
@@ -295,8 +297,8 @@ impl Session {
     }
 
     /// The cache of the values of expression indexes.
-    pub(crate) fn answers(&self) -> IndexValueCache {
-        self.pool.0.manager().answers.clone()
+    pub(crate) fn index_value_cache(&self) -> IndexValueCache {
+        self.pool.0.manager().index_value_cache.clone()
     }
 
     /// Marks the connection idle, and converts the driver's error. Callers also use it for errors in decoding a row.
@@ -373,10 +375,10 @@ impl Session {
             self.run("ROLLBACK").await?;
         } else {
             let client = self.ask();
-            let (ended, is_intact) =
+            let (rolled_back, cleaned_up) =
                 tokio::join!(client.batch_execute("ROLLBACK"), client.batch_execute(&afterwards));
-            self.is_spoiled |= is_intact.is_err();
-            self.finish(ended)?;
+            self.is_spoiled |= cleaned_up.is_err();
+            self.finish(rolled_back)?;
         }
         self.open = false;
         Ok(())

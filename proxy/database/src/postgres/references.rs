@@ -26,6 +26,22 @@ use atone_sql::{
 };
 use atone_undo_log::images::postgres::{Matching, equals};
 
+/// What a query returns of a row's children.
+struct Selection {
+    /// An SQL expression on the row `child`.
+    expression: &'static str,
+    /// The type of that expression.
+    type_name: &'static str,
+    /// A LIMIT clause, or empty.
+    limit: &'static str,
+}
+
+/// Shows only whether there is a child.
+const FIRST_CHILD: Selection = Selection { expression: "1", type_name: "int4", limit: "LIMIT 1" };
+/// Every child, as a row in binary format.
+const ALL_CHILDREN: Selection =
+    Selection { expression: "pg_catalog.record_send(child.*)", type_name: "bytea", limit: "" };
+
 impl Tx {
     /// The name of a table in which the row's parent is missing, if any. The parents that exist are locked.
     pub(crate) async fn missing_parent(
@@ -40,19 +56,22 @@ impl Tx {
             return Ok(None);
         };
         for Parent { table: (schema, name), columns, .. } in &keys.parents {
-            let (mut conditions, mut params) = (Vec::new(), Vec::new());
-            for (mine, theirs) in columns {
-                let Some(at) = table.column(mine) else { continue };
-                let (Some(value), ColumnKind::Postgres(kind)) =
-                    (row.0.get(at).and_then(Option::as_deref), &table.columns[at].kind)
-                else {
-                    continue;
-                };
+            let mut conditions = Vec::new();
+            let mut params = Vec::new();
+            for (own_column, parent_column) in columns {
+                let Some(at) = table.column(own_column) else { continue };
+                let Some(value) = row.0.get(at).and_then(Option::as_deref) else { continue };
+                let ColumnKind::Postgres(kind) = &table.columns[at].kind else { continue };
 
                 // `Raw` sends the image's bytes as they are. `equals` gives the type's own `=`, which an extension may have in a
                 // schema outside the search path.
                 params.push((Raw(Some(value)), type_of(layout, at)));
-                conditions.push(format!("{} {} ${}::{kind}", quote(theirs), equals(kind), params.len()));
+                conditions.push(format!(
+                    "{} {} ${}::{kind}",
+                    quote(parent_column),
+                    equals(kind),
+                    params.len()
+                ));
             }
             // A foreign key with a NULL references nothing.
             if conditions.len() < columns.len() {
@@ -79,7 +98,8 @@ impl Tx {
         reference: &Reference,
         row: &Row,
     ) -> Result<bool, BackendError> {
-        Ok(!self.lock_children(("1", "int4"), "LIMIT 1", entry, reference, row).await?.is_empty())
+        let found = self.lock_children(&FIRST_CHILD, entry, reference, row).await?;
+        Ok(!found.is_empty())
     }
 
     /// Whether a row of the child table references one of these rows. If so, one such row is locked. It is also true if `entry`
@@ -121,18 +141,14 @@ impl Tx {
         row: &Row,
         child: &Entry,
     ) -> Result<Option<Vec<Captured>>, BackendError> {
-        let rows = self
-            .lock_children(("pg_catalog.record_send(child.*)", "bytea"), "", entry, reference, row)
-            .await?;
+        let rows = self.lock_children(&ALL_CHILDREN, entry, reference, row).await?;
         self.decode(child, &rows).await
     }
 
-    /// Locks the rows that reference `row`, and selects the expression `what` from each. `kind` is the name of that expression's
-    /// type, and `limit` is a LIMIT clause or empty.
+    /// Locks and selects rows that reference `row`.
     async fn lock_children(
         &mut self,
-        (what, kind): (&str, &str),
-        limit: &str,
+        selection: &Selection,
         entry: &Entry,
         reference: &Reference,
         row: &Row,
@@ -148,12 +164,13 @@ impl Tx {
             params.push((Raw(Some(value)), type_of(layout, column)));
         }
         let (schema, name) = &reference.child;
+        let Selection { expression, type_name, limit } = *selection;
         let sql = format!(
-            "SELECT {what} FROM {} child WHERE {condition} {limit} FOR UPDATE",
+            "SELECT {expression} FROM {} child WHERE {condition} {limit} FOR UPDATE",
             qualified(schema, name)
         );
         let runner = self.runner((schema, name), "ROW SHARE").await?;
-        self.query_as(&runner, Query { sql: &sql, params: &bound(&params), columns: &[kind] }).await
+        self.query_as(&runner, Query { sql: &sql, params: &bound(&params), columns: &[type_name] }).await
     }
 }
 
@@ -164,21 +181,25 @@ impl Tx {
 /// (`Reference::unseen`).
 fn child_condition(table: &Table, reference: &Reference) -> Option<(String, Vec<usize>)> {
     let mut columns = Vec::new();
-    let mut is = |name: &str, at: usize| {
+    let mut equals_parameter = |name: &str, at: usize| {
         let ColumnKind::Postgres(kind) = &table.columns[at].kind else { return None };
         columns.push(at);
         Some(format!("child.{} {} ${}::{kind}", quote(name), equals(kind), columns.len()))
     };
     let mut conditions = Vec::new();
     for (child, parent) in &reference.columns {
-        conditions.push(is(child, table.column(parent)?)?);
+        let parent_column = table.column(parent)?;
+        conditions.push(equals_parameter(child, parent_column)?);
     }
 
     // In a table that references itself, a row is not its own child.
-    if (&reference.child.0, &reference.child.1) == (&table.schema, &table.name) {
-        let own = table.key.parts.iter().map(|part| is(&table.columns[part.column].name, part.column));
-        let key: Option<Vec<String>> = own.collect();
-        conditions.push(format!("NOT ({})", key?.join(" AND ")));
+    let (child_schema, child_name) = &reference.child;
+    if *child_schema == table.schema && *child_name == table.name {
+        let mut same_key = Vec::new();
+        for part in &table.key.parts {
+            same_key.push(equals_parameter(&table.columns[part.column].name, part.column)?);
+        }
+        conditions.push(format!("NOT ({})", same_key.join(" AND ")));
     }
     Some((conditions.join(" AND "), columns))
 }

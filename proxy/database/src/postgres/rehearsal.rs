@@ -68,14 +68,14 @@ impl Postgres {
     ///
     /// * `rows` are the images whose values the undo sends to the server. These are all before images, and also the after images
     ///   if the undo finds rows by a value of an unlisted type.
-    /// * `first` has only the images of rows as they were before the branch.
+    /// * `rows_before_branch` has only the images of rows as they were before the branch.
     /// * `statements` are the kinds of statements that the undo would run.
     #[dyn_future]
     pub async fn rehearse(
         &self,
         entry: &Entry,
         rows: &[&Row],
-        first: &[&Row],
+        rows_before_branch: &[&Row],
         statements: &BTreeSet<UndoStatement>,
         environment: &Environment,
     ) -> Result<Option<String>, BackendError> {
@@ -94,7 +94,8 @@ impl Postgres {
                     "the undo could not delete a new row, because the owner of {child} lacks the right to follow its foreign key. \
                      Grant that owner SELECT, UPDATE and DELETE on {child}, or set mode = \"auto\""
                 );
-                return session.end_reading().await.map(|()| Some(why));
+                session.end_reading().await?;
+                return Ok(Some(why));
             }
         }
 
@@ -109,7 +110,7 @@ impl Postgres {
                 rehearsal.plan(statements).await?;
             }
             if unlisted.storage.is_some() {
-                rehearsal.insert_into_copy(first).await?;
+                rehearsal.insert_into_copy(rows_before_branch).await?;
             }
             Ok::<_, BackendError>(unlisted.columns.is_empty() || rehearsal.gives_back(rows).await?)
         };
@@ -126,7 +127,8 @@ impl Postgres {
                 ))
             }
         };
-        session.end_reading().await.map(|()| why)
+        session.end_reading().await?;
+        Ok(why)
     }
 
     /// Queries for a digest of what the indexes would hold of these before images, each with its result in the undo's
@@ -153,8 +155,12 @@ impl Postgres {
         let found =
             session.recurring_query(&format!("{TREE}{INDEX_VALUES}"), &[(&layout.oid, Type::OID)]).await?;
         let expressions: Vec<&str> = session.finish(found.iter().map(|row| row.try_get(0)).collect())?;
+        if expressions.is_empty() {
+            session.end_reading().await?;
+            return Ok(Vec::new());
+        }
         let mut queries = Vec::new();
-        for rows in rows.chunks(rows_per_query(table.columns.len())).filter(|_| !expressions.is_empty()) {
+        for rows in rows.chunks(rows_per_query(table.columns.len())) {
             let sql = format!(
                 "SELECT pg_catalog.encode(pg_catalog.sha256(pg_catalog.string_agg(pg_catalog.record_send(ROW({})), '')), 'hex') FROM {}",
                 expressions.join(", "),
@@ -168,7 +174,8 @@ impl Postgres {
             let params = params.iter().map(|(value, kind)| (kind.oid(), value.0.map(Datum::from))).collect();
             queries.push(ImageQuery { sql, params, result });
         }
-        session.end_reading().await.map(|()| queries)
+        session.end_reading().await?;
+        Ok(queries)
     }
 }
 
@@ -257,10 +264,11 @@ impl Rehearsal<'_> {
 
             // `records` takes the last column, in which the server has sent each row back. Compare its stored columns with the
             // image.
-            let sent = self.session.finish(records(&found))?;
-            let sent =
-                Vec::from_iter(sent.into_iter().map(|bytes| self.layout.stored_columns(self.table, bytes)));
-            if !sent.iter().map(Option::as_ref).eq(rows.iter().copied().map(Some)) {
+            let returned_records = self.session.finish(records(&found))?;
+            let is_unchanged = |(record, image): (&&[u8], &&Row)| {
+                self.layout.stored_columns(self.table, record).as_ref() == Some(*image)
+            };
+            if returned_records.len() != rows.len() || !returned_records.iter().zip(rows).all(is_unchanged) {
                 return Ok(false);
             }
             for row in &found {

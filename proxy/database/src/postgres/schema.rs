@@ -81,11 +81,11 @@ pub(super) async fn prepare(client: &Client, name: &str) -> Result<Lineage, Back
     let database = |error| BackendError::database(name, error);
     if !exists(client).await.map_err(database)? {
         create(client).await.map_err(|error| match error.as_db_error() {
-            Some(read_lineage) if *read_lineage.code() == SqlState::INSUFFICIENT_PRIVILEGE => {
+            Some(denied) if *denied.code() == SqlState::INSUFFICIENT_PRIVILEGE => {
                 let what = format!(
                     "the schema atone cannot be created ({}). Ask a DBA to run: GRANT CREATE ON \
                          DATABASE <the database in url> TO <the account in url>",
-                    read_lineage.message()
+                    denied.message()
                 );
                 BackendError::misconfigured(name, what)
             }
@@ -100,17 +100,17 @@ pub(super) async fn prepare(client: &Client, name: &str) -> Result<Lineage, Back
 
     // Add the lineage and `atone.coordinators` if they are missing.
     let mut stored = read_lineage(client).await.map_err(database)?;
-    let whole = "SELECT to_regclass('atone.coordinators') IS NOT NULL";
-    let whole: bool =
-        client.query_typed_one(whole, &[]).await.map_err(database)?.try_get(0).map_err(database)?;
-    if stored.is_none() || !whole {
-        complete(client, stored.is_none()).await.map_err(|error| match error.as_db_error() {
-            Some(read_lineage) if *read_lineage.code() == SqlState::INSUFFICIENT_PRIVILEGE => {
+    let has_coordinators =
+        query_bool(client, "SELECT to_regclass('atone.coordinators') IS NOT NULL").await.map_err(database)?;
+    let lacks_lineage = stored.is_none();
+    if lacks_lineage || !has_coordinators {
+        add_missing_tables(client, lacks_lineage).await.map_err(|error| match error.as_db_error() {
+            Some(denied) if *denied.code() == SqlState::INSUFFICIENT_PRIVILEGE => {
                 let what = format!(
                     "the tables atone.lineage and atone.coordinators cannot be created ({}). Ask the \
                          schema owner to run: GRANT USAGE, CREATE ON SCHEMA atone TO <the account in \
                          url>",
-                    read_lineage.message()
+                    denied.message()
                 );
                 BackendError::misconfigured(name, what)
             }
@@ -127,24 +127,23 @@ pub(super) async fn verify(client: &Client, name: &str) -> Result<(), BackendErr
     if exists(client).await.map_err(database)? {
         return check(client, name).await;
     }
-    let may = "SELECT has_database_privilege(current_database(), 'CREATE') \
+    let may_create = "SELECT has_database_privilege(current_database(), 'CREATE') \
         OR coalesce(has_schema_privilege(to_regnamespace('atone')::oid, 'CREATE'), false)";
-    match client.query_typed_one(may, &[]).await.map_err(database)?.try_get(0).map_err(database)? {
-        true => Ok(()),
-        false => Err(BackendError::misconfigured(
-            name,
-            "the schema atone cannot be created. Ask a DBA to run: GRANT CREATE ON DATABASE <the \
-                 database in url> TO <the account in url>",
-        )),
+    if query_bool(client, may_create).await.map_err(database)? {
+        return Ok(());
     }
+    Err(BackendError::misconfigured(
+        name,
+        "the schema atone cannot be created. Ask a DBA to run: GRANT CREATE ON DATABASE <the \
+         database in url> TO <the account in url>",
+    ))
 }
 
-/// Creates the tables that older installations lack. `nameless` means that there is no lineage yet. If two proxies start at once,
-/// the first sets the lineage.
-async fn complete(client: &Client, nameless: bool) -> Result<(), Error> {
+/// Creates the tables that older installations lack. If two proxies start at once, the first sets the lineage.
+async fn add_missing_tables(client: &Client, lacks_lineage: bool) -> Result<(), Error> {
     client.batch_execute(CREATE_LOCK).await?;
     client.batch_execute(COORDINATORS).await?;
-    if nameless {
+    if lacks_lineage {
         client.batch_execute(LINEAGE).await?;
         let insert = "INSERT INTO atone.lineage (one, lineage) VALUES (1, $1::text) ON CONFLICT DO NOTHING";
         client.execute_typed(insert, &[(&atone_proxy_io::ids::lineage().to_string(), Type::TEXT)]).await?;
@@ -166,8 +165,7 @@ pub(super) async fn check_replacement(
 
 /// The stored lineage, if any.
 async fn read_lineage(client: &Client) -> Result<Option<String>, Error> {
-    let there = "SELECT to_regclass('atone.lineage') IS NOT NULL";
-    if !client.query_typed_one(there, &[]).await?.try_get::<_, bool>(0)? {
+    if !query_bool(client, "SELECT to_regclass('atone.lineage') IS NOT NULL").await? {
         return Ok(None);
     }
     let row = client.query_typed_opt("SELECT lineage FROM atone.lineage WHERE one = 1", &[]).await?;
@@ -185,8 +183,12 @@ async fn create(client: &Client) -> Result<(), Error> {
 
 /// Whether the schema has been created. Its table `atone.resource` shows that.
 async fn exists(client: &Client) -> Result<bool, Error> {
-    let there = "SELECT to_regclass('atone.resource') IS NOT NULL";
-    client.query_typed_one(there, &[]).await?.try_get(0)
+    query_bool(client, "SELECT to_regclass('atone.resource') IS NOT NULL").await
+}
+
+/// Runs a query that returns one boolean.
+async fn query_bool(client: &Client, sql: &str) -> Result<bool, Error> {
+    client.query_typed_one(sql, &[]).await?.try_get(0)
 }
 
 /// Verifies the tables, the privileges and the resource's name.
@@ -210,9 +212,9 @@ async fn check(client: &Client, name: &str) -> Result<(), BackendError> {
         )));
     }
     let row = client.query_typed_one(PRIVILEGES, &[]).await.map_err(database)?;
-    let (enough, too_many): (bool, bool) =
-        (row.try_get(0).map_err(database)?, row.try_get(1).map_err(database)?);
-    if !enough || too_many {
+    let has_needed_privileges: bool = row.try_get(0).map_err(database)?;
+    let has_forbidden_privileges: bool = row.try_get(1).map_err(database)?;
+    if !has_needed_privileges || has_forbidden_privileges {
         let what = "applications must be able to insert into atone.undo_log, and to do nothing else in the \
              schema atone. Ask the schema owner to run: REVOKE ALL ON SCHEMA atone FROM PUBLIC; REVOKE \
              ALL ON ALL TABLES IN SCHEMA atone FROM PUBLIC; GRANT USAGE ON SCHEMA atone TO PUBLIC; GRANT \

@@ -4,18 +4,12 @@
 //! `session_replication_role = replica`. That disables foreign keys, so the undo checks them itself, under row locks. Deferrable
 //! unique constraints depend on triggers too, so it also checks those.
 //!
-//! The methods of `Tx` implement those of `crate::Tx`, which documents them for both dialects. A *step* is one reverse statement.
-//! A *hold* is a short row lock for SKIP LOCKED reads (`crate::hold`). A large undo record has several *parts*, each a row of the
-//! undo table.
+//! The methods of `Tx` implement those of `crate::Tx`, which documents them for both dialects. The functions before `Tx` size
+//! queries and build their parameters, also for other modules.
 //!
 //! A `Runner` says as whom a table's statements run. If that is the table's owner, each is a *call* of a temporary function that
 //! has the owner's rights (`super::as_owner`). `session.ask` lends the driver's connection, and `session.finish` marks it idle
 //! again and converts the driver's error.
-//!
-//! The functions before `Tx` size queries and build their parameters, also for other modules. An `Entry` is the catalog's
-//! description of a table, and its `Layout` is the table's binary row format. `Raw` is a value in that format. Many rows *travel
-//! as arrays* if their types allow it: the query then has one array parameter for each column, and not one parameter for each
-//! value.
 
 use super::{
     BackendError, Entry, Postgres, Server,
@@ -51,7 +45,8 @@ use tokio_postgres::{
 /// Maximum rows and parameters per query.
 const ROWS_PER_QUERY: usize = 500;
 const PARAMS_PER_QUERY: usize = 65_535;
-/// Maximum rows per query if they travel as arrays.
+/// Maximum rows per query if they are sent as arrays. The query then has one array parameter for each column, and not one
+/// parameter for each value. Not all column types allow that.
 const ROWS_PER_ARRAY: usize = 2_500;
 /// Maximum prepared statements per transaction.
 const PREPARED_LIMIT: usize = 256;
@@ -81,7 +76,8 @@ pub fn rows_per_query(values: usize) -> usize {
     ROWS_PER_QUERY.min(PARAMS_AS_OWNER / values.max(1)).max(1)
 }
 
-/// The parameters of `matching`, a condition that finds given rows of this table, each with its column's type.
+/// The parameters of `matching`, a condition that finds given rows of this table. Each is a value in the server's binary format,
+/// with its column's type.
 pub(super) fn values<'r>(entry: &Entry, matching: &Matching<'r>) -> Vec<(Raw<'r>, Type)> {
     let Some(layout) = &entry.as_postgres().layout else { return Vec::new() };
     matching.params.iter().map(|(column, value)| (Raw(*value), type_of(layout, *column))).collect()
@@ -149,10 +145,10 @@ pub struct Tx {
     pid: u64,
     /// The undo record that `place_guard` has read with its status, if it has only one part.
     pub(crate) record: Option<Vec<u8>>,
-    /// It neither writes nor locks rows.
+    /// The transaction neither writes nor locks rows.
     reading: bool,
     /// `session_replication_role` is `replica`, which suppresses triggers.
-    quiet: bool,
+    are_triggers_off: bool,
     /// Steps with the same SQL are prepared once.
     prepared: HashMap<String, Statement>,
     /// The roles whose tables' code may run with the rights of the service account.
@@ -190,7 +186,7 @@ impl Postgres {
         Ok((Tx { pid, reading, ..self.tx(session) }, primary))
     }
 
-    /// Begins a transaction for a hold.
+    /// Begins a transaction for a *hold*, which is a short row lock for SKIP LOCKED reads (`crate::hold`).
     pub(crate) async fn begin_holding(&self) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut session, primary) = self.connect(|pools| async move { pools.holds.get().await }).await?;
         session.begin("").await?;
@@ -203,7 +199,7 @@ impl Postgres {
             pid: 0,
             record: None,
             reading: false,
-            quiet: false,
+            are_triggers_off: false,
             prepared: HashMap::new(),
             trusted_owners: self.trusted_owners.clone(),
             entries: self.catalog.for_undo.clone(),
@@ -232,29 +228,30 @@ impl Tx {
         xid: Xid,
         branch: BranchId,
     ) -> Result<Option<String>, BackendError> {
-        let (xid, branch) = (xid.to_string(), signed(branch));
-        let named = |sql: String| Request::query(sql, vec![text(&xid), number(&branch)]);
-        let insert = named(format!(
+        let xid = xid.to_string();
+        let branch = signed(branch);
+        let for_branch = |sql: String| Request::query(sql, vec![text(&xid), number(&branch)]);
+        let insert = for_branch(format!(
             "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) \
              VALUES ($1, $2, 0, 0, 'GUARD', '') ON CONFLICT DO NOTHING"
         ));
-        let read = named(format!(
+        let read = for_branch(format!(
             "SELECT status, CASE parts WHEN 1 THEN record END FROM {UNDO_LOG} \
              WHERE xid = $1 AND branch_id = $2 AND part = 0 FOR UPDATE"
         ));
 
         // The batch sends BEGIN, so the session must know that a transaction is open even if the batch fails.
         self.session.expect_transaction();
-        let Some(row) = self.session.batch(&[Request::command(BEGIN), insert, read]).await?.concat().pop()
-        else {
+        let results = self.session.batch(&[Request::command(BEGIN), insert, read]).await?;
+        let Some(row) = results.concat().pop() else {
             return Ok(None);
         };
         self.record = self.session.finish(row.try_get(1))?;
         self.session.finish(row.try_get(0))
     }
 
-    /// Locks the parts of the undo record and returns them in order, each with the expected number of parts. `place_guard` has
-    /// already read a record that has only one.
+    /// Locks the parts of the undo record and returns them in order, each with the expected number of parts. A large record has
+    /// several, each a row of the undo table. `place_guard` has already read a record that has only one.
     pub async fn parts(&mut self, xid: Xid, branch: BranchId) -> Result<Vec<(u16, Vec<u8>)>, BackendError> {
         if let Some(record) = self.record.take() {
             return Ok(vec![(1, record)]);
@@ -268,7 +265,9 @@ impl Tx {
     }
 
     pub(crate) async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
-        let (sql, xid, branch) = (format!("WITH {MARK_UNDONE} SELECT"), xid.to_string(), signed(branch));
+        let sql = format!("WITH {MARK_UNDONE} SELECT");
+        let xid = xid.to_string();
+        let branch = signed(branch);
         // The transaction began with sequential scans turned off (`BY_KEY`), and a call as an owner resets that setting.
         let requests = [Request::command(BY_KEY), Request::query(sql, vec![text(&xid), number(&branch)])];
         self.session.batch(&requests).await.map(drop)
@@ -334,7 +333,9 @@ impl Tx {
         let rows = self.session.query_as(runner, query).await;
 
         // A call that succeeds ends with RESET ALL, which turns the triggers on again.
-        self.quiet &= rows.is_err();
+        if rows.is_ok() {
+            self.are_triggers_off = false;
+        }
         rows.map_err(|error| error.denied_to(owner))
     }
 
@@ -355,7 +356,7 @@ impl Tx {
         if !self.session.owner_calls.as_ref().is_some_and(|calls| calls.may_have_deferred) {
             return Ok(());
         }
-        self.quiet = false;
+        self.are_triggers_off = false;
         self.session.fire_deferred_as(&owner).await.map_err(|error| error.denied_to(&owner))
     }
 
@@ -373,9 +374,11 @@ impl Tx {
             (false, false) => " FOR UPDATE",
         };
         let Ok(table) = &entry.table else { return Ok(None) };
-        let (runner, mut found) = (self.runner((&table.schema, &table.name), "ROW SHARE").await?, Vec::new());
+        let runner = self.runner((&table.schema, &table.name), "ROW SHARE").await?;
+        let mut found = Vec::new();
         for keys in keys.chunks(keys_per_query(table, runner.owner.is_some())) {
-            let (sql, params) = (before_images(table, keys.len()) + lock, parameters(entry, keys));
+            let sql = before_images(table, keys.len()) + lock;
+            let params = parameters(entry, keys);
             let query = Query { sql: &sql, params: &bound(&params), columns: &["oid", "bytea"] };
             let rows = self.query_as(&runner, query).await?;
             let Some(rows) = self.decode(entry, &rows).await? else { return Ok(None) };
@@ -392,7 +395,8 @@ impl Tx {
         rows: &[&Row],
     ) -> Result<Option<Vec<Captured>>, BackendError> {
         let Ok(table) = &entry.table else { return Ok(None) };
-        let (runner, mut found) = (self.runner((&table.schema, &table.name), "ROW SHARE").await?, Vec::new());
+        let runner = self.runner((&table.schema, &table.name), "ROW SHARE").await?;
+        let mut found = Vec::new();
         for rows in rows.chunks(rows_per_statement(table)) {
             let matching = Matching::copies(table, rows);
             let lock = if self.reading { "" } else { " FOR UPDATE" };
@@ -465,17 +469,17 @@ impl Tx {
             .await
     }
 
-    /// Takes one step of the undo. It runs in a savepoint, because an error would abort the transaction. A `quiet` step fires no
-    /// triggers.
+    /// Takes one *step* of the undo, which is one reverse statement. It runs in a savepoint, because an error would abort the
+    /// transaction. A `quiet` step fires no triggers.
     pub async fn take(&mut self, entry: &Entry, step: &Reverse<'_>, quiet: bool) -> Result<(), BackendError> {
         let Ok(table) = &entry.table else { return Ok(()) };
         let runner = self.runner((&table.schema, &table.name), "ROW EXCLUSIVE").await?;
         if let Some(owner) = &runner.owner {
             self.switch_to(owner).await?;
         }
-        if quiet != self.quiet {
+        if quiet != self.are_triggers_off {
             self.session.run(if quiet { SUPPRESS_TRIGGERS } else { FIRE_TRIGGERS }).await?;
-            self.quiet = quiet;
+            self.are_triggers_off = quiet;
         }
         let statement = self.prepare(&step.sql).await?;
         let values = typed(step, statement.params().iter().cloned());
@@ -529,9 +533,8 @@ impl Tx {
     ) -> Result<Option<String>, BackendError> {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(None) };
         let runner = self.runner((&table.schema, &table.name), "ROW SHARE").await?;
-        for key in
-            [&table.key].into_iter().chain(&table.uniques).filter(|key| layout.deferrable.contains(&key.name))
-        {
+        let unique_keys = [&table.key].into_iter().chain(&table.uniques);
+        for key in unique_keys.filter(|key| layout.deferrable.contains(&key.name)) {
             let columns =
                 Vec::from_iter(key.parts.iter().map(|part| (&*table.columns[part.column].name, part.column)));
             let list =

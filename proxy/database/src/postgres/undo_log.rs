@@ -37,18 +37,22 @@ impl Postgres {
     /// it stops waiting for a row lock in order to let other tasks run, because the server would go on waiting for its lock even
     /// after the connection is closed.
     pub(crate) async fn abandon(&self, pid: u64, primary: &str) -> Result<(), BackendError> {
-        let (mut session, here) = self.query_connection().await?;
-        let Some(pid) = i32::try_from(pid).ok().filter(|_| *here == *primary) else { return Ok(()) };
+        let (mut session, current_primary) = self.query_connection().await?;
+        // On a different server the pid belongs to another session.
+        if *current_primary != *primary {
+            return Ok(());
+        }
+        let Ok(pid) = i32::try_from(pid) else { return Ok(()) };
         session.query("SELECT pg_cancel_backend($1)", &[(&pid, Type::INT4)]).await.map(drop)
     }
 
     /// Terminates the backends that block the backend `waiter`, and returns their pids. Phase two calls it when the insert of a
     /// guard row has waited too long for a session that has not committed the branch's undo record.
     pub(crate) async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
-        let (mut session, here) = self.query_connection().await?;
+        let (mut session, current_primary) = self.query_connection().await?;
         let Ok(waiter) = i32::try_from(waiter) else { return Ok(Vec::new()) };
         // On a different server the pid belongs to another session.
-        if *here != *primary {
+        if *current_primary != *primary {
             return Ok(Vec::new());
         }
         // Spare the service account's sessions, which are about to finish this branch.
@@ -79,15 +83,17 @@ impl Postgres {
     /// Reads the undo records of these branches without locking them. Each part comes as xid, branch id, status, number of parts
     /// and bytes. The bytes are empty for a record with more than `MAX_PEEKED_PARTS` parts.
     pub async fn peek_records(&self, branches: &[(Xid, BranchId)]) -> Result<Vec<RecordPart>, BackendError> {
-        let (xids, numbers) = columns(branches);
+        let (xids, branch_ids) = columns(branches);
         let query = format!(
             "SELECT xid, branch_id, status, parts, CASE WHEN parts <= {MAX_PEEKED_PARTS} THEN record ELSE '' END FROM {UNDO_LOG} \
              WHERE part < {MAX_PEEKED_PARTS} AND (xid, branch_id) IN (SELECT * FROM unnest($1::text[], $2::int8[])) ORDER BY part"
         );
         let (mut session, _) = self.query_connection().await?;
-        let rows = session.query(&query, &[(&xids, Type::TEXT_ARRAY), (&numbers, Type::INT8_ARRAY)]).await?;
+        let rows =
+            session.query(&query, &[(&xids, Type::TEXT_ARRAY), (&branch_ids, Type::INT8_ARRAY)]).await?;
         let part = |row: &Row| {
-            let (branch, parts) = (row.try_get::<_, i64>(1)?, row.try_get::<_, i16>(3)?);
+            let branch: i64 = row.try_get(1)?;
+            let parts: i16 = row.try_get(3)?;
             Ok((
                 row.try_get(0)?,
                 branch.cast_unsigned(),
@@ -125,8 +131,8 @@ impl Postgres {
              AND (xid, branch_id) IN (SELECT * FROM unnest($1::text[], $2::int8[]))"
         );
         for branches in branches.chunks(BRANCHES_PER_DELETE) {
-            let (xids, numbers) = columns(branches);
-            let params = [(&xids as _, Type::TEXT_ARRAY), (&numbers as _, Type::INT8_ARRAY)];
+            let (xids, branch_ids) = columns(branches);
+            let params = [(&xids as _, Type::TEXT_ARRAY), (&branch_ids as _, Type::INT8_ARRAY)];
             // It is planned for each batch, because the table's size changes quickly.
             session.execute(&delete, &params).await?;
         }

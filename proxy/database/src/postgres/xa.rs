@@ -47,8 +47,8 @@ pub(super) async fn diagnose_xa(
 ) -> Result<Vec<Finding>, BackendError> {
     let database = |error| BackendError::database(name, error);
     let limits = client.query_typed_one(LIMITS, &[]).await.map_err(database)?;
-    let (prepared, connections): (i32, i32) =
-        (limits.try_get(0).map_err(database)?, limits.try_get(1).map_err(database)?);
+    let prepared: i32 = limits.try_get(0).map_err(database)?;
+    let connections: i32 = limits.try_get(1).map_err(database)?;
     let mut found = vec![match prepared {
         0 => Finding::Fail(BackendError::misconfigured(name, DISABLED).to_string()),
         // This passes with the first text if the condition holds, and is otherwise a note with the second.
@@ -86,7 +86,8 @@ pub(super) async fn diagnose_xa(
 impl Postgres {
     /// Fails if the server has prepared transactions turned off.
     pub(crate) async fn check_xa(&self) -> Result<(), BackendError> {
-        let rows = self.query_connection().await?.0.query(LIMITS, &[]).await?;
+        let (mut session, _) = self.query_connection().await?;
+        let rows = session.query(LIMITS, &[]).await?;
         match rows.first().and_then(|row| row.try_get::<_, i32>(0).ok()) {
             Some(0) => Err(BackendError::misconfigured(&self.name, DISABLED)),
             _ => Ok(()),
@@ -121,7 +122,8 @@ impl Postgres {
         let owner: String = session.finish(row.try_get(0))?;
         // SET ROLE is safe here, because the statements on this connection run none of that role's code.
         session.run(&format!("SET ROLE {}", quote(&owner))).await?;
-        session.run(&finish).await.map(|()| primary)
+        session.run(&finish).await?;
+        Ok(primary)
     }
 
     /// The texts of the views, functions and policies that `sql` may reach. An inheritance parent or child of a reached table is

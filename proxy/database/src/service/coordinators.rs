@@ -51,6 +51,15 @@ struct Sightings {
     watched_since: Option<Instant>,
 }
 
+/// The result of reading `atone.coordinators`.
+enum OwnerRow {
+    Found(Known),
+    /// No cluster has been recorded yet.
+    Missing,
+    /// The database did not reply.
+    Unreadable,
+}
+
 impl Peers {
     fn sightings(&self) -> MutexGuard<'_, Sightings> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -99,61 +108,68 @@ impl Backend {
     /// Checks that a cluster with this log may serve the database. An unreachable database does not object.
     #[dyn_future]
     pub async fn check_coordinators(&self, now: &LogPosition) -> Result<(), String> {
-        self.known(now, TIMEOUT).await.map(drop)
+        self.read_owner(now, TIMEOUT).await.map(drop)
     }
 
-    /// Reads the row, and fails if it forbids this cluster. The outer `None` means that the database did not reply, and the inner
-    /// one that there is no row. It sets `unverified` if there was no reply, so that `record_position` repeats the check.
-    async fn known(&self, now: &LogPosition, wait: Duration) -> Result<Option<Option<Known>>, String> {
-        let known = async {
+    /// Reads the row, and fails if it forbids this cluster. If there was no reply, it sets `unverified`, so that
+    /// `record_position` repeats the check.
+    async fn read_owner(&self, now: &LogPosition, wait: Duration) -> Result<OwnerRow, String> {
+        let query = async {
             match &self.side {
                 Side::MySql(mysql) => mysql.coordinators(&now.cluster).await,
                 Side::Postgres(postgres) => postgres.coordinators(&now.cluster).await,
             }
         };
-        let why = match tokio::time::timeout(wait, known).await {
+        let why = match tokio::time::timeout(wait, query).await {
             Ok(Ok(known)) => {
                 self.unverified.store(false, Ordering::Relaxed);
-                let conflict = known.as_ref().and_then(|known| conflict(&self.name, now, known));
-                return conflict.map_or(Ok(Some(known)), Err);
+                let Some(known) = known else { return Ok(OwnerRow::Missing) };
+                return match conflict(&self.name, now, &known) {
+                    Some(why) => Err(why),
+                    None => Ok(OwnerRow::Found(known)),
+                };
             }
             Ok(Err(error)) => error.to_string(),
             Err(_) => "timed out".to_owned(),
         };
         self.unverified.store(true, Ordering::Relaxed);
         tracing::debug!(resource = self.name, why, "cannot read atone.coordinators; will retry");
-        Ok(None)
+        Ok(OwnerRow::Unreadable)
     }
 
     /// Records this cluster as the database's owner, in `atone.coordinators`. The error says why it must not be.
     #[dyn_future]
     pub async fn trust(&self, now: &LogPosition) -> Result<(), String> {
         // `unverified` means that the database has just failed to answer. The next background update then records the owner.
-        if self.unverified.load(Ordering::Relaxed) { Ok(()) } else { self.take(now, TIMEOUT).await }
+        if self.unverified.load(Ordering::Relaxed) {
+            Ok(())
+        } else {
+            self.claim_ownership(now, TIMEOUT).await
+        }
     }
 
     /// Records this cluster as the owner, and tries again after a race with another proxy. Only a conflict is an error.
-    async fn take(&self, now: &LogPosition, wait: Duration) -> Result<(), String> {
+    async fn claim_ownership(&self, now: &LogPosition, wait: Duration) -> Result<(), String> {
         for _ in 0..MAX_ATTEMPTS {
-            let Some(known) = self.known(now, wait).await? else { return Ok(()) };
+            let owner = match self.read_owner(now, wait).await? {
+                OwnerRow::Found(known) => Some(known.cluster),
+                OwnerRow::Missing => None,
+                OwnerRow::Unreadable => return Ok(()),
+            };
 
             // If this cluster is the owner already, only refresh the row. Otherwise take it over with `trust`, which changes the
-            // row only if it still has the owner `before`, and was not refreshed meanwhile. Both return whether they have written
-            // the row.
-            let before = known.map(|known| known.cluster);
-            let noted = async {
-                match (&self.side, &before) {
-                    (Side::MySql(mysql), Some(before)) if *before == now.cluster => {
-                        mysql.record_position(now).await
-                    }
-                    (Side::MySql(mysql), before) => mysql.trust(now, before.as_deref()).await,
-                    (Side::Postgres(postgres), Some(before)) if *before == now.cluster => {
-                        postgres.record_position(now).await
-                    }
-                    (Side::Postgres(postgres), before) => postgres.trust(now, before.as_deref()).await,
+            // row only if it still has that owner, and was not refreshed meanwhile. Both return whether they have written the
+            // row.
+            let is_owner = owner.as_ref() == Some(&now.cluster);
+            let write = async {
+                match &self.side {
+                    Side::MySql(mysql) if is_owner => mysql.record_position(now).await,
+                    Side::MySql(mysql) => mysql.trust(now, owner.as_deref()).await,
+                    Side::Postgres(postgres) if is_owner => postgres.record_position(now).await,
+                    Side::Postgres(postgres) => postgres.trust(now, owner.as_deref()).await,
                 }
             };
-            match tokio::time::timeout(wait, noted).await {
+            match tokio::time::timeout(wait, write).await {
                 // Another proxy won the race. Check whether it uses the same cluster.
                 Ok(Ok(false)) => {}
                 Ok(Ok(true)) | Err(_) => return Ok(()),
@@ -169,19 +185,19 @@ impl Backend {
     /// Records the log position. False if this cluster must not serve the database.
     pub async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
         if self.unverified.load(Ordering::Relaxed) {
-            return Ok(self.take(now, RECORD_TIMEOUT).await.is_ok());
+            return Ok(self.claim_ownership(now, RECORD_TIMEOUT).await.is_ok());
         }
-        let noted = async {
+        let update = async {
             match &self.side {
                 Side::MySql(mysql) => mysql.record_position(now).await,
                 Side::Postgres(postgres) => postgres.record_position(now).await,
             }
         };
-        let noted = tokio::time::timeout(RECORD_TIMEOUT, noted).await;
-        let noted = noted.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())))?;
+        let updated = tokio::time::timeout(RECORD_TIMEOUT, update).await;
+        let is_recorded = updated.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())))?;
 
         // If the row is missing or names another cluster, try to take it over.
-        Ok(noted || self.take(now, RECORD_TIMEOUT).await.is_ok())
+        Ok(is_recorded || self.claim_ownership(now, RECORD_TIMEOUT).await.is_ok())
     }
 }
 

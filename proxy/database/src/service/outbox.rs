@@ -100,15 +100,16 @@ impl Messaging {
     /// A target's policy. A known one is used while no coordinator answers, so that publishing continues.
     #[dyn_future]
     pub async fn policy(&self, coordinator: &Client, target: &str) -> Result<Policy, CallError> {
-        let known = self.policies.get(target).map(|known| *known);
-        let policy = match known {
-            Some((policy, since)) if since.elapsed() < POLICY_TTL || !coordinator.connected() => {
-                return Ok(policy);
-            }
-            _ => match (coordinator.policy(target).await, known) {
-                (Ok(policy), _) | (Err(CallError::Unavailable(_)), Some((policy, _))) => policy,
-                (Err(error), _) => return Err(error),
-            },
+        let cached = self.policies.get(target).map(|cached| *cached);
+        if let Some((policy, fetched_at)) = cached
+            && (fetched_at.elapsed() < POLICY_TTL || !coordinator.connected())
+        {
+            return Ok(policy);
+        }
+        let policy = match (coordinator.policy(target).await, cached) {
+            (Ok(fetched), _) => fetched,
+            (Err(CallError::Unavailable(_)), Some((expired, _))) => expired,
+            (Err(error), _) => return Err(error),
         };
         self.policies.insert(target.to_owned(), (policy, Instant::now()));
         Ok(policy)
@@ -151,14 +152,14 @@ impl Backend {
 
     /// Creates the enabled tables that are missing.
     pub(super) async fn create_messaging_tables(&self) -> Result<(), BackendError> {
-        let (syntax, enabled) = (self.syntax(), &self.messaging);
-        let tables = [
-            (enabled.outbox, "atone.outbox", syntax.create_outbox),
-            (enabled.barrier.is_some(), "atone.barrier", syntax.create_barrier),
-        ];
-        for (_, table, create) in tables.into_iter().filter(|(enabled, ..)| *enabled) {
-            self.create_table(table, create).await?;
+        let syntax = self.syntax();
+        if self.messaging.outbox {
+            self.create_table("atone.outbox", syntax.create_outbox).await?;
         }
+        if self.messaging.barrier.is_some() {
+            self.create_table("atone.barrier", syntax.create_barrier).await?;
+        }
+
         // The migration may fail, because a prepared XA branch may lock the table until this proxy finishes it. The outbox task
         // then tries again, and logs why.
         let _ = self.migrate_outbox().await;
@@ -201,7 +202,8 @@ impl Backend {
     pub fn outbox_insert(&self, message: &Message, xid: Option<Xid>, delay: Duration) -> String {
         let Message { id, target, key, payload, traceparent, .. } = message;
         let Syntax { now, insert: (before, after), .. } = self.syntax();
-        let (xid, state) = xid.map_or((String::new(), "ready"), |xid| (xid.to_string(), "waiting"));
+        let state = if xid.is_some() { "waiting" } else { "ready" };
+        let xid = xid.map(|xid| xid.to_string()).unwrap_or_default();
         let texts = [id, &xid, target, key, payload].map(|text| self.text(text)).join(", ");
         let (mut columns, mut values) = match delay.as_micros() {
             0 => ("created_at".to_owned(), (*now).to_owned()),
@@ -222,7 +224,8 @@ impl Backend {
     pub async fn settle_messages(&self, xid: &str, settlement: Settlement) -> Result<Arc<str>, BackendError> {
         const WAITING: &str = "state = 'waiting'";
         const UNKNOWN: &str = "state = 'gave_up', last_error = 'the outcome of its transaction is unknown'";
-        let (Syntax { by_index, outbox_by, .. }, xid) = (self.syntax(), self.literal(xid));
+        let Syntax { by_index, outbox_by, .. } = self.syntax();
+        let xid = self.literal(xid);
         let sql = format!(
             "{by_index}SELECT id, target, message_key FROM {} WHERE xid = {xid} AND {WAITING}",
             outbox_by("of_xid")
@@ -240,11 +243,13 @@ impl Backend {
 
     /// The xids that the first `CHUNK` waiting messages wait for.
     pub async fn awaited_xids(&self) -> Result<BTreeSet<String>, BackendError> {
-        let (by_index, table) = (self.syntax().by_index, (self.syntax().outbox_by)("due"));
+        let Syntax { by_index, outbox_by, .. } = self.syntax();
+        let table = outbox_by("due");
         let sql = format!(
             "{by_index}SELECT xid FROM {table} WHERE state = 'waiting' ORDER BY target, created_at LIMIT {CHUNK}"
         );
-        Ok(self.select(&sql).await?.0.into_iter().map(|[xid]| xid).collect())
+        let (rows, _primary) = self.select(&sql).await?;
+        Ok(rows.into_iter().map(|[xid]| xid).collect())
     }
 
     /// The SQL for a message's state, as operators see it. A ready message that is not due yet is shown as `delayed`.
@@ -257,7 +262,8 @@ impl Backend {
 
     /// Counts the messages, and updates the metrics. It reads every row.
     pub async fn measure_outbox(&self) -> Result<Vec<Backlog>, BackendError> {
-        let (now, state) = (self.syntax().now, self.shown_state());
+        let now = self.syntax().now;
+        let state = self.shown_state();
         let sql = format!(
             "SELECT target, {state}, count(*), {now} - min(created_at) FROM atone.outbox GROUP BY 1, 2 LIMIT {CHUNK}"
         );
@@ -267,7 +273,8 @@ impl Backend {
             messages: count.parse().unwrap_or_default(),
             age_ms: age.parse().unwrap_or(0) / 1000,
         };
-        let backlogs: Vec<_> = self.select(&sql).await?.0.into_iter().map(backlog).collect();
+        let (rows, _primary) = self.select(&sql).await?;
+        let backlogs: Vec<_> = rows.into_iter().map(backlog).collect();
         self.metrics.set_backlog(backlogs.clone());
         Ok(backlogs)
     }
@@ -275,21 +282,26 @@ impl Backend {
     /// The oldest undelivered messages that an operator asks for. With `request.retry` it lists only those that were given up,
     /// and makes them ready again with no failed attempts.
     pub async fn list_messages(&self, request: &OutboxRequest) -> Result<Vec<OutboxEntry>, BackendError> {
-        let filters = [("target", &request.target), ("id", &request.message)];
-        let filters = filters.iter().filter(|(_, value)| !value.is_empty());
-        let filter: String =
-            filters.map(|(column, value)| format!(" AND {column} = {}", self.text(value))).collect();
+        let mut filter = String::new();
+        for (column, value) in [("target", &request.target), ("id", &request.message)] {
+            if !value.is_empty() {
+                filter += &format!(" AND {column} = {}", self.text(value));
+            }
+        }
         let state = self.shown_state();
-        let (now, states) = (self.syntax().now, if request.retry { "= 'gave_up'" } else { "<> ''" });
+        let now = self.syntax().now;
+        let state_test = if request.retry { "= 'gave_up'" } else { "<> ''" };
         let sql = format!(
             "SELECT id, xid, target, message_key, {state}, attempts, {now} - created_at, last_error FROM atone.outbox \
-             WHERE state {states}{filter} ORDER BY created_at LIMIT {MAX_LISTED}"
+             WHERE state {state_test}{filter} ORDER BY created_at LIMIT {MAX_LISTED}"
         );
         let entry = |[id, xid, target, key, state, attempts, age, error]: [String; 8]| {
-            let (attempts, age_ms) = (attempts.parse().unwrap_or_default(), age.parse().unwrap_or(0) / 1000);
+            let attempts = attempts.parse().unwrap_or_default();
+            let age_ms = age.parse().unwrap_or(0) / 1000;
             OutboxEntry { resource: self.name.clone(), id, xid, target, key, state, attempts, age_ms, error }
         };
-        let entries: Vec<_> = self.select(&sql).await?.0.into_iter().map(entry).collect();
+        let (rows, _primary) = self.select(&sql).await?;
+        let entries: Vec<_> = rows.into_iter().map(entry).collect();
         if request.retry {
             let ids = Vec::from_iter(entries.iter().map(|entry| entry.id.as_str()));
             self.update_messages("state = 'ready', attempts = 0, next_at = 0", "state = 'gave_up'", &ids)
@@ -302,7 +314,8 @@ impl Backend {
 
     /// Deletes the barrier rows that are older than `retention`.
     pub async fn purge_barriers(&self, retention: Duration) -> Result<(), BackendError> {
-        let (now, age) = (self.syntax().now, retention.as_micros());
+        let now = self.syntax().now;
+        let age = retention.as_micros();
         let sql = format!("SELECT token FROM atone.barrier WHERE created_at < {now} - {age} LIMIT {CHUNK}");
         loop {
             let (tokens, _) = self.select::<1>(&sql).await?;

@@ -375,11 +375,9 @@ impl Backend {
         for (xid, branch, status, count, bytes) in parts {
             // The query returns only the xids that it was given.
             let Ok(xid) = xid.parse() else { continue };
-            records
-                .entry((xid, BranchId::new(branch)))
-                .or_insert((status, Vec::new()))
-                .1
-                .push((count, bytes));
+            let (_, record_parts) =
+                records.entry((xid, BranchId::new(branch))).or_insert((status, Vec::new()));
+            record_parts.push((count, bytes));
         }
         Ok(records)
     }

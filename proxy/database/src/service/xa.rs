@@ -36,7 +36,8 @@ impl XaName {
     /// The branch with this name, if it is one of ours.
     fn parse(lineage: Lineage, name: &str) -> Option<(Xid, BranchId)> {
         let mut parts = name.strip_prefix("atone-")?.split('-');
-        let (branch, hidden) = (parts.next()?.parse().ok()?, u128::from_str_radix(parts.next()?, 16).ok()?);
+        let branch = parts.next()?.parse().ok()?;
+        let hidden = u128::from_str_radix(parts.next()?, 16).ok()?;
         let xid = Xid::from_u128(hidden ^ hash(lineage, branch, &[]));
         (Self::new(lineage, xid, branch).0 == name).then_some((xid, branch))
     }
@@ -65,13 +66,25 @@ pub enum Blocker {
     Other,
 }
 
-/// The id of each connection that waits for a prepared transaction, with the xids of the possible holders of that lock. `None`
-/// stands for a transaction that is not ours.
-type Waits = Vec<(u64, Vec<Option<Xid>>)>;
+/// The xids of the prepared transactions that may hold a lock. `None` stands for a transaction that is not ours.
+type PossibleHolders = Vec<Option<Xid>>;
 
-/// The last result of the query for lock waits, and when that query ran.
+/// A connection's wait for a lock of a prepared transaction.
+struct Wait {
+    connection: u64,
+    holders: PossibleHolders,
+}
+
+/// A result of the query for lock waits.
+struct CachedWaits {
+    /// When the query ran.
+    ran: Range<Instant>,
+    waits: Vec<Wait>,
+}
+
+/// The last result of the query for lock waits.
 #[derive(Default)]
-pub(super) struct WaitCache(tokio::sync::Mutex<Option<(Range<Instant>, Waits)>>);
+pub(super) struct WaitCache(tokio::sync::Mutex<Option<CachedWaits>>);
 
 impl Backend {
     pub fn xa_name(&self, xid: Xid, branch: BranchId) -> XaName {
@@ -105,7 +118,8 @@ impl Backend {
         branch: BranchId,
         commit: bool,
     ) -> Result<Arc<str>, BackendError> {
-        let (name, verb) = (self.xa_name(xid, branch), if commit { "COMMIT" } else { "ROLLBACK" });
+        let name = self.xa_name(xid, branch);
+        let verb = if commit { "COMMIT" } else { "ROLLBACK" };
         match &self.side {
             Side::MySql(mysql) => mysql.finish_prepared(&name.0, verb).await,
             Side::Postgres(postgres) => postgres.finish_prepared(&name.0, verb).await,
@@ -122,11 +136,16 @@ impl Backend {
         xid: Xid,
         began: Instant,
     ) -> Result<Option<Blocker>, BackendError> {
-        // A wait is `Own` only if every possible holder belongs to `xid`. One such wait is enough: `max` gives `true` if there is
-        // any, and `None` if the connection does not wait.
-        let own = |xids: &Vec<Option<Xid>>| !xids.is_empty() && xids.iter().all(|other| *other == Some(xid));
-        let own = self.prepared_candidates(connection, began).await?.iter().map(own).max();
-        Ok(own.map(|own| if own { Blocker::Own } else { Blocker::Other }))
+        let locks = self.prepared_candidates(connection, began).await?;
+        if locks.is_empty() {
+            return Ok(None);
+        }
+
+        // A wait is `Own` only if every possible holder belongs to `xid`. One such wait is enough.
+        let is_own = |holders: &PossibleHolders| {
+            !holders.is_empty() && holders.iter().all(|holder| *holder == Some(xid))
+        };
+        Ok(Some(if locks.iter().any(is_own) { Blocker::Own } else { Blocker::Other }))
     }
 
     /// Like [`Self::prepared_blocker`]: the other global transactions whose prepared branches the connection waits for. A lock that
@@ -138,13 +157,17 @@ impl Backend {
         xid: Xid,
         began: Instant,
     ) -> Result<Vec<Xid>, BackendError> {
-        // Apart from `xid` itself, all possible holders must belong to one global transaction.
-        let sole = |xids: Vec<Option<Xid>>| {
-            let mut others = xids.into_iter().filter(|other| *other != Some(xid));
-            let first = others.next()?;
-            first.filter(|_| others.all(|other| other == first))
-        };
-        Ok(self.prepared_candidates(connection, began).await?.into_iter().filter_map(sole).collect())
+        let mut sole_holders = Vec::new();
+        for holders in self.prepared_candidates(connection, began).await? {
+            // Apart from `xid` itself, all possible holders must belong to one global transaction.
+            let mut others = holders.into_iter().filter(|holder| *holder != Some(xid));
+            if let Some(Some(first)) = others.next()
+                && others.all(|other| other == Some(first))
+            {
+                sole_holders.push(first);
+            }
+        }
+        Ok(sole_holders)
     }
 
     /// For each lock of a prepared transaction that the connection waits for: the transactions that may hold it.
@@ -152,30 +175,36 @@ impl Backend {
         &self,
         connection: u64,
         began: Instant,
-    ) -> Result<Vec<Vec<Option<Xid>>>, BackendError> {
+    ) -> Result<Vec<PossibleHolders>, BackendError> {
         let mut cache = self.prepared_waits.0.lock().await;
-        if cache.as_ref().is_none_or(|(ran, _)| ran.end.elapsed() >= WAITS_FRESH) {
+        if cache.as_ref().is_none_or(|cached| cached.ran.end.elapsed() >= WAITS_FRESH) {
             let start = Instant::now();
             let waits = self.waits_for_prepared().await?;
-            *cache = Some((start..Instant::now(), waits));
+            *cache = Some(CachedWaits { ran: start..Instant::now(), waits });
         }
-        let current = cache.iter().filter(|(ran, _)| ran.start >= began);
-        let found = current.flat_map(|(_, waits)| waits).filter(|(waiter, _)| *waiter == connection);
-        Ok(found.map(|(_, xids)| xids.clone()).collect())
+        let Some(cached) = cache.as_ref().filter(|cached| cached.ran.start >= began) else {
+            return Ok(Vec::new());
+        };
+        let own_waits = cached.waits.iter().filter(|wait| wait.connection == connection);
+        Ok(own_waits.map(|wait| wait.holders.clone()).collect())
     }
 
-    async fn waits_for_prepared(&self) -> Result<Waits, BackendError> {
+    async fn waits_for_prepared(&self) -> Result<Vec<Wait>, BackendError> {
         let xid = |name: &String| XaName::parse(self.lineage(), name).map(|(xid, _)| xid);
         Ok(match &self.side {
             // InnoDB does not show which prepared transaction holds a lock, so each of them is a possible holder.
             Side::MySql(mysql) => {
-                let xids: Vec<_> = mysql.prepared().await?.0.iter().map(xid).collect();
+                let (names, _primary) = mysql.prepared().await?;
+                let xids: Vec<_> = names.iter().map(xid).collect();
                 let waiters = if xids.is_empty() { Vec::new() } else { mysql.waiting_for_prepared().await? };
-                waiters.into_iter().map(|waiter| (waiter, xids.clone())).collect()
+                waiters.into_iter().map(|connection| Wait { connection, holders: xids.clone() }).collect()
             }
             Side::Postgres(postgres) => {
                 let waits = postgres.waiting_for_prepared().await?;
-                waits.into_iter().map(|(waiter, name)| (waiter, vec![xid(&name)])).collect()
+                waits
+                    .into_iter()
+                    .map(|(connection, name)| Wait { connection, holders: vec![xid(&name)] })
+                    .collect()
             }
         })
     }

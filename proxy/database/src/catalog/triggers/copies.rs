@@ -68,8 +68,10 @@ pub(super) fn unrestored_copy(fired: &Fired<'_>) -> Option<String> {
 
         // For each event of the write, the triggers must cancel. The undo of a DELETE must also insert the same copy again.
         let copy = KeptTable { entry, table, name: &name };
-        let why = firing.by_write.iter().find_map(|event| {
-            copy.fixed_columns(*event).err().or_else(|| (*event == Verb::Delete).then(|| copy.lost_default(fired))?)
+        let why = firing.by_write.iter().find_map(|event| match copy.fixed_columns(*event) {
+            Err(why) => Some(why),
+            Ok(_) if *event == Verb::Delete => copy.lost_default(fired),
+            Ok(_) => None,
         })?;
         Some(format!(
             "maintains {name}, which the undo would not leave as it was: {why}. Keep {name} in the application, or set mode = \"xa\""
@@ -91,7 +93,10 @@ impl Entry {
     pub(crate) fn zoned_triggers(&self) -> Vec<ZonedExpression> {
         let Ok(table) = &self.table else { return Vec::new() };
         let zoned = |trigger: &Trigger| {
-            other_tables::maintained_copies(self, table, trigger).next()?;
+            let maintains_copy = other_tables::maintained_copies(self, table, trigger).next().is_some();
+            if !maintains_copy {
+                return None;
+            }
             let body = trigger.source.as_ref()?.body.to_lowercase();
             let instants = table.columns.iter().filter(|column| column.kind == ColumnKind::Timestamp);
             let inputs = BTreeSet::from_iter(
@@ -163,6 +168,20 @@ fn names(term: &Term) -> impl Iterator<Item = String> {
     term.columns().map(|(_, name)| name.clone())
 }
 
+/// All expressions of a trigger's statement: its values, its assignments, its condition and its guard.
+fn terms_of(change: &RowChange) -> Vec<&Term> {
+    let mut terms = Vec::from_iter(change.values.iter().map(|(_, value)| value));
+    for (_, assigned) in &change.assignments {
+        match assigned {
+            Assigned::Sum(summands) => terms.extend(summands.iter().map(|(_, term)| term)),
+            Assigned::Query(term) | Assigned::Value(term) => terms.push(term),
+            Assigned::Unknown => {}
+        }
+    }
+    terms.extend([&change.condition, &change.guard]);
+    terms
+}
+
 impl KeptTable<'_> {
     /// The statements on this table in the triggers for one event.
     fn changes(&self, event: Verb) -> Vec<&RowChange> {
@@ -232,7 +251,7 @@ impl KeptTable<'_> {
                 // A value from the row is restored when the undo's UPDATE fires the same trigger. A REPLACE or upsert writes a
                 // whole copy.
                 Assigned::Value(value)
-                    if event == Verb::Update && value.columns().next().is_some()
+                    if (event == Verb::Update && value.columns().next().is_some())
                         || change.action == Action::Overwrite =>
                 {
                     copied.push(value)
@@ -260,8 +279,8 @@ impl KeptTable<'_> {
             self.key_among(&located_by).ok_or("its rows are not found by the key of the written row")?;
 
         // Apart from the key, a value of `OLD` would give the copy the undone value when the undo fires the trigger.
-        let read = || copied.iter().flat_map(|value| value.columns());
-        if read().any(|(version, name)| version == RowVersion::Old && !key.contains(name)) {
+        let copied_columns = || copied.iter().flat_map(|value| value.columns());
+        if copied_columns().any(|(version, name)| version == RowVersion::Old && !key.contains(name)) {
             return Err("it gets values of OLD".to_owned());
         }
 
@@ -270,7 +289,7 @@ impl KeptTable<'_> {
         // statement might run in only one of the write and its undo.
         let follows_key = |column: &String| {
             change.condition.columns().any(|found| found == (RowVersion::Old, column))
-                && read().any(|set| set == (RowVersion::New, column))
+                && copied_columns().any(|set| set == (RowVersion::New, column))
         };
         if event == Verb::Update && matches!(change.action, Action::Update | Action::Overwrite) {
             fixed.extend(
@@ -299,12 +318,15 @@ impl KeptTable<'_> {
 
     /// The columns of the first primary or unique key of the triggers' table whose columns are all in `columns`.
     fn key_among(&self, columns: &[String]) -> Option<Vec<String>> {
-        let keys =
-            [&self.table.key].into_iter().chain(&self.table.uniques).filter(|key| !key.parts.is_empty());
-        keys.map(|key| {
-            Vec::from_iter(key.parts.iter().map(|part| self.table.columns[part.column].name.to_lowercase()))
-        })
-        .find(|key| key.iter().all(|column| columns.contains(column)))
+        for key in [&self.table.key].into_iter().chain(&self.table.uniques) {
+            let key_columns = Vec::from_iter(
+                key.parts.iter().map(|part| self.table.columns[part.column].name.to_lowercase()),
+            );
+            if !key_columns.is_empty() && key_columns.iter().all(|column| columns.contains(column)) {
+                return Some(key_columns);
+            }
+        }
+        None
     }
 
     /// Why the copy would get another value than it had, when the undo of a DELETE inserts the row again.
@@ -312,20 +334,10 @@ impl KeptTable<'_> {
         // A trigger may give these columns a default when the undo inserts the row. The undo corrects them only afterwards.
         let defaults = self.entry.columns_with_trigger_default();
         for change in self.changes(Verb::Insert) {
-            let assigned = change.assignments.iter().flat_map(|(_, assigned)| match assigned {
-                Assigned::Sum(terms) => terms.iter().map(|(_, term)| term).collect(),
-                Assigned::Query(term) | Assigned::Value(term) => vec![term],
-                Assigned::Unknown => Vec::new(),
-            });
-            let terms = change
-                .values
-                .iter()
-                .map(|(_, value)| value)
-                .chain(assigned)
-                .chain([&change.condition, &change.guard]);
-
             // The copy would get the trigger's default, and not the row's old value.
-            if let Some(column) = terms.flat_map(names).find(|column| defaults.contains(column)) {
+            if let Some(column) =
+                terms_of(change).into_iter().flat_map(names).find(|column| defaults.contains(column))
+            {
                 return Some(format!("it would get the {column} that another trigger sets during the undo"));
             }
 
@@ -337,14 +349,13 @@ impl KeptTable<'_> {
                 other_tables::inserted_values(copy, change)
                     .any(|(name, value)| copy.column(name) == Some(at) && !value.calls(&["null", "default"]))
             };
-            let is_made_anew = |at: &usize| {
-                let is_computed = |sql: &String| sql.contains('(');
-                copy.auto_increment == Some(*at)
-                    || matches!(copy.defaults.get(*at), Some(Some(ColumnDefault::Expression(sql))) if is_computed(sql))
+            let is_made_anew = |at: usize| {
+                let has_computed_default = matches!(copy.defaults.get(at), Some(Some(ColumnDefault::Expression(sql))) if sql.contains('('));
+                copy.auto_increment == Some(at) || has_computed_default
             };
-            if let Some(at) = (0..copy.columns.len())
-                .filter(is_made_anew)
-                .find(|at| !change.values.is_empty() && !is_given(*at))
+            let inserts_row = !change.values.is_empty();
+            if inserts_row
+                && let Some(at) = (0..copy.columns.len()).find(|at| is_made_anew(*at) && !is_given(*at))
             {
                 return Some(format!("its {} would get a new default", copy.columns[at].name));
             }
@@ -367,14 +378,9 @@ fn cancel(done: &[&RowChange], undone: &[&RowChange], event: Verb, locate: fn(&T
     {
         for change in changes {
             let mut add = |rows: &Term, column: &str, term: Term, count: i32| {
-                *balance
-                    .entry((
-                        locate(&of_write(&change.guard)),
-                        locate(&of_write(rows)),
-                        column.to_owned(),
-                        term,
-                    ))
-                    .or_insert(0) += count;
+                let guard = locate(&of_write(&change.guard));
+                let rows = locate(&of_write(rows));
+                *balance.entry((guard, rows, column.to_owned(), term)).or_insert(0) += count;
             };
 
             // The number of rows in the copy counts as one more sum, under an empty column name. A REPLACE that an UPDATE fires
@@ -388,9 +394,11 @@ fn cancel(done: &[&RowChange], undone: &[&RowChange], event: Verb, locate: fn(&T
             add(&Term::default(), "", Term::default(), copies);
             for (column, assigned) in &change.assignments {
                 match assigned {
-                    Assigned::Sum(terms) => terms
-                        .iter()
-                        .for_each(|(sign, term)| add(&change.condition, column, of_write(term), *sign)),
+                    Assigned::Sum(terms) => {
+                        for (sign, term) in terms {
+                            add(&change.condition, column, of_write(term), *sign);
+                        }
+                    }
                     Assigned::Query(query) => {
                         add(&change.condition, column, locate(&of_write(query)), direction)
                     }

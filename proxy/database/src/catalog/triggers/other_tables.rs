@@ -19,7 +19,7 @@ use atone_sql::{
         TableName, Verb,
         trigger::{InsertedValue, RowChange, Term, TriggerWriteKind},
     },
-    table::{ColumnDefault, Table},
+    table::{ColumnDefault, Key, Table},
 };
 
 /// The `schema.table` of a write in a trigger of `own`.
@@ -110,7 +110,7 @@ pub(super) fn possible_duplicate(fired: &Fired<'_>) -> Option<String> {
                 .any(|write| write.kind == TriggerWriteKind::Delete && target(table, &write.table) == name)
         };
         let follows_delete = trigger.event == Verb::Insert && !firing.deletes_by_cascade;
-        if deletes(trigger) || follows_delete && entry.fired_by_undo(Verb::Delete).any(deletes) {
+        if deletes(trigger) || (follows_delete && entry.fired_by_undo(Verb::Delete).any(deletes)) {
             return None;
         }
 
@@ -122,8 +122,9 @@ pub(super) fn possible_duplicate(fired: &Fired<'_>) -> Option<String> {
         let mut keys = history.uniques.iter().chain([&history.key]).filter(|key| !key.parts.is_empty());
 
         // A key is safe if one of its columns gets a new value each time.
-        let key = keys
-            .find(|key| !key.parts.iter().any(|part| is_always_new(history, part.column, columns, values)))?;
+        let is_safe =
+            |key: &Key| key.parts.iter().any(|part| is_always_new(history, part.column, columns, values));
+        let key = keys.find(|key| !is_safe(key))?;
         Some(format!(
             "inserts into {name}, whose key {} may refuse the row for the undo as a duplicate",
             key.name

@@ -84,14 +84,15 @@ pub(super) fn changed_key(trigger: &Trigger, table: &Table, firing: &Firing) -> 
         // Rows are found or locked by all columns of a table without a key, and otherwise by the row key and both ends of foreign
         // keys. Some writes, such as upserts, also use the unique values in their text. `referenced` has this table's keys that
         // foreign keys point to, and `parents` its own foreign keys.
-        let links = table.referenced.iter().chain(table.parents.iter().map(|parent| &parent.key));
+        let foreign_key_ends = table.referenced.iter().chain(table.parents.iter().map(|parent| &parent.key));
         let is_needed = table.is_keyless()
-            || links.chain([&table.key]).any(|key| has_column(table, key, column))
-            || firing.relies_on_unique_values && is_unique(table, column);
+            || foreign_key_ends.chain([&table.key]).any(|key| has_column(table, key, column))
+            || (firing.relies_on_unique_values && is_unique(table, column));
 
         // A trigger that only fills in a missing key changes nothing if the write gives that key.
         let only_fills = trigger.only_fills_key(table, column);
-        if !is_needed || only_fills && !firing.may_omit_key {
+        let changes_nothing = only_fills && !firing.may_omit_key;
+        if !is_needed || changes_nothing {
             return None;
         }
         let way_out = if only_fills {
@@ -179,11 +180,12 @@ impl Entry {
         // A CHECK that relates this column to another one may reject the default beside that column's restored value.
         let may_violate_check = self.related_by_check.iter().any(|name| name.to_lowercase() == *column);
 
-        // The value must need no other row or variable, and must not be computed from the column itself. An assignment that
-        // always runs replaces the restored value for a while, which must neither restart a count nor violate a CHECK.
-        *inputs <= Inputs::Environment
-            && *effect != AssignmentEffect::Transforms
-            && (fills(assignment) || !restarts_count && !may_violate_check)
+        // An assignment that always runs replaces the restored value for a while.
+        let may_harm_restored_value = !fills(assignment) && (restarts_count || may_violate_check);
+
+        let needs_no_other_row_or_variable = *inputs <= Inputs::Environment;
+        let reads_own_column = *effect == AssignmentEffect::Transforms;
+        needs_no_other_row_or_variable && !reads_own_column && !may_harm_restored_value
     }
 
     /// The names of the columns that any trigger may set.
@@ -258,7 +260,8 @@ impl Entry {
         // A trigger may treat an empty key as a missing one, and replace it. A stored row with that key could not be inserted
         // again, and would be mistaken for the row of an INSERT that has given that key.
         for trigger in self.analyzed_triggers() {
-            let inserts = verb == Verb::Insert || verb == Verb::Delete && !trigger.skips_undo();
+            let fires_in_undo_of_delete = verb == Verb::Delete && !trigger.skips_undo();
+            let inserts = verb == Verb::Insert || fires_in_undo_of_delete;
             for NewAssignment { column, condition, effect, .. } in trigger.assignments() {
                 if inserts && *effect == AssignmentEffect::FillsEmpty && trigger.only_fills_key(table, column)
                 {

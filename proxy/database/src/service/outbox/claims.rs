@@ -86,7 +86,8 @@ impl Backend {
         limit: usize,
     ) -> Result<Vec<Listed>, BackendError> {
         let Syntax { now, by_index, outbox_by, .. } = self.syntax();
-        let (table, target) = (outbox_by("due"), self.literal(target));
+        let table = outbox_by("due");
+        let target = self.literal(target);
         let sql = format!(
             "{by_index}SELECT id, message_key, created_at, next_at <= (SELECT {now}), last_error <> '' FROM {table} \
              WHERE state = 'ready' AND target = {target} AND created_at >= {from} AND created_at <= {now} \
@@ -98,7 +99,8 @@ impl Backend {
             is_due: is_true(&due),
             is_retry: is_true(&retry),
         };
-        Ok(self.select(&sql).await?.0.into_iter().map(listed).collect())
+        let (rows, _primary) = self.select(&sql).await?;
+        Ok(rows.into_iter().map(listed).collect())
     }
 
     /// The due messages at the start of each lane, at most as many as the number beside the lane. A lane stops at a message that
@@ -113,14 +115,16 @@ impl Backend {
         rows.sort_by_cached_key(|[created_at, id, ..]| (created_at.parse::<i64>().ok(), id.clone()));
 
         // A lane ends at its first message that is not due, because no later one may overtake that.
-        let (mut found, mut ended) = (HashMap::<_, Vec<_>>::new(), HashSet::new());
+        let mut found = HashMap::<_, Vec<_>>::new();
+        let mut ended = HashSet::new();
         for [_, id, key, due, small, payload, traceparent, attempts, retry, now] in rows {
             let lane = Lane::of(&id, &key);
             if !is_true(&due) || ended.contains(&lane) {
                 ended.insert(lane);
                 continue;
             }
-            let (target, is_retry) = (target.to_owned(), is_true(&retry));
+            let target = target.to_owned();
+            let is_retry = is_true(&retry);
             found.entry(lane).or_default().push(Due {
                 message: Message { id, target, key, payload, traceparent, is_retry },
                 has_payload: is_true(&small),
@@ -136,7 +140,8 @@ impl Backend {
     /// it is a retry, and the current time.
     fn lanes_query(&self, target: &str, lanes: &[(Lane, usize)]) -> String {
         let Syntax { now, by_index, outbox_by, for_each_key, .. } = self.syntax();
-        let (mut keys, mut ids, mut parts) = (Vec::new(), Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut ids = Vec::new();
         for (lane, limit) in lanes {
             match lane {
                 Lane::Key(key) => keys.push((self.literal(key), *limit)),
@@ -151,8 +156,10 @@ impl Backend {
             "SELECT created_at, id, message_key, state = 'ready' AND next_at <= {now}, {small}, \
              CASE WHEN {small} THEN payload END, {trace}, attempts, last_error <> '', {now} FROM"
         );
+        let mut parts = Vec::new();
         if !keys.is_empty() {
-            let (table, target) = (outbox_by("in_order"), self.literal(target));
+            let table = outbox_by("in_order");
+            let target = self.literal(target);
             let query = format!(
                 "{select} {table} WHERE target = {target} AND message_key = {{key}} AND state <> 'gave_up' \
                  ORDER BY created_at, id LIMIT {{limit}}"
@@ -172,7 +179,8 @@ impl Backend {
             self.syntax().by_index,
             self.literal(id)
         );
-        Ok(self.select(&sql).await?.0.pop().map(|[payload]| payload))
+        let (mut rows, _primary) = self.select(&sql).await?;
+        Ok(rows.pop().map(|[payload]| payload))
     }
 
     /// Keeps other proxies off these messages up to the time `until`, which also identifies the claim. Returns the ids that it
@@ -183,16 +191,18 @@ impl Backend {
         read_at: i64,
         until: i64,
     ) -> Result<HashSet<String>, BackendError> {
-        let (claim, unchanged) =
-            (format!("next_at = {until}"), format!("state = 'ready' AND next_at <= {read_at}"));
+        let claim = format!("next_at = {until}");
+        let unchanged = format!("state = 'ready' AND next_at <= {read_at}");
         if self.update_messages(&claim, &unchanged, ids).await? == ids.len() as u64 {
             return Ok(ids.iter().map(ToString::to_string).collect());
         }
 
         // Some were taken. The count does not say which, so look for the rows that have this claim's time.
-        let (by_index, ids) = (self.syntax().by_index, self.literals(ids));
+        let by_index = self.syntax().by_index;
+        let ids = self.literals(ids);
         let sql = format!("{by_index}SELECT id FROM atone.outbox WHERE id IN ({ids}) AND {claim}");
-        Ok(self.select(&sql).await?.0.into_iter().flat_map(|row: [_; 1]| row).collect())
+        let (rows, _primary) = self.select(&sql).await?;
+        Ok(rows.into_iter().map(|[id]| id).collect())
     }
 
     /// Records the failed calls in their messages' rows, except for messages that another proxy has claimed meanwhile.
