@@ -144,6 +144,13 @@ struct Version<'s> {
     effect: Effect<'s>,
 }
 
+/// The rows of one table whose undecided changes concern a read.
+struct ConcernedRows<'a> {
+    entry: &'a Arc<Entry>,
+    /// The rows' *canonical* keys, whose bytes are equal whenever the database treats two keys as equal.
+    keys: BTreeSet<&'a Datum>,
+}
+
 /// Until when a session tries to pin a snapshot. It tries for a moment even if it wants no lock wait.
 pub fn pin_deadline(lock_wait: Duration) -> Instant {
     Instant::now() + lock_wait.max(Duration::from_secs(1))
@@ -224,10 +231,14 @@ impl CommittedRead<'_> {
 
         // A row that the reader's local transaction has changed (`snapshot.changed`) keeps that version. For any other, its
         // oldest change has the image to show, if the snapshot certainly lies within the time of its global lock.
-        let treatment = |key: &LockKey, versions: &[Version<'_>]| match () {
-            () if snapshot.changed.contains(key) => Treatment::Keep,
-            () if snapshot.has_images_of(&versions[0].suspect.seen) => Treatment::Replace,
-            () => Treatment::Unknown,
+        let treatment = |key: &LockKey, versions: &[Version<'_>]| {
+            if snapshot.changed.contains(key) {
+                Treatment::Keep
+            } else if snapshot.has_images_of(&versions[0].suspect.seen) {
+                Treatment::Replace
+            } else {
+                Treatment::Unknown
+            }
         };
         let guess = self.rows_in(window, snapshot, &treatment).await?.ok_or(NoImages::UNSURE)?;
 
@@ -259,12 +270,10 @@ impl CommittedRead<'_> {
     /// The undecided rows that concern the read. `None` if a branch that may concern it has ended after `since`.
     async fn look(&self, since: Moment) -> Result<Option<Guess>, NoImages> {
         // No snapshot is pinned yet, so an image is certain only while all changes of its row are still undecided.
-        let treatment = |_: &LockKey, versions: &[Version<'_>]| match versions
-            .iter()
-            .all(|version| version.suspect.seen.state == BranchState::Undecided)
-        {
-            true => Treatment::Replace,
-            false => Treatment::Unknown,
+        let treatment = |_: &LockKey, versions: &[Version<'_>]| {
+            let are_all_undecided =
+                versions.iter().all(|version| version.suspect.seen.state == BranchState::Undecided);
+            if are_all_undecided { Treatment::Replace } else { Treatment::Unknown }
         };
         self.rows_in(Window::since(since), &KeptSnapshot::default(), &treatment).await
     }
@@ -311,9 +320,8 @@ impl CommittedRead<'_> {
         let unknown =
             if self.undecided.coordinator().connected() { Ok(None) } else { Err(NoImages::NO_LEADER) };
 
-        // Find the rows for which a change has no proof. `concerned` has their keys by table. The keys are *canonical*: their
-        // bytes are equal whenever the database treats two keys as equal.
-        let mut concerned = BTreeMap::<&str, (&Arc<Entry>, BTreeSet<&Datum>)>::new();
+        // Find the rows for which a change has no proof, by table name.
+        let mut concerned = BTreeMap::<&str, ConcernedRows<'_>>::new();
         let conditions = Vec::from_iter(parts.iter().map(|part| part.condition(self.constants)));
         for suspect in &suspects {
             // `Undecided` only says that the branch still holds its locks, which it also does while it is being undone.
@@ -329,33 +337,34 @@ impl CommittedRead<'_> {
                 };
             };
             for (part, condition) in parts.iter().zip(&conditions) {
-                // `are_its_own` says which of the record's tables this part reads. `has_met` is true for a change that has no
-                // proof. A part lacks `conditions` if its table's definition is unknown, and such a table cannot be replaced.
-                let are_its_own = Vec::from_iter(record.tables.iter().map(|shape| part.is(shape)));
-                for effect in record.effects().filter(|effect| are_its_own[effect.row.table as usize]) {
-                    if part.has_met(
-                        condition,
-                        Changes::Visible,
-                        &record.tables[effect.row.table as usize],
-                        effect,
-                    ) {
-                        let entry = &part.conditions.ok_or(NoImages::OTHER_TABLES)?.entry;
-                        concerned
-                            .entry(&entry.name)
-                            .or_insert((entry, BTreeSet::new()))
-                            .1
-                            .insert(&effect.row.canonical);
+                let reads_table = Vec::from_iter(record.tables.iter().map(|shape| part.is(shape)));
+                for effect in record.effects() {
+                    let table = effect.row.table as usize;
+                    if !reads_table[table] {
+                        continue;
                     }
+                    let lacks_proof =
+                        part.has_met(condition, Changes::Visible, &record.tables[table], effect);
+                    if !lacks_proof {
+                        continue;
+                    }
+
+                    // A part lacks `conditions` if its table's definition is unknown, and such a table cannot be replaced.
+                    let entry = &part.conditions.ok_or(NoImages::OTHER_TABLES)?.entry;
+                    let rows = concerned
+                        .entry(&entry.name)
+                        .or_insert(ConcernedRows { entry, keys: BTreeSet::new() });
+                    rows.keys.insert(&effect.row.canonical);
                 }
             }
         }
-        if concerned.values().map(|(_, keys)| keys.len()).sum::<usize>() > MAX_ROWS {
+        if concerned.values().map(|rows| rows.keys.len()).sum::<usize>() > MAX_ROWS {
             return Err(NoImages("more than 1000 undecided rows concern it"));
         }
 
         // All changes of those rows count, also the ones that would be harmless alone.
         let mut guess = Guess { since: window.since, ..Guess::default() };
-        for (entry, keys) in concerned.values() {
+        for ConcernedRows { entry, keys } in concerned.values() {
             for versions in versions_of(entry, keys, &suspects)?.into_values() {
                 let row = versions[0].effect.row;
                 let index = entry.table.as_ref().map_err(|_| NoImages::TABLE)?.key.name.as_str().into();
@@ -368,18 +377,7 @@ impl CommittedRead<'_> {
                     Treatment::Keep => continue,
                     Treatment::Unknown => return unknown,
                 }
-                guess.writers.extend(versions.iter().map(|version| version.suspect.seen.branch.xid));
-                guess.rows.entry(entry.name.clone()).or_default().push(old_row(&versions)?);
-                guess.branches.extend(versions.iter().map(|version| version.suspect.seen.branch.id));
-
-                // Remember the hidden changes, which the reader must not overwrite later. Only those from before the read count.
-                // Without Atone, too, a read does not see a change that begins after it, and nothing keeps its client from
-                // overwriting that.
-                let earlier =
-                    versions.iter().filter(|version| version.suspect.seen.registered_at <= self.arrived);
-                guess.stale.extend(earlier.filter_map(|Version { suspect, index, .. }| {
-                    Some(StaleRow::new(suspect.seen.branch.xid, suspect.record.clone()?, *index))
-                }));
+                guess.add_row(entry, &versions, self.arrived)?;
             }
         }
         Ok(Some(guess))
@@ -394,19 +392,19 @@ fn versions_of<'s>(
 ) -> Result<BTreeMap<&'s Datum, Vec<Version<'s>>>, NoImages> {
     // An image can stand in only for a row of a table with a key, and without row security, partitions or inheritance.
     let is_plain = !entry.has_row_security() && !entry.may_share_rows() && entry.heirs().is_empty();
-    let shape = Shape::of(
-        entry.table.as_ref().ok().filter(|table| is_plain && !table.is_keyless()).ok_or(NoImages::TABLE)?,
-    );
+    let current_shape = match &entry.table {
+        Ok(table) if is_plain && !table.is_keyless() => Shape::of(table),
+        _ => return Err(NoImages::TABLE),
+    };
     let mut rows = BTreeMap::<_, Vec<_>>::new();
-    for (suspect, record) in suspects.iter().filter_map(|suspect| Some((suspect, suspect.record.as_ref()?))) {
+    for suspect in suspects {
+        let Some(record) = &suspect.record else { continue };
         for (index, effect) in record.effects().enumerate() {
-            let then = &record.tables[effect.row.table as usize];
-            if !entry.is(then) || !keys.contains(&effect.row.canonical) {
+            let recorded_shape = &record.tables[effect.row.table as usize];
+            if !entry.is(recorded_shape) || !keys.contains(&effect.row.canonical) {
                 continue;
             }
-
-            // `then` is the table's definition as the undo record has it.
-            if **then != shape {
+            if **recorded_shape != current_shape {
                 return Err(NoImages("its table was altered after the change"));
             }
             rows.entry(&effect.row.canonical).or_default().push(Version { suspect, index, effect });
@@ -425,7 +423,8 @@ fn old_row(versions: &[Version<'_>]) -> Result<OldRow, NoImages> {
     }
 
     // Two branches have the same moment if the view has learned of them together.
-    if matches!(versions, [first, second, ..] if first.suspect.seen.registered_at == second.suspect.seen.registered_at)
+    if let [first, second, ..] = versions
+        && first.suspect.seen.registered_at == second.suspect.seen.registered_at
     {
         return Err(NoImages("the proxy does not know which of a row's changes was the first"));
     }
@@ -445,6 +444,31 @@ fn old_row(versions: &[Version<'_>]) -> Result<OldRow, NoImages> {
 }
 
 impl Guess {
+    /// Adds the before image of a row with these changes. `read_arrived` is the moment at which the read arrived.
+    fn add_row(
+        &mut self,
+        entry: &Entry,
+        versions: &[Version<'_>],
+        read_arrived: Moment,
+    ) -> Result<(), NoImages> {
+        self.rows.entry(entry.name.clone()).or_default().push(old_row(versions)?);
+        for Version { suspect, index, .. } in versions {
+            let branch = &suspect.seen.branch;
+            self.writers.insert(branch.xid);
+            self.branches.insert(branch.id);
+
+            // Remember the hidden changes, which the reader must not overwrite later. Only those from before the read count.
+            // Without Atone, too, a read does not see a change that begins after it, and nothing keeps its client from
+            // overwriting that.
+            if suspect.seen.registered_at <= read_arrived
+                && let Some(record) = &suspect.record
+            {
+                self.stale.push(StaleRow::new(branch.xid, record.clone(), *index));
+            }
+        }
+        Ok(())
+    }
+
     /// The uses of tables that must be replaced. `uses` are those that were made from these `conditions`.
     pub fn replacements<'a, 't>(
         &'a self,
@@ -460,8 +484,12 @@ impl Guess {
             let columns = selected_columns(table, used.columns.as_deref())?;
             Some(Replacement { place, entry: &used.rows.entry, table, columns, rows })
         };
-        let concerned =
-            uses.tables.iter().filter_map(|used| Some((used, self.rows.get(&used.rows.entry.name)?)));
-        concerned.map(|(used, rows)| replacement(used, rows).ok_or(NoImages::FORM)).collect()
+        let mut replacements = Vec::new();
+        for used in &uses.tables {
+            if let Some(rows) = self.rows.get(&used.rows.entry.name) {
+                replacements.push(replacement(used, rows).ok_or(NoImages::FORM)?);
+            }
+        }
+        Ok(replacements)
     }
 }

@@ -298,15 +298,19 @@ impl DdlWatch {
     /// The closed tables that a statement may use.
     pub fn mentioned_in(&self, text: &[u8]) -> Vec<Mentioned> {
         self.refresh();
-        let mentioned = |(table, since): (String, Instant)| {
-            // A name without a dot is `FENCE`, which stands for the whole database.
-            let (is_named, is_qualified) = match table.split_once('.') {
-                Some((schema, name)) => (has_word(text, name), has_word(text, schema)),
-                None => (table == FENCE && USING_TABLES.iter().any(|word| has_word(text, word)), true),
-            };
-            is_named.then_some(Mentioned { table, is_qualified, since })
-        };
-        self.closed.list().into_iter().filter_map(mentioned).collect()
+        let mut mentioned = Vec::new();
+        for (table, since) in self.closed.list() {
+            if let Some((schema, name)) = table.split_once('.') {
+                if has_word(text, name) {
+                    let is_qualified = has_word(text, schema);
+                    mentioned.push(Mentioned { table, is_qualified, since });
+                }
+            } else if table == FENCE && USING_TABLES.iter().any(|word| has_word(text, word)) {
+                // `FENCE` stands for the whole database.
+                mentioned.push(Mentioned { table, is_qualified: true, since });
+            }
+        }
+        mentioned
     }
 }
 
@@ -318,15 +322,15 @@ pub fn keys_to_await(
     is_ahead: impl Fn(&Mentioned) -> bool,
     reservations: &mut Reservations,
 ) -> Locks {
-    // `later` are the tables whose DDL comes after this transaction, and `earlier` those whose DDL comes first. `false` asks for
-    // the fence key of a table that is written, and not only referenced.
-    let (later, earlier): (Vec<_>, Vec<_>) = tables.into_iter().partition(is_ahead);
-    let keys = |tables: Vec<Mentioned>| Locks {
+    let (tables_to_enter, tables_to_await): (Vec<_>, Vec<_>) = tables.into_iter().partition(is_ahead);
+
+    // `false` asks for the fence key of a table that is written, and not only referenced.
+    let fence_keys = |tables: Vec<Mentioned>| Locks {
         shared: tables.iter().map(|one| LockKey::fence(&one.table, false)).collect(),
         ..Locks::default()
     };
-    reservations.enter_tables(xid, keys(later));
-    keys(earlier)
+    reservations.enter_tables(xid, fence_keys(tables_to_enter));
+    fence_keys(tables_to_await)
 }
 
 /// Whether the text has this word as a whole, in any case. Strings and comments count too.

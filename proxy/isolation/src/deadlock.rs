@@ -19,9 +19,6 @@
 //! The database knows only connections, so the coordinator also asks for *bindings*: the global transaction of a connection that
 //! blocks others. An XA branch stays prepared in the database until the decision. It keeps its row locks, but has no connection.
 //! A made-up number stands for it in the place of a connection id.
-//!
-//! In `watch`, the statements that have run for `WAIT_THRESHOLD` are the *long* ones, and a wait is a pair of the waiting
-//! connection and its blocker.
 
 use super::cancels::Cancels;
 use super::interrupt::{InterruptGate, InterruptOutcome};
@@ -95,6 +92,16 @@ struct Statement {
     since: Option<Instant>,
     gate: Arc<InterruptGate>,
 }
+
+/// A statement that has been in the database for `WAIT_THRESHOLD` or longer.
+#[derive(Clone, Copy)]
+struct LongStatement {
+    xid: Xid,
+    since: Instant,
+}
+
+/// The long statements, by connection id.
+type LongStatements = BTreeMap<u64, LongStatement>;
 
 struct Report {
     waiting: Waiting,
@@ -193,8 +200,8 @@ impl DeadlockMonitor {
         let mut state = self.state();
         state.running.insert(connection, Statement { xid, since: Some(Instant::now()), gate });
         self.begun.notify_one();
-        if let Some(member) = state.bound.get_mut(&connection)
-            && std::mem::take(&mut member.reported)
+        if let Some(session) = state.bound.get_mut(&connection)
+            && std::mem::take(&mut session.reported)
         {
             // The session is no longer idle, so those that wait for it depend only on this statement's waits.
             self.send_binding(connection, None);
@@ -233,8 +240,8 @@ impl DeadlockMonitor {
     /// Runs forever. The database is queried only while some statement runs long.
     #[dyn_future]
     pub async fn watch(self: Arc<Self>, backend: Arc<Backend>) {
-        // `before` has the connections with long statements at the previous query.
-        let mut before = BTreeSet::new();
+        // The connections that had long statements at the previous query.
+        let mut previous_connections = BTreeSet::new();
 
         // `pause` is the wait between two queries beyond `WAIT_THRESHOLD`.
         let mut pause = Duration::ZERO;
@@ -246,8 +253,8 @@ impl DeadlockMonitor {
             // poll at the same rate.
             tokio::time::sleep(WAIT_THRESHOLD + pause.mul_f64(rand::random_range(1.0..1.5))).await;
             let long = self.state().long();
-            let all = self.state().watches_all();
-            if long.is_empty() && !all {
+            let watches_all = self.state().watches_all();
+            if long.is_empty() && !watches_all {
                 pause = Duration::ZERO;
                 self.report_waits(&long, BTreeMap::new());
                 continue;
@@ -266,7 +273,7 @@ impl DeadlockMonitor {
                 Ok(mut waits) => {
                     // A wait for a connection that has changed its transaction during the query may be stale.
                     waits.retain(|(_, blocker)| !reused.contains(blocker));
-                    self.report_waits(&long, reachable(&long, &waits, all));
+                    self.report_waits(&long, reachable(&long, &waits, watches_all));
                 }
                 Err(error) => {
                     tracing::debug!(resource = self.resource, %error, "cannot query row lock waits");
@@ -275,14 +282,14 @@ impl DeadlockMonitor {
             }
 
             // Back off while the same statements keep running.
-            let same = long.keys().copied().collect::<BTreeSet<_>>();
-            pause = if same == before {
+            let connections = long.keys().copied().collect::<BTreeSet<_>>();
+            pause = if connections == previous_connections {
                 (pause * 2).clamp(WAIT_THRESHOLD, MAX_POLL_INTERVAL - WAIT_THRESHOLD)
             } else {
                 Duration::ZERO
             };
             pause = pause.max(least_pause);
-            before = same;
+            previous_connections = connections;
         }
     }
 
@@ -292,7 +299,7 @@ impl DeadlockMonitor {
         let mut waits = backend.row_lock_waits().await?;
         let mut prepared = BTreeMap::new();
         let long = self.state().long();
-        for (connection, (xid, since)) in long {
+        for (connection, LongStatement { xid, since }) in long {
             // Only a statement that has run very long, and waits for no connection, is suspected of waiting for a
             // prepared branch.
             let is_explained =
@@ -318,16 +325,15 @@ impl DeadlockMonitor {
     }
 
     /// Reports new waits and those due again. Statements that ended during the query are left out.
-    fn report_waits(&self, long: &BTreeMap<u64, (Xid, Instant)>, mut waits: BTreeMap<u64, Waiting>) {
+    fn report_waits(&self, long: &LongStatements, mut waits: BTreeMap<u64, Waiting>) {
         let mut state = self.state();
 
         // A long statement's wait counts only if the same statement still runs. Other connections are not tracked here, so their
         // waits stay.
-        waits.retain(|connection, _| match long.get(connection) {
-            Some(same) => {
-                state.running.get(connection).is_some_and(|s| (s.xid, s.since) == (same.0, Some(same.1)))
-            }
-            None => true,
+        waits.retain(|connection, _| {
+            let Some(queried) = long.get(connection) else { return true };
+            let running = state.running.get(connection);
+            running.is_some_and(|running| running.xid == queried.xid && running.since == Some(queried.since))
         });
 
         // Report the end of each wait that is gone, and then each wait that is new, changed or due.
@@ -336,15 +342,14 @@ impl DeadlockMonitor {
         let now = Instant::now();
         let mut reported = BTreeMap::new();
         for (connection, waiting) in waits {
-            let before = state.reported.remove(&connection);
-            let state = before.filter(|before| before.waiting == waiting && before.due > now);
-            reported.insert(
-                connection,
-                state.unwrap_or_else(|| {
+            let report = match state.reported.remove(&connection) {
+                Some(earlier) if earlier.waiting == waiting && earlier.due > now => earlier,
+                _ => {
                     self.send_wait(connection, waiting.xid, waiting.by.clone());
                     Report { waiting, due: now + REPORT_INTERVAL }
-                }),
-            );
+                }
+            };
+            reported.insert(connection, report);
         }
         state.reported = reported;
     }
@@ -367,10 +372,10 @@ impl DeadlockMonitor {
             if let Some(xid) = state.prepared.get(connection) {
                 self.send_binding(*connection, Some(*xid));
             }
-            let runs = state.running.contains_key(connection);
-            if let Some(member) = state.bound.get_mut(connection).filter(|_| !runs) {
-                member.reported = true;
-                self.send_binding(*connection, Some(member.xid));
+            let is_idle = !state.running.contains_key(connection);
+            if is_idle && let Some(session) = state.bound.get_mut(connection) {
+                session.reported = true;
+                self.send_binding(*connection, Some(session.xid));
             }
         }
     }
@@ -385,7 +390,7 @@ impl DeadlockMonitor {
             Some(statement) if statement.xid == xid => statement.gate.clone(),
             _ => return,
         };
-        let waits = async || match self.waits(backend).await {
+        let still_waits = async || match self.waits(backend).await {
             Ok(waits) => chain.windows(2).all(|pair| waits.contains(&(pair[0], pair[1]))),
             Err(error) => {
                 tracing::debug!(resource = self.resource, %error, "cannot query row lock waits");
@@ -393,8 +398,9 @@ impl DeadlockMonitor {
             }
         };
         let shown = cycle.join(" waits for ");
-        let yielded = tokio::time::timeout(INTERRUPT_TIMEOUT, gate.interrupt_if_waiting(cycle, waits)).await;
-        match yielded.unwrap_or_else(|_| InterruptOutcome::Failed("the database timed out".into())) {
+        let outcome =
+            tokio::time::timeout(INTERRUPT_TIMEOUT, gate.interrupt_if_waiting(cycle, still_waits)).await;
+        match outcome.unwrap_or_else(|_| InterruptOutcome::Failed("the database timed out".into())) {
             InterruptOutcome::Interrupted => {
                 tracing::info!(resource = self.resource, %xid, connection, cycle = shown, "interrupted a deadlock victim");
             }
@@ -467,11 +473,16 @@ impl State {
         self.queued > 0 && self.asked_for_all.is_some_and(|at| at.elapsed() < WATCH_ALL_FOR)
     }
 
-    /// The statements that have been in the database for `WAIT_THRESHOLD` or longer, by connection, each with its xid and start.
-    fn long(&self) -> BTreeMap<u64, (Xid, Instant)> {
-        let running = self.running.iter();
-        let running = running.filter_map(|(connection, s)| Some((*connection, (s.xid, s.since?))));
-        running.filter(|(_, (_, since))| since.elapsed() >= WAIT_THRESHOLD).collect()
+    fn long(&self) -> LongStatements {
+        let mut long = LongStatements::new();
+        for (connection, statement) in &self.running {
+            if let Some(since) = statement.since
+                && since.elapsed() >= WAIT_THRESHOLD
+            {
+                long.insert(*connection, LongStatement { xid: statement.xid, since });
+            }
+        }
+        long
     }
 }
 
@@ -488,9 +499,9 @@ impl Drop for Running<'_> {
 impl Drop for Registration {
     fn drop(&mut self) {
         let mut state = self.all.state();
-        let Some(member) = state.bound.get(&self.connection) else { return };
-        if member.number == self.number {
-            if member.reported {
+        let Some(session) = state.bound.get(&self.connection) else { return };
+        if session.number == self.number {
+            if session.reported {
                 self.all.send_binding(self.connection, None);
             }
             state.bound.remove(&self.connection);
@@ -500,25 +511,23 @@ impl Drop for Registration {
 }
 
 /// The part of the wait-for graph that is reachable from the long-running statements, or the `whole` graph.
-fn reachable(
-    long: &BTreeMap<u64, (Xid, Instant)>,
-    waits: &[(u64, u64)],
-    whole: bool,
-) -> BTreeMap<u64, Waiting> {
-    let mut all: BTreeMap<u64, Waiting> = BTreeMap::new();
-    let mut next: Vec<u64> = long.keys().copied().collect();
-    next.extend(waits.iter().filter(|_| whole).map(|(waiter, _)| waiter));
-    while let Some(connection) = next.pop() {
+fn reachable(long: &LongStatements, waits: &[(u64, u64)], whole: bool) -> BTreeMap<u64, Waiting> {
+    let mut graph: BTreeMap<u64, Waiting> = BTreeMap::new();
+    let mut to_visit: Vec<u64> = long.keys().copied().collect();
+    if whole {
+        to_visit.extend(waits.iter().map(|(waiter, _)| waiter));
+    }
+    while let Some(connection) = to_visit.pop() {
         let by: Vec<u64> =
             waits.iter().filter(|(waiter, _)| *waiter == connection).map(|(_, by)| *by).collect();
-        if by.is_empty() || all.contains_key(&connection) {
+        if by.is_empty() || graph.contains_key(&connection) {
             continue;
         }
-        next.extend(&by);
-        let xid = long.get(&connection).map(|(xid, _)| *xid);
-        all.insert(connection, Waiting { xid, by });
+        to_visit.extend(&by);
+        let xid = long.get(&connection).map(|statement| statement.xid);
+        graph.insert(connection, Waiting { xid, by });
     }
-    all
+    graph
 }
 
 #[cfg(test)]
@@ -527,7 +536,7 @@ mod tests {
 
     #[test]
     fn only_waits_reachable_from_global_transactions_are_reported() {
-        let long = BTreeMap::from([(1, (Xid::from_u128(7), Instant::now()))]);
+        let long = BTreeMap::from([(1, LongStatement { xid: Xid::from_u128(7), since: Instant::now() })]);
         let reported = reachable(&long, &[(1, 2), (1, 3), (3, 4), (4, 1), (8, 9)], false);
         assert_eq!(reported.keys().copied().collect::<Vec<_>>(), [1, 3, 4]);
         assert_eq!((reported[&1].xid, reported[&1].by.as_slice()), (Some(Xid::from_u128(7)), &[2, 3][..]));

@@ -61,17 +61,24 @@ pub(crate) fn is_shown_alike(kind: &ColumnKind) -> bool {
     *kind == ColumnKind::Number || kind.is_mysql_text() || kind.is_postgres_type(&SHOWN_ALIKE)
 }
 
-/// The names of a table's unique indexes, each with whether a lock key shows its values as the server does.
-fn indexes<'t>(entry: &Entry, table: &'t Table) -> Vec<(&'t str, bool)> {
-    // The two may differ for an index on a column's prefix, and for a column that converts what it stores, as by padding or
+/// A unique index of a table.
+#[derive(Clone, Copy)]
+struct UniqueIndex<'t> {
+    name: &'t str,
+    /// A lock key shows the index's values as the server does.
+    is_shown_alike: bool,
+}
+
+fn unique_indexes<'t>(entry: &Entry, table: &'t Table) -> Vec<UniqueIndex<'t>> {
+    // The shown values may differ for an index on a column's prefix, and for a column that converts what it stores, as by padding or
     // rounding. Such a column's storage is not `Plain`.
-    let plain = |key: &'t Key| {
+    let on_columns = |key: &'t Key| {
         let is_alike = key.parts.iter().all(|part| {
             part.prefix.is_none()
                 && table.storage(part.column) == Storage::Plain
                 && is_shown_alike(&table.columns[part.column].kind)
         });
-        (key.name.as_str(), is_alike)
+        UniqueIndex { name: &key.name, is_shown_alike: is_alike }
     };
 
     // A *derived* index is on expressions or generated columns. It is *exact* if the proxy computes its values as the
@@ -82,11 +89,11 @@ fn indexes<'t>(entry: &Entry, table: &'t Table) -> Vec<(&'t str, bool)> {
             .parts
             .iter()
             .all(|part| part.prefix.is_none() && part.kind.as_ref().is_none_or(is_shown_alike));
-        (index.name.as_str(), is_exact && is_alike)
+        UniqueIndex { name: &index.name, is_shown_alike: is_exact && is_alike }
     };
     std::iter::once(&table.key)
         .chain(&table.uniques)
-        .map(plain)
+        .map(on_columns)
         .chain(table.derived.iter().map(derived))
         .collect()
 }
@@ -102,18 +109,24 @@ impl Duplicate {
         value: Option<&str>,
         reserved: &Locks,
     ) -> Option<Self> {
-        let index =
-            indexes(entry, entry.table.as_ref().ok()?).into_iter().find(|(name, _)| names_index(name));
-        let is_in_index =
-            |key: &&LockKey| key.table() == entry.name && index.is_some_and(|(name, _)| key.index() == name);
+        let table = entry.table.as_ref().ok()?;
+        let index = unique_indexes(entry, table).into_iter().find(|index| names_index(index.name));
+        let is_in_index = |key: &&LockKey| {
+            key.table() == entry.name && index.is_some_and(|index| key.index() == index.name)
+        };
+
         // A trigger may have stored other values than the statement gives.
-        let has_triggers = entry.has_triggers();
-        let reserved = reserved.exclusive.iter().filter(|key| !has_triggers && is_in_index(key));
+        let reserved = if entry.has_triggers() {
+            KeySet::default()
+        } else {
+            reserved.exclusive.iter().filter(is_in_index).cloned().collect()
+        };
+        let are_words_comparable = index.is_some_and(|index| index.is_shown_alike);
         Some(Self {
             entry: entry.clone(),
-            index: index.map(|(name, _)| name.to_owned()),
-            reserved: reserved.cloned().collect(),
-            words: value.filter(|_| index.is_some_and(|(_, is_alike)| is_alike)).and_then(words_of),
+            index: index.map(|index| index.name.to_owned()),
+            reserved,
+            words: if are_words_comparable { value.and_then(words_of) } else { None },
         })
     }
 
@@ -169,10 +182,12 @@ impl KeyTest for Duplicate {
         if !is_in_index {
             return false;
         }
-        let shown = Some(key.shown()).filter(|shown| shown.len() <= MAX_SHOWN).and_then(words_of);
+        // The statement has expected to store this very key.
+        if self.reserved.contains(key) {
+            return true;
+        }
+        let shown = if key.shown().len() <= MAX_SHOWN { words_of(key.shown()) } else { None };
         match (&self.words, shown) {
-            // The statement has expected to store this very key.
-            _ if self.reserved.contains(key) => true,
             // The message has further words around the value.
             (Some(words), Some(shown)) => shown.is_subset(words),
             // The words cannot be compared. If the statement has reserved keys of this index, it is one of those.

@@ -78,8 +78,13 @@ impl State {
 
 impl Default for Enlistment {
     fn default() -> Self {
-        let (state, wanted, drained) = Default::default();
-        Self { state, wanted, drained, requested: Cache::new(CAPACITY), followed: Cache::new(CAPACITY) }
+        Self {
+            state: Mutex::default(),
+            wanted: Notify::new(),
+            drained: Notify::new(),
+            requested: Cache::new(CAPACITY),
+            followed: Cache::new(CAPACITY),
+        }
     }
 }
 
@@ -105,7 +110,13 @@ impl Enlistment {
             return Some(true);
         }
         let state = self.state();
-        state.tables.contains(name).then_some(true).or(state.is_leased().then_some(false))
+        if state.tables.contains(name) {
+            Some(true)
+        } else if state.is_leased() {
+            Some(false)
+        } else {
+            None
+        }
     }
 
     /// Lets a statement run unchecked, if it reaches no enlisted table.
@@ -126,7 +137,8 @@ impl Enlistment {
 
         // An enlisted name is in lower case and has no schema. Most names are in lower case already, so this first
         // try allocates nothing.
-        if is_requested(&table[table.bytes().rposition(|byte| byte == b'.').map_or(0, |dot| dot + 1)..]) {
+        let name_start = table.bytes().rposition(|byte| byte == b'.').map_or(0, |dot| dot + 1);
+        if is_requested(&table[name_start..]) {
             return;
         }
         let name = enlisted_name(table);
@@ -168,11 +180,10 @@ impl Enlistment {
 
             // Renew the lease until the local writes stop. Each request tells the coordinator which version of the list this
             // proxy has, and which of its tables are still busy. The loop needs no pause, because the coordinator holds back the
-            // answer to a renewal for a short time unless the list changes or a table is busy. `written` is when this loop last
-            // noticed a local write.
+            // answer to a renewal for a short time unless the list changes or a table is busy.
             let mut holder = rand::random();
-            let mut written = Instant::now();
-            while written.elapsed() < IDLE {
+            let mut last_write_seen = Instant::now();
+            while last_write_seen.elapsed() < IDLE {
                 if !self.state().busy().is_empty() {
                     // After a timeout, the tables that are still busy are reported as such below.
                     let _ = tokio::time::timeout(DRAIN_WAIT, self.await_drained()).await;
@@ -180,7 +191,7 @@ impl Enlistment {
                 let (seen, busy) = {
                     let mut state = self.state();
                     if std::mem::take(&mut state.writes) > 0 || !state.running.is_empty() {
-                        written = Instant::now();
+                        last_write_seen = Instant::now();
                     }
                     (state.version, state.busy())
                 };
@@ -210,7 +221,8 @@ impl Enlistment {
     fn install(&self, Lease { version, tables }: Lease, asked: Instant) {
         let mut state = self.state();
         if version != state.version {
-            (state.version, state.tables) = (version, tables.into_iter().collect());
+            state.version = version;
+            state.tables = tables.into_iter().collect();
         }
         state.leased_until = Some(asked + LEASE);
     }

@@ -62,7 +62,11 @@ pub struct FenceSite {
 }
 
 /// The transaction that holds a fence, and its only branch.
-pub(crate) type Holder = (Xid, BranchId);
+#[derive(Clone, Copy)]
+pub(crate) struct Holder {
+    xid: Xid,
+    branch: BranchId,
+}
 
 impl Fence {
     /// Lifts the fence and waits until that has taken effect.
@@ -87,9 +91,10 @@ impl FenceSite {
 
     /// Keeps a raised fence up. `interrupt` stops the statement if it becomes a deadlock victim, or loses its fence.
     pub(crate) fn keep_raised(self, holder: Holder, interrupt: Interrupt, victim: Victim) -> Fence {
-        let ((lift, asked), (done, lifted)) = (oneshot::channel(), oneshot::channel());
+        let (lift, lift_requested) = oneshot::channel();
+        let (done, lifted) = oneshot::channel();
         tasks::spawn("fence", async move {
-            self.keep(holder, Arc::new(InterruptGate::new(interrupt)), asked, victim).await;
+            self.keep(holder, Arc::new(InterruptGate::new(interrupt)), lift_requested, victim).await;
             drop(done);
         });
         Fence { lift, lifted }
@@ -120,7 +125,7 @@ impl FenceSite {
         loop {
             // If the statement may be the victim, the deadlock monitor watches it as one of the fence's transaction.
             let _running = (victim == Victim::Statement)
-                .then(|| self.monitor.begin(self.session, holder.0, gate.clone()));
+                .then(|| self.monitor.begin(self.session, holder.xid, gate.clone()));
             if timeout(RENEW, &mut lift).await.is_ok() {
                 break;
             }
@@ -131,19 +136,20 @@ impl FenceSite {
 
                     // The fence has had no gap if its former transaction is still active. If the status cannot be
                     // read, that is assumed.
-                    let stood = self.coordinator.status(former.0).await;
+                    let status = self.coordinator.status(former.xid).await;
                     self.release(former).await;
-                    if !matches!(stood, Ok(Some((TxStatus::Active, _))) | Err(_)) {
+                    let had_no_gap = matches!(status, Ok(Some((TxStatus::Active, _))) | Err(_));
+                    if !had_no_gap {
                         // An operator or the timeout ended the fence, so other transactions may hold locks by now. Interrupt the
                         // statement whether or not it waits (`async || true`). There is no deadlock cycle to report.
                         let statement =
                             timeout(RENEW, gate.interrupt_if_waiting(Vec::new(), async || true)).await;
-                        tracing::warn!(xid = %former.0, ?statement, "a fence was ended while its statement was running");
+                        tracing::warn!(xid = %former.xid, ?statement, "a fence was ended while its statement was running");
                         break;
                     }
                 }
                 Err(error) => {
-                    let xid = holder.0;
+                    let xid = holder.xid;
                     let resource = self.backend.name();
                     tracing::warn!(%xid, resource, %error, "cannot renew a fence; it expires {LEASE:?} after its last renewal");
                 }
@@ -160,20 +166,22 @@ impl FenceSite {
             return Err(read_only(backend));
         }
 
-        // The xid is not made to look older, which would favour it in a deadlock. The `false` leaves out the option by which a
-        // failed write prevents the commit.
-        let xid = coordinator.new_xid(Duration::ZERO, false);
+        // The xid is not made to look older, which would favour it in a deadlock.
+        let failed_write_prevents_commit = false;
+        let xid = coordinator.new_xid(Duration::ZERO, failed_write_prevents_commit);
         let branch = ids::branch();
         coordinator.begin(xid, &format!("fence of connection {}", self.session), LEASE).await?;
 
-        // A written table gets the full fence. One that foreign keys only reference gets the weaker kind (`true`), which only
-        // keeps others from changing which rows exist. A fence for the table name `FENCE` covers the whole database.
+        // A written table gets the full fence. One that foreign keys only reference gets the weaker kind, which only keeps others
+        // from changing which rows exist. A fence for the table name `FENCE` covers the whole database.
+        let full_fence = |table: &str| LockKey::fence(table, false);
+        let existence_fence = |table: &str| LockKey::fence(table, true);
         let shared = match &self.reach {
             Reach::Tables(Tables { written, referred }) => {
-                let referred = referred.difference(written).map(|table| LockKey::fence(table, true));
-                written.iter().map(|table| LockKey::fence(table, false)).chain(referred).collect()
+                let only_referred = referred.difference(written).map(|table| existence_fence(table));
+                written.iter().map(|table| full_fence(table)).chain(only_referred).collect()
             }
-            Reach::Everything => vec![LockKey::fence(FENCE, false)],
+            Reach::Everything => vec![full_fence(FENCE)],
         };
         let resource = backend.name().to_owned();
 
@@ -191,15 +199,16 @@ impl FenceSite {
             wait,
             session: 0,
         };
-        let taken = coordinator.register(register).await;
-        if taken.is_err() {
-            self.release((xid, branch)).await;
+        let holder = Holder { xid, branch };
+        if let Err(error) = coordinator.register(register).await {
+            self.release(holder).await;
+            return Err(error);
         }
-        taken.map(|_| (xid, branch))
+        Ok(holder)
     }
 
     /// Ends the fence's transaction. Reporting the branch as failed frees its locks at once and leaves nothing to undo.
-    async fn release(&self, (xid, branch): Holder) {
+    async fn release(&self, Holder { xid, branch }: Holder) {
         let coordinator = &self.coordinator;
         let released = async {
             coordinator.failed(xid, branch).await?;

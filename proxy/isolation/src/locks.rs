@@ -64,7 +64,9 @@ impl Locks {
     pub fn into_keys(mut self, counters: &DeclaredCounters) -> [Vec<LockKey>; 2] {
         // The counter locks become the shared ones. A former shared key becomes exclusive if it is a row of a table with
         // counters. Fence keys and existence locks, whose index names start with `EXISTENCE`, are not rows and stay shared.
-        for key in std::mem::replace(&mut self.shared, std::mem::take(&mut self.counter)) {
+        let formerly_shared = std::mem::take(&mut self.shared);
+        self.shared = std::mem::take(&mut self.counter);
+        for key in formerly_shared {
             let stays_shared =
                 key.is_fence() || key.index().starts_with(EXISTENCE) || !counters.covers(key.table());
             self.insert(key, stays_shared);
@@ -144,19 +146,32 @@ impl Locks {
 
     /// Adds the references and referenced values that differ between two states of a row. `None`: the row does not
     /// exist in that state.
-    pub fn changed(&mut self, table: &str, was: Option<&Captured>, is: Option<&Captured>) {
+    pub fn changed(&mut self, table: &str, before: Option<&Captured>, after: Option<&Captured>) {
         let none = References::default();
-        let [was, is] = [was, is].map(|row| row.map_or(&none, |row| &row.references));
-        let same = |a: &Canonical, b: &Canonical| (&a.index, &a.bytes) == (&b.index, &b.bytes);
+        let before = before.map_or(&none, |row| &row.references);
+        let after = after.map_or(&none, |row| &row.references);
 
-        // The first pass adds the values that the row has lost, and the second those that it has gained.
-        for (one, other) in [(was, is), (is, was)] {
-            let stays = |key| other.referenced.iter().any(|kept| same(kept, key));
-            self.exclusive
-                .extend(one.referenced.iter().filter(|key| !stays(key)).map(|key| lock_key(table, key)));
-            let stays = |to, key| other.parents.iter().any(|kept| &kept.0 == to && same(&kept.1, key));
-            let parents = one.parents.iter().filter(|(to, key)| !stays(to, key));
-            self.shared.extend(parents.map(|(to, key)| lock_key(to, key)));
+        // The first call adds the values that the row has lost, and the second those that it has gained.
+        self.add_references_missing_from(table, before, after);
+        self.add_references_missing_from(table, after, before);
+    }
+
+    /// Adds the references and referenced values that a row has in one `state`, and lacks in the `other`.
+    fn add_references_missing_from(&mut self, table: &str, state: &References, other: &References) {
+        let is_same = |a: &Canonical, b: &Canonical| a.index == b.index && a.bytes == b.bytes;
+        for key in &state.referenced {
+            if !other.referenced.iter().any(|other_key| is_same(other_key, key)) {
+                self.exclusive.insert(lock_key(table, key));
+            }
+        }
+        for (parent, key) in &state.parents {
+            if !other
+                .parents
+                .iter()
+                .any(|(other_parent, other_key)| other_parent == parent && is_same(other_key, key))
+            {
+                self.shared.insert(lock_key(parent, key));
+            }
         }
     }
 

@@ -93,12 +93,9 @@ impl UndecidedRows {
         let listed = BTreeMap::from_iter(backend.list_records(MAX_RECORDS + 1).await?);
 
         // `records` keeps the undone records after the table has dropped them, so it can outgrow the table and needs a limit too.
-        lists.take_if(|lists| {
-            lists.asked.elapsed() > LONGEST_GAP
-                || lists.records.len() > 2 * MAX_RECORDS
-                || listed.len() > MAX_RECORDS
-        });
+        lists.take_if(|lists| lists.asked.elapsed() > LONGEST_GAP || lists.records.len() > 2 * MAX_RECORDS);
         if listed.len() > MAX_RECORDS {
+            *lists = None;
             return Ok(());
         }
 
@@ -123,7 +120,9 @@ impl UndecidedRows {
                     undone_at: None,
                 }
             });
-            known.undone_at = known.undone_at.or(is_undone.then_some(now));
+            if is_undone && known.undone_at.is_none() {
+                known.undone_at = Some(now);
+            }
         }
         Ok(())
     }
@@ -157,11 +156,14 @@ impl UndecidedRows {
         // view was current after the snapshot, it has every branch of that snapshot. Otherwise the lists must have begun before
         // the snapshot, and they add the branches that the view lacks.
         let is_in_view = window.until != Moment::FUTURE;
+        let is_in_lists = window.since >= lists.since;
         let seen = self
             .view()
             .peek(|view| view.seen_in(window, xid, changes, &parts.iter().map(|part| part.row_set())));
+        if !is_in_view && !is_in_lists {
+            return Err(Unknown::Gap);
+        }
         let known = match seen {
-            _ if window.since < lists.since && !is_in_view => return Err(Unknown::Gap),
             Some(Seen::Branches(known)) => known,
             None if !is_in_view => Vec::new(),
             None | Some(Seen::Incomplete) => return Err(Unknown::Gap),
@@ -173,18 +175,18 @@ impl UndecidedRows {
         let mut suspects = Vec::new();
         let images = self.images(&Vec::from_iter(known.iter().map(|seen| seen.branch.clone()))).await;
         for (mut seen, images) in known.into_iter().zip(images) {
-            // The outer `Option` says whether the lists have its record, and the inner one when that was undone.
-            match lists.records.get(&id(&seen)).map(|listed| listed.undone_at) {
-                // The view has seen it end.
-                _ if seen.state != BranchState::Undecided => {}
-                // Its record is still there, so it is undecided.
-                Some(None) => {}
-                // It was undone before the snapshot, which therefore lacks its changes.
-                Some(Some(undone_at)) if undone_at <= window.since => continue,
-                // It has no record, and the lists would have noticed an undo since the snapshot.
-                None if window.since >= lists.since => continue,
-                // It was undone after the snapshot may have been taken, or may have been undone and deleted before the first list.
-                Some(Some(_)) | None => seen.state = BranchState::Undone,
+            if seen.state == BranchState::Undecided {
+                match lists.records.get(&id(&seen)) {
+                    // Its record is still there, so it is undecided.
+                    Some(Listed { undone_at: None, .. }) => {}
+                    // It was undone before the snapshot, which therefore lacks its changes.
+                    Some(Listed { undone_at: Some(undone_at), .. }) if *undone_at <= window.since => continue,
+                    // It has no record, and the lists would have noticed an undo since the snapshot.
+                    None if is_in_lists => continue,
+                    // It was undone after the snapshot may have been taken, or may have been undone and deleted before the
+                    // first list.
+                    Some(_) | None => seen.state = BranchState::Undone,
+                }
             }
 
             // Without a record, the branch's images cannot show that the read is unaffected.
@@ -195,13 +197,17 @@ impl UndecidedRows {
             suspects.push(Suspect { seen, record });
         }
 
+        if is_in_view {
+            return Ok(suspects);
+        }
+
         // Add the records that the view does not know, except for the reader's own and those undone before the snapshot.
-        for (&(writer, id), listed) in lists.records.iter().filter(|_| !is_in_view) {
+        for (&(writer, id), listed) in &lists.records {
             let is_known = self.view().peek(|view| view.has_branch(writer, id)) == Some(true);
-            if Some(writer) != xid
-                && !is_known
-                && listed.undone_at.is_none_or(|undone_at| undone_at > window.since)
-            {
+            let is_own = Some(writer) == xid;
+            let was_undone_before_snapshot =
+                listed.undone_at.is_some_and(|undone_at| undone_at <= window.since);
+            if !is_known && !is_own && !was_undone_before_snapshot {
                 suspects.push(Suspect { seen: unknown_branch(writer, id), record: listed.record.clone() });
             }
         }

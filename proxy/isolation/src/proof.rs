@@ -93,12 +93,17 @@ pub fn prove_harmless(
     // The second proof. Others may have added to the same counter, so a changed counter need not have the value of either image.
     let is_reliable = |at: usize| {
         !effect.is_counter_update
-            || effect.before.zip(after).is_some_and(|(one, other)| one.0[at] == other.0[at])
+            || effect.before.zip(after).is_some_and(|(before, after)| before.0[at] == after.0[at])
     };
-    let mut images = [effect.before, after.filter(|_| versions != Versions::Before)].into_iter().flatten();
-    images
-        .all(|image| condition.evaluate(&condition.tree, shape, image, &is_reliable) == Match::No)
-        .then_some(Proof(()))
+    let may_match =
+        |image: &Row| condition.evaluate(&condition.tree, shape, image, &is_reliable) != Match::No;
+    if effect.before.is_some_and(may_match) {
+        return None;
+    }
+    if versions == Versions::Both && after.is_some_and(may_match) {
+        return None;
+    }
+    Some(Proof(()))
 }
 
 impl<'a> Condition<'a> {
@@ -231,10 +236,10 @@ impl Domain {
             // The fourth pair of bytes is the display scale.
             Self::Numeric => Some([value.get(..6)?, value.get(8..)?].concat().into()),
             Self::Text => Some(unpadded().into()),
-            Self::AsciiText => value
-                .iter()
-                .all(|byte| (b' '..=b'~').contains(byte))
-                .then(|| unpadded().to_ascii_lowercase().into()),
+            Self::AsciiText => {
+                let is_printable_ascii = value.iter().all(|byte| (b' '..=b'~').contains(byte));
+                if is_printable_ascii { Some(unpadded().to_ascii_lowercase().into()) } else { None }
+            }
         }
     }
 }
@@ -251,8 +256,10 @@ impl Comparison {
             (Self::Within(range), Some(value)) => range.contains(&domain.integer(value)?),
             (Self::NotEqual(other), Some(value)) => domain.integer(value)? != *other,
         };
+        if !passes {
+            return Some(Match::No);
+        }
         Some(match domain {
-            _ if !passes => Match::No,
             // The normalized form ignores differences that the collation may not, so only a mismatch is certain.
             Domain::Text | Domain::AsciiText => Match::Perhaps,
             Domain::Digits | Domain::BigEndian | Domain::Bytes | Domain::Numeric => Match::Yes,
@@ -282,29 +289,28 @@ impl Binder<'_> {
     fn comparison(&self, name: &str, test: &Test) -> Option<Tree> {
         let column = self.entry.column_named(name)?;
         let domain = self.domain(column)?;
-        let list = |values: Vec<Datum>| {
+        let in_list = |values: Vec<Datum>| {
             Some(Comparison::In(values.iter().map(|value| domain.normalized(value)).collect::<Option<_>>()?))
         };
 
         // A bound must be an integer. On MySQL it must also be small enough to be exact as a double.
         let bound = |operand: &Operand| {
-            let number = domain.integer(&self.values(column, domain, [operand])?.pop()?)?;
-            (domain == Domain::BigEndian || number.abs() < EXACT_AS_DOUBLE).then_some(number)
+            let value = self.values(column, domain, [operand])?.pop()?;
+            let number = domain.integer(&value)?;
+            let is_exact = domain == Domain::BigEndian || number.abs() < EXACT_AS_DOUBLE;
+            is_exact.then_some(number)
         };
         let is_integer = matches!(domain, Domain::Digits | Domain::BigEndian);
         let comparison = match test {
-            Test::In(operands) => list(self.values(column, domain, operands)?)?,
+            Test::In(operands) => in_list(self.values(column, domain, operands)?)?,
             // The parser has kept a long list only as its text, which `items` splits.
             Test::InLongList(text) => {
                 let items = self.constants.items(text)?;
-                list(self.constants.values(
-                    self.table,
-                    column,
-                    &Vec::from_iter(items.iter().map(String::as_str)),
-                )?)?
+                let texts = Vec::from_iter(items.iter().map(String::as_str));
+                in_list(self.constants.values(self.table, column, &texts)?)?
             }
             Test::InArray(Operand::Constant { text, passed_as }) if passed_as.is_empty() => {
-                list(self.constants.elements(self.table, column, text)?)?
+                in_list(self.constants.elements(self.table, column, text)?)?
             }
             Test::Compare(Comparator::Less, value) => Comparison::Within(i128::MIN..=bound(value)? - 1),
             Test::Compare(Comparator::LessOrEqual, value) => Comparison::Within(i128::MIN..=bound(value)?),
@@ -337,11 +343,8 @@ impl Binder<'_> {
                 PLAIN_COLLATIONS.contains(&collation?.as_str()).then_some(Domain::AsciiText)
             }
             _ if kind.is_postgres_type(&["int2", "int4", "int8", "bool"]) => Some(Domain::BigEndian),
-            _ if kind.is_postgres_type(&["uuid", "bytea", "timestamp", "timestamptz"])
-                || kind.is_postgres_type(&["date"]) && is_in_key =>
-            {
-                Some(Domain::Bytes)
-            }
+            _ if kind.is_postgres_type(&["uuid", "bytea", "timestamp", "timestamptz"]) => Some(Domain::Bytes),
+            _ if kind.is_postgres_type(&["date"]) && is_in_key => Some(Domain::Bytes),
             _ if kind.is_postgres_type(&["numeric"]) => Some(Domain::Numeric),
             // The entry lists only the collations that are not deterministic.
             _ if kind.is_postgres_type(&["text", "varchar", "bpchar"]) && collation.is_none() => {
@@ -361,31 +364,41 @@ impl Binder<'_> {
         domain: Domain,
         operands: impl IntoIterator<Item = &'o Operand>,
     ) -> Option<Vec<Datum>> {
-        let constant = |operand: &'o Operand| match operand {
-            Operand::Constant { text, passed_as } => Some((text.as_str(), passed_as)),
-            Operand::Variable(_) => None,
-        };
-        let (texts, types): (Vec<_>, Vec<_>) = operands.into_iter().map(constant).collect::<Option<_>>()?;
+        let mut texts = Vec::new();
+        let mut parameter_types = Vec::new();
+        for operand in operands {
+            let Operand::Constant { text, passed_as } = operand else { return None };
+            texts.push(text.as_str());
+            parameter_types.push(passed_as);
+        }
         let values = self.constants.values(self.table, column, &texts)?;
         let kind = &self.table.columns[column].kind;
-        let is_kept = |value: &Datum, passed_as: &ValueType| match *passed_as {
-            ValueType::Integer(least, greatest) => {
-                domain.integer(value).is_some_and(|number| (least..=greatest).contains(&number))
+        for (value, types) in values.iter().zip(parameter_types) {
+            if !types.iter().all(|parameter_type| keeps_value(parameter_type, value, kind, domain)) {
+                return None;
             }
-            ValueType::Text(longest) => {
-                matches!(domain, Domain::Text | Domain::AsciiText)
-                    && value.len() <= longest
-                    && !may_be_respelled(value)
-            }
-            ValueType::Bytes(shortest, longest) => {
-                (*kind == ColumnKind::Binary || kind.is_postgres_type(&["bytea"]))
-                    && (shortest..=longest).contains(&value.len())
-            }
-            ValueType::Uuid => *kind == ColumnKind::Name || kind.is_postgres_type(&["uuid"]),
-        };
-        let are_kept =
-            values.iter().zip(types).all(|(value, types)| types.iter().all(|one| is_kept(value, one)));
-        are_kept.then_some(values)
+        }
+        Some(values)
+    }
+}
+
+/// Whether a parameter of this type passes a value on unchanged. `kind` and `domain` are those of the column that the value is
+/// compared with.
+fn keeps_value(parameter_type: &ValueType, value: &Datum, kind: &ColumnKind, domain: Domain) -> bool {
+    match *parameter_type {
+        ValueType::Integer(least, greatest) => {
+            domain.integer(value).is_some_and(|number| (least..=greatest).contains(&number))
+        }
+        ValueType::Text(longest) => {
+            matches!(domain, Domain::Text | Domain::AsciiText)
+                && value.len() <= longest
+                && !may_be_respelled(value)
+        }
+        ValueType::Bytes(shortest, longest) => {
+            let is_binary = *kind == ColumnKind::Binary || kind.is_postgres_type(&["bytea"]);
+            is_binary && (shortest..=longest).contains(&value.len())
+        }
+        ValueType::Uuid => *kind == ColumnKind::Name || kind.is_postgres_type(&["uuid"]),
     }
 }
 

@@ -196,15 +196,14 @@ impl Reservations {
     /// gets in between. Otherwise they are released at once.
     pub(crate) fn supersede(&mut self, position: usize, old: &Locks, new: &Locks) {
         self.keeps_turn = !old.is_empty();
-        let mut dropped = old.clone();
-        dropped.subtract(new);
+        let mut no_longer_wanted = old.clone();
+        no_longer_wanted.subtract(new);
         self.expected.locks.subtract(old);
         let position = position.min(self.position());
         self.superseded.extend(self.expected.tickets.drain(position..));
 
-        // `dropped` has the old keys that are not wanted any more. If that is all of them, there is no place in the queue to
-        // protect.
-        if dropped == *old {
+        // If none of the old keys is still wanted, there is no place in the queue to protect.
+        if no_longer_wanted == *old {
             self.coordinator.release(std::mem::take(&mut self.superseded));
         }
     }
@@ -221,8 +220,9 @@ impl Reservations {
             wanted.subtract(&self.expected.locks);
         }
 
-        // Nothing is new, or the limit is reached. Keys beyond it get no reservation, and the check after the statement decides.
-        if locks.is_empty() && parents.is_empty() || self.expected.locks.len() >= MAX_KEYS {
+        // Keys beyond the limit get no reservation, and the check after the statement decides.
+        let is_nothing_new = locks.is_empty() && parents.is_empty();
+        if is_nothing_new || self.expected.locks.len() >= MAX_KEYS {
             return Progress::Granted { waited: false };
         }
         self.expected.locks.extend(&locks);
@@ -330,7 +330,8 @@ impl Reservations {
             // told of them as holds. Otherwise one new hold replaces them.
             if locked == expected.locks {
                 self.coordinator.note_granted(&expected.tickets);
-                return self.kept.tickets.append(&mut expected.tickets);
+                self.kept.tickets.append(&mut expected.tickets);
+                return;
             }
             let request = self.request(xid, locked);
             self.kept.tickets.push(request.ticket);

@@ -357,8 +357,8 @@ impl RowWait<'_> {
         // the statement has not waited for some hidden rows. The keys of *heirs*, the tables that inherit from the statement's,
         // are never read.
         let has_heirs = self.conditions.restricted().any(|rows| !rows.entry.heirs().is_empty());
-        let keys_suffice = self.conditions.is_empty()
-            || progress.has_all_keys && !progress.has_passed_hidden_rows && !has_heirs;
+        let are_all_rows_reserved = progress.has_all_keys && !progress.has_passed_hidden_rows && !has_heirs;
+        let keys_suffice = self.conditions.is_empty() || are_all_rows_reserved;
         let keys = keys_suffice.then(|| row_keys(&progress.reserved));
         Some(MissCheck::after_wait(self.undecided, self.xid, keys, self.conditions, progress.harmless))
     }

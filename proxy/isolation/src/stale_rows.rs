@@ -90,13 +90,11 @@ impl StaleRow {
     /// Its condition must also possibly match the row, before or after the change.
     fn is_used_by(&self, used: &UsedTable, condition: &Condition<'_>) -> bool {
         let (shape, effect) = self.change();
-        used.rows.entry.is(shape)
-            && effect.changes(shape, used.columns.as_deref())
-            && effect
-                .before
-                .into_iter()
-                .chain(&effect.row.after)
-                .any(|image| condition.matches(shape, image) != Match::No)
+        if !used.rows.entry.is(shape) || !effect.changes(shape, used.columns.as_deref()) {
+            return false;
+        }
+        let mut images = effect.before.into_iter().chain(&effect.row.after);
+        images.any(|image| condition.matches(shape, image) != Match::No)
     }
 
     /// Whether a read with these columns has seen all of the change. `None` stands for all columns.
@@ -118,7 +116,10 @@ pub struct StaleRows(DashMap<Owner, VecDeque<StaleRow>, DefaultHashBuilder>);
 impl StaleRows {
     /// Adds the changes that a read has hidden. Beyond `MAX_CHANGES`, the oldest are dropped.
     pub(crate) fn remember(&self, reader: Reader, rows: Vec<StaleRow>) {
-        for owner in reader.owners().filter(|_| !rows.is_empty()) {
+        if rows.is_empty() {
+            return;
+        }
+        for owner in reader.owners() {
             let mut known = self.0.entry(owner).or_default();
             known.extend(rows.iter().cloned());
             let excess = known.len().saturating_sub(MAX_CHANGES);
@@ -139,13 +140,17 @@ impl StaleRows {
         constants: &dyn Constants,
     ) -> BTreeSet<Xid> {
         let saved = uses.map(|uses| conditions(uses, Role::Saved, constants));
-        let may_save = |row: &&StaleRow| {
-            saved
-                .as_ref()
-                .is_none_or(|all| all.iter().any(|(used, condition)| row.is_used_by(used, condition)))
+        let may_save = |row: &&StaleRow| match &saved {
+            Some(saved) => saved.iter().any(|(used, condition)| row.is_used_by(used, condition)),
+            None => true,
         };
-        let known = reader.owners().filter_map(|owner| self.0.get(&owner));
-        known.flat_map(|rows| Vec::from_iter(rows.iter().filter(may_save).map(|row| row.writer))).collect()
+        let mut writers = BTreeSet::new();
+        for owner in reader.owners() {
+            if let Some(rows) = self.0.get(&owner) {
+                writers.extend(rows.iter().filter(may_save).map(|row| row.writer));
+            }
+        }
+        writers
     }
 
     /// Forgets the changes that a new read covers. That read has returned committed data, so its values replace those that

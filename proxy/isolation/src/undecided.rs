@@ -73,9 +73,14 @@ impl Images {
         let rows = record.rows.iter().filter(|row| entry.is(&record.tables[row.table as usize]));
 
         // In a table without a key, each row's `key` is empty. Such a row cannot be named by key values, so the result is `None`.
-        rows.filter(|row| row.after.is_some())
-            .map(|row| (!row.key.is_empty()).then(|| row.key.clone()))
-            .collect()
+        let mut keys = Vec::new();
+        for row in rows.filter(|row| row.after.is_some()) {
+            if row.key.is_empty() {
+                return None;
+            }
+            keys.push(row.key.clone());
+        }
+        Some(keys)
     }
 }
 
@@ -164,17 +169,21 @@ impl UndecidedRows {
             return is_quiet;
         }
 
+        if self.backend.is_read_only() {
+            return true;
+        }
+
         // Without a lease, the leader must confirm the view. That round trip is made only if the view seems quiet.
-        self.backend.is_read_only()
-            || self.seems_quiet(since, xid, names)
-                && Box::pin(self.view.read_confirmed(is_quiet)).await.unwrap_or(false)
+        self.seems_quiet(since, xid, names)
+            && Box::pin(self.view.read_confirmed(is_quiet)).await.unwrap_or(false)
     }
 
     /// Like [`Self::was_quiet`], but only as advice.
     pub fn seems_quiet(&self, since: Moment, xid: Option<Xid>, names: &[String]) -> bool {
-        self.backend.is_read_only()
-            || self.coordinator.connected()
-                && self.view.peek(|view| view.is_quiet(since, xid, names)) == Some(true)
+        if self.backend.is_read_only() {
+            return true;
+        }
+        self.coordinator.connected() && self.view.peek(|view| view.is_quiet(since, xid, names)) == Some(true)
     }
 
     /// Whether rows may have been undone after the mark `since` in a table with this name, of any schema. The changes of all
@@ -185,19 +194,12 @@ impl UndecidedRows {
     pub async fn may_have_undone_table(&self, name: &str, since: Moment) -> bool {
         self.catch_up().await;
         let window = Window::since(since);
-        let look = |view: &Database| {
+        let may_be_undone = |view: &Database| {
             let tables = view.written_tables_named(window, &[name.to_lowercase()])?;
-            Some(
-                view.seen_in(
-                    window,
-                    None,
-                    Changes::Storable,
-                    &tables.iter().map(|table| RowSet::whole(table)),
-                )
-                .may_be_undone(),
-            )
+            let rows = tables.iter().map(|table| RowSet::whole(table));
+            Some(view.seen_in(window, None, Changes::Storable, &rows).may_be_undone())
         };
-        self.view.peek(look).flatten().unwrap_or(true)
+        self.view.peek(may_be_undone).flatten().unwrap_or(true)
     }
 
     /// Whether a write of one of these keys seems to have been undone after a mark. `None` if there is no view, because the
@@ -251,7 +253,10 @@ impl UndecidedRows {
     pub(crate) async fn are_unenlisted(&self, tables: Option<&[String]>) -> bool {
         // If the list cannot be read, any table may be in it.
         let Ok(enlisted) = self.backend.enlisted_tables().await else { return false };
-        tables.map_or(enlisted.is_empty(), |tables| !tables.iter().any(|table| enlisted.contains(table)))
+        match tables {
+            Some(tables) => !tables.iter().any(|table| enlisted.contains(table)),
+            None => enlisted.is_empty(),
+        }
     }
 
     /// Waits for a request that needs the leader. `Ok(None)`: there is no leader, but none of the `tables` is enlisted, so there is
@@ -377,10 +382,10 @@ impl UndecidedRows {
             }
         };
         tokio::select! {
-                    () = self.keep_records_of_rollbacks() => {}
-                    () = self.follow_outages() => {}
-        () = pruning => {}
-                }
+            () = self.keep_records_of_rollbacks() => {}
+            () = self.follow_outages() => {}
+            () = pruning => {}
+        }
     }
 
     /// The images of each of these branches. It takes one query if any are not cached.
@@ -411,15 +416,19 @@ impl UndecidedRows {
             Box::pin(self.backend.peek_records(&missing)).await.inspect_err(|error: &BackendError| {
                 tracing::debug!(%error, "cannot read the undo records of undecided branches");
             });
-        let images = branches.iter().zip(cached).map(|(branch, cached)| match (cached, &mut stored) {
-            (Some(record), _) => Images::Known(record),
-            (None, _) if is_oversized(branch) => Images::Unreadable,
-            (None, Ok(stored)) => {
-                stored.remove(&id(branch)).map_or(Images::Absent, |stored| self.decode(branch, stored))
-            }
-            (None, Err(_)) => Images::Unreadable,
-        });
-        images.collect()
+        let mut images = Vec::with_capacity(branches.len());
+        for (branch, cached) in branches.iter().zip(cached) {
+            images.push(match (cached, &mut stored) {
+                (Some(record), _) => Images::Known(record),
+                (None, _) if is_oversized(branch) => Images::Unreadable,
+                (None, Ok(stored)) => match stored.remove(&id(branch)) {
+                    Some(stored_record) => self.decode(branch, stored_record),
+                    None => Images::Absent,
+                },
+                (None, Err(_)) => Images::Unreadable,
+            });
+        }
+        images
     }
 
     /// Reads the record of each branch that begins to roll back, forever. The record is deleted about a second after its undo, but a
@@ -434,11 +443,14 @@ impl UndecidedRows {
                 Err(RecvError::Closed) => return,
             };
             begun.extend(std::iter::from_fn(|| rollbacks.try_recv().ok()));
-            begun.retain(|one| {
-                *one.resource == *self.backend.name() && self.records.get(one.branch.1).is_none()
+            begun.retain(|rollback| {
+                let (_, branch_id) = rollback.branch;
+                *rollback.resource == *self.backend.name() && self.records.get(branch_id).is_none()
             });
             let branches = Vec::from_iter(
-                begun.iter().filter_map(|one| self.view.peek(|view| view.branch(one.branch))?),
+                begun
+                    .iter()
+                    .filter_map(|rollback| self.view.peek(|view| view.branch(rollback.branch)).flatten()),
             );
             if !branches.is_empty() {
                 self.images(&branches).await;

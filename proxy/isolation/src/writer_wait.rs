@@ -51,7 +51,7 @@ pub struct Finding {
     /// The tables that it was asked about.
     tables: Vec<String>,
     /// The view was asked about rows whose keys are not known. Only such a statement can starve.
-    is_wide: bool,
+    has_unknown_keys: bool,
 }
 
 /// Why a statement waits.
@@ -132,12 +132,23 @@ impl MissError {
     }
 }
 
+/// Whether the view shows that this global transaction has rolled back.
+fn is_known_rolled_back(undecided: &UndecidedRows, xid: Xid) -> bool {
+    undecided.view().peek(|view| view.is_rolled_back(xid)) == Some(true)
+}
+
 impl Finding {
     pub(crate) fn new(met: Met, purpose: Purpose, parts: &[Part<'_>]) -> Self {
         // This is the usual case, which must not allocate.
         let parts = if matches!((&met, purpose), (Met::Nobody, Purpose::Keys(..))) { &[] } else { parts };
-        let is_wide = parts.iter().any(|part| matches!(part.keys, PartKeys::All | PartKeys::Matching(_)));
-        Self { met, purpose, is_wide, tables: parts.iter().map(|part| part.table.to_owned()).collect() }
+        let has_unknown_keys =
+            parts.iter().any(|part| matches!(part.keys, PartKeys::All | PartKeys::Matching(_)));
+        Self {
+            met,
+            purpose,
+            has_unknown_keys,
+            tables: parts.iter().map(|part| part.table.to_owned()).collect(),
+        }
     }
 
     /// For `read_committed`: the changes whose before or after image meets a read's conditions. Its snapshot lies in the
@@ -189,8 +200,7 @@ impl Finding {
     /// Whether a client may get the rows that this read has returned so far. It may not if its own global transaction has rolled
     /// back, because the reader's own changes may have been undone.
     pub fn lets_rows_pass(&self, undecided: &UndecidedRows, xid: Option<Xid>) -> bool {
-        self.is_clear()
-            && xid.is_none_or(|own| undecided.view().peek(|view| view.is_rolled_back(own)) != Some(true))
+        self.is_clear() && !xid.is_some_and(|own| is_known_rolled_back(undecided, own))
     }
 
     /// Asks the view for all branches of the tables. It reads no undo record.
@@ -243,8 +253,8 @@ impl LockCheck<'_> {
 
         // Count the failure towards a turn. A check without a wait only probes, and an undo is harmless to a check for holders,
         // so neither counts.
-        let decides = !wait.is_zero() && !matches!(finding.purpose, Purpose::Holders);
-        if decides && finding.is_wide && waited.as_ref().is_err_and(MissError::is_transient) {
+        let failure_counts = !wait.is_zero() && !matches!(finding.purpose, Purpose::Holders);
+        if failure_counts && finding.has_unknown_keys && waited.as_ref().is_err_and(MissError::is_transient) {
             self.turn.note_failure(&finding.tables);
         }
         waited
@@ -255,7 +265,8 @@ impl LockCheck<'_> {
     /// it.
     #[dyn_future]
     pub async fn take_turn(&mut self) -> Result<(), Stopped> {
-        let (undecided, resource) = (self.undecided, self.waiter.backend.name());
+        let undecided = self.undecided;
+        let resource = self.waiter.backend.name();
         let Some(tables) = self.turn.close(&undecided.streaks, self.coordinator, resource, self.connection)
         else {
             return Ok(());
@@ -290,9 +301,8 @@ impl LockCheck<'_> {
                 self.refuse_on_replica().map_err(MissError::Lock)?;
             }
             // The reader's own changes may have been undone. The leader refuses its check with the reason.
-            if let Some(own) = self
-                .xid
-                .filter(|own| self.undecided.view().peek(|view| view.is_rolled_back(*own)) == Some(true))
+            if let Some(own) = self.xid
+                && is_known_rolled_back(self.undecided, own)
             {
                 self.await_decided(finding, vec![own], wait).await.map_err(MissError::Lock)?;
                 return Err(MissError::Undone);
@@ -301,12 +311,14 @@ impl LockCheck<'_> {
         let metrics = self.waiter.backend.metrics();
 
         // A read that passes is counted under one of these two metrics, depending on whether it had to wait.
-        let reads = if finding.is_clear() { &metrics.relayed_reads } else { &metrics.waited_reads };
+        let read_metric = if finding.is_clear() { &metrics.relayed_reads } else { &metrics.waited_reads };
         let mut idle_waits = 0;
         loop {
             let rows = match std::mem::replace(&mut finding.met, Met::Nobody) {
                 Met::Nobody => {
-                    reads.inc_by(matches!(finding.purpose, Purpose::Read(..)).into());
+                    if let Purpose::Read(..) = finding.purpose {
+                        read_metric.inc();
+                    }
                     return Ok(());
                 }
                 Met::Writers(rows) if idle_waits < MAX_IDLE_WAITS => rows,
@@ -370,7 +382,7 @@ impl LockCheck<'_> {
         };
 
         // A writer that the view no longer has is decided, so the leader answers for it at once.
-        let left = |writer: &Xid| {
+        let wait_for = |writer: &Xid| {
             let age = self.undecided.view().peek(|view| view.age_of(*writer)).flatten();
             read_wait.saturating_sub(age.unwrap_or_default()).min(lock_wait)
         };
@@ -378,15 +390,16 @@ impl LockCheck<'_> {
 
         // Only the young writers are waited for, whose first branch is less than `read_wait` old.
         let (young, old): (Vec<Xid>, Vec<Xid>) =
-            writers.into_iter().partition(|writer| !left(writer).is_zero());
-        let Some(wait) = young.iter().map(left).max() else { return Err(MissError::Undone) };
+            writers.into_iter().partition(|writer| !wait_for(writer).is_zero());
+        let Some(wait) = young.iter().map(wait_for).max() else { return Err(MissError::Undone) };
         let decisions = self
             .await_decisions(young, locks.next_step(), Instant::now(), wait)
             .await
             .map_err(MissError::Lock)?;
 
-        // `decisions` has its default value if all young writers have committed. `follow_writers` then asks the view again.
-        if old.is_empty() && decisions == Default::default() {
+        let young_have_committed = decisions == Default::default();
+        if old.is_empty() && young_have_committed {
+            // This asks the view again.
             self.follow_writers(&mut finding, lock_wait).await
         } else {
             Err(MissError::Undone)
