@@ -56,7 +56,8 @@ impl Frontend {
             }
         };
         let request = match self.in_time(read_request(&self.route, client)).await? {
-            cancel @ Request::Cancel(..) => self.route.allows(origin).then_some(cancel)?,
+            Request::Cancel(..) if !self.route.allows(origin) => return None,
+            cancel @ Request::Cancel(..) => cancel,
             Request::Session(applicant) => Request::Session(self.screen(applicant, origin).await?),
         };
         Some((request, ticket))
@@ -125,14 +126,18 @@ impl Frontend {
 
     /// Whether both are databases of one server, even if their URLs spell its address differently.
     pub fn shares_server_with(&self, other: &Self) -> bool {
-        let [ours, theirs] = [self, other].map(|frontend| {
-            let backend = &frontend.resource.backend;
-            // An *identity* is a text by which the proxy tells primary servers apart. It ends with the name of the database.
-            let identity = backend.primary_info().primary.strip_suffix(backend.database()).map(str::to_owned);
-            ((backend.account().host.clone(), backend.account().port), identity)
-        });
+        let ours = self.resource.backend.account();
+        let theirs = other.resource.backend.account();
+        if ours.host == theirs.host && ours.port == theirs.port {
+            return true;
+        }
+        let our_server = self.server_identity();
+        our_server.is_some() && our_server == other.server_identity()
+    }
 
-        // Either the host and port are the same, or the identity without the database is.
-        ours.0 == theirs.0 || ours.1.is_some() && ours.1 == theirs.1
+    /// The text by which the proxy tells primary servers apart, without the name of the database with which that text ends.
+    fn server_identity(&self) -> Option<String> {
+        let backend = &self.resource.backend;
+        backend.primary_info().primary.strip_suffix(backend.database()).map(str::to_owned)
     }
 }

@@ -31,10 +31,8 @@ use atone_sql::postgres::{Class, Verb};
 /// That must be empty, or a name of the proxy, under which named statements share one if they differ only in their tags
 /// (`link::shared`).
 fn is_prepared_anew(link: &Link, statement: &Statement, name: &[u8]) -> bool {
-    (is_own_name(name) || name.is_empty() && statement.has_removable_tag())
-        && statement.has_fixed_types()
-        && statement.has_reusable_body()
-        && link.uses_utf8()
+    let varies_only_by_tag = is_own_name(name) || (name.is_empty() && statement.has_removable_tag());
+    varies_only_by_tag && statement.has_fixed_types() && statement.has_reusable_body() && link.uses_utf8()
 }
 
 /// Whether a read can have a stand-in: it lists its result columns by name, and names one row by a unique key.
@@ -155,18 +153,16 @@ impl StandIn {
             return None;
         }
         // The client's Sync is sent in the same round trip, so it must have nothing to commit. That holds if the read is all of
-        // an implicit transaction outside a global one (`is_alone`), or if the Sync follows in the client's own block
-        // (`may_sync_early`).
-        let is_alone = link.batch.sync_follows() && link.batch.allows_own_sync() && !txn.binding.is_bound();
+        // an implicit transaction outside a global one, or if the Sync follows in the client's own block (`may_sync_early`).
+        let is_whole_transaction =
+            link.batch.sync_follows() && link.batch.allows_own_sync() && !txn.binding.is_bound();
+        let sync_commits_nothing = link.may_sync_early() || is_whole_transaction;
         let only_reads = match statement.class() {
             Class::Read => true,
             Class::Locking(Some(_)) => !statement.calls(),
             _ => false,
         };
-        if !(link.may_sync_early() || is_alone)
-            || !only_reads
-            || !is_read_by_key(link, statement, &bind.statement)
-        {
+        if !sync_commits_nothing || !only_reads || !is_read_by_key(link, statement, &bind.statement) {
             return None;
         }
         let columns = statement.plan.listed_columns()?;
@@ -220,19 +216,18 @@ impl StandIn {
 
         // The rows count only if no error has occurred and the description is unchanged. The stand-in is kept for later runs
         // only if that description would also show another table of the same name.
-        let mut rows = Vec::new();
-        let is_current = !link.skips() && self.reply(&held, &execution.bind, &mut rows).is_some();
-        if is_current && self.names_its_table() {
+        let rows = if link.skips() { None } else { self.client_reply(&held, &execution.bind) };
+        if rows.is_some() && self.names_its_table() {
             link.statements.own.put_back(self.statement);
         } else {
             link.statements.own.close_later(self.statement.name);
         }
         link.proceed()?;
-        Ok((is_current.then_some(rows), Fallback { described: self.described }))
+        Ok((rows, Fallback { described: self.described }))
     }
 
-    /// Appends what the client's statement would have returned. `None` if the stand-in is outdated, or its result was too large.
-    fn reply(&mut self, held: &Held, bind: &Bind, reply: &mut Vec<u8>) -> Option<()> {
+    /// What the client's statement would have returned. `None` if the stand-in is outdated, or its result was too large.
+    fn client_reply(&mut self, held: &Held, bind: &Bind) -> Option<Vec<u8>> {
         // `T` is the RowDescription of the client's statement, and `D` is a DataRow of the stand-in.
         let (_, description) = messages(&held.frames).find(|(tag, _)| *tag == b'T')?;
         if self.statement.is_new {
@@ -240,17 +235,18 @@ impl StandIn {
         } else if self.statement.description != description {
             return None;
         }
+        let mut reply = Vec::new();
         if self.described {
-            describe_portal(description, &bind.results, reply)?;
+            describe_portal(description, &bind.results, &mut reply)?;
         }
         for (tag, frame) in messages(&held.frames) {
             match tag {
                 b'T' => {}
-                b'D' => unwrap_row(&frame[HEADER..], &bind.results, reply)?,
+                b'D' => unwrap_row(&frame[HEADER..], &bind.results, &mut reply)?,
                 _ => reply.extend_from_slice(frame),
             }
         }
-        Some(())
+        Some(reply)
     }
 
     /// Whether the description would change with the table, because a column in it has the table's OID. That of

@@ -127,14 +127,15 @@ pub(crate) fn answer_bind(
     bind: &Bind,
 ) -> Option<Delivery> {
     let Class::Control(control) = statement.class() else { return None };
-    let is_local = needs_no_server(link, txn, control)
+    let can_answer = needs_no_server(link, txn, control)
         && bind.portal.is_empty()
         && link.client.arrived().starts_with(EXECUTE_AND_SYNC)
         && bind.values.len() == parameter_count(control);
-    is_local.then(|| {
-        link.reply.bytes.extend(BIND_COMPLETE);
-        Delivery::Answered
-    })
+    if !can_answer {
+        return None;
+    }
+    link.reply.bytes.extend(BIND_COMPLETE);
+    Some(Delivery::Answered)
 }
 
 /// Executes a control statement.
@@ -147,11 +148,11 @@ pub(crate) async fn run_control(
     let statement = &execution.statement;
     let function = control.function;
 
-    // `is_local` says that the proxy answers without the server. In the extended protocol, `answer_bind` has decided that
-    // already.
-    let is_local = match execution.is_simple() {
-        true => needs_no_server(link, txn, control),
-        false => link.portals.take_delivery(&execution.bind.portal) == Delivery::Answered,
+    // In the extended protocol, `answer_bind` has decided this already.
+    let answers_without_server = if execution.is_simple() {
+        needs_no_server(link, txn, control)
+    } else {
+        link.portals.take_delivery(&execution.bind.portal) == Delivery::Answered
     };
 
     // An earlier read may have called a function that writes. The proxy must learn that from the row counters before the session
@@ -171,9 +172,9 @@ pub(crate) async fn run_control(
     // Read the arguments, and note the trace id that a `traceparent` comment in the statement may give.
     let read = |position| read_argument(control, position, &statement.types, &execution.bind);
     let arguments = (0..control.arguments.len()).map(read).collect::<Result<Vec<_>, _>>()?;
-    carrier::traceparent(statement.text.as_bytes())
-        .into_iter()
-        .for_each(|value| txn.binding.activity().note_trace(value));
+    if let Some(trace) = carrier::traceparent(statement.text.as_bytes()) {
+        txn.binding.activity().note_trace(trace);
+    }
 
     // After `atone_own`, this connection is the sign that the client's process is alive. So a dead client must be noticed soon.
     if function == Function::Own {
@@ -202,7 +203,7 @@ pub(crate) async fn run_control(
     build::complete(&mut link.reply.bytes, "SELECT 1");
 
     // The server has heard nothing of this statement, so the proxy answers the Sync too.
-    if is_local && link.pipeline.is_empty() {
+    if answers_without_server && link.pipeline.is_empty() {
         link.batch.sync_answered(Some(link.block.status()));
     }
     Ok(())

@@ -39,11 +39,11 @@ pub(crate) fn relaying(
 ) -> Relaying {
     // Find the message's tag. Whatever addresses the proxy itself is intercepted. That includes any assignment to `atone.xid`, so
     // `tag::read` gets an empty list of assigned values.
-    let xid = match about.carried() {
+    let read_tag = match about.carried() {
         // The message has its own text.
         Some(carried) => {
             let is_utf8 = || about.statements().iter().all(|statement| statement.is_utf8());
-            if carried.names_atone || !carried.tags.is_empty() && !is_utf8() {
+            if carried.names_atone || (!carried.tags.is_empty() && !is_utf8()) {
                 return Relaying::Intercept;
             }
 
@@ -71,13 +71,14 @@ pub(crate) fn relaying(
         }
     };
 
-    // `xid` is the message's tag, and `joined` the xid that the transaction has already. A tag that cannot be read is
-    // intercepted.
-    let (Ok(xid), joined) = (xid, txn.binding.joined()) else { return Relaying::Intercept };
+    // A tag that cannot be read is intercepted.
+    let Ok(tag) = read_tag else { return Relaying::Intercept };
+    let tagged_xid = tag.map(|tag| tag.xid);
+    let joined_xid = txn.binding.joined();
 
     // Outside a global transaction, only a write that may have lost its tag is intercepted. Such a write has no xid, but its
     // trace shows that the proxy's HTTP gateway has begun a global transaction for its request.
-    if xid.is_none() && joined.is_none() {
+    if tagged_xid.is_none() && joined_xid.is_none() {
         let may_have_lost_tag = trace_of_untagged_write(link, about).is_some();
         return if may_have_lost_tag { Relaying::Intercept } else { Relaying::Pass(None) };
     }
@@ -88,24 +89,24 @@ pub(crate) fn relaying(
         !matches!(statement.class(), Class::Unsupported(_))
             && link.effects_of(statement).reached.local == Hidden::default()
     };
-    let reads = !link.statements.may_write(about, body)
+    let only_reads = !link.statements.may_write(about, body)
         && !about.moves_block()
         && link.statements.all_of(about, body).iter().all(hides_nothing);
 
     // A transaction cannot join once it has run DDL or a write that was not captured (`unchecked`), since an undo would miss
     // that.
-    let may_join = joined.is_none() && !txn.unchecked.any() && !txn.targets.has_ddl();
+    let may_join = joined_xid.is_none() && !txn.unchecked.any() && !txn.targets.has_ddl();
 
     // A tag fits if the transaction has the same one already, or has none and has not written. No ReadyForQuery may be
     // outstanding, because that may end the transaction that the recorded tag belongs to.
-    let fits =
-        xid.is_none() || (xid.map(|tag| tag.xid) == joined || may_join) && relay.pending.readies() == 0;
+    let may_record_tag = (tagged_xid == joined_xid || may_join) && relay.pending.readies() == 0;
+    let tag_fits = tagged_xid.is_none() || may_record_tag;
 
     // A prepared XA branch of the same global transaction has writes that this read would not see.
-    let own = xid.map(|tag| tag.xid).or(joined);
-    let may_miss_own_writes = own.is_some_and(|own| txn.binding.may_miss_writes_of(own));
-    if reads && fits && !may_miss_own_writes && link.resource.ddl.closed.is_empty() {
-        Relaying::Pass(xid)
+    let may_miss_own_writes =
+        tagged_xid.or(joined_xid).is_some_and(|xid| txn.binding.may_miss_writes_of(xid));
+    if only_reads && tag_fits && !may_miss_own_writes && link.resource.ddl.closed.is_empty() {
+        Relaying::Pass(tag)
     } else {
         Relaying::Intercept
     }
@@ -115,9 +116,11 @@ pub(crate) fn relaying(
 ///
 /// A transaction with such a write must not join, since an undo would miss it.
 pub(crate) fn writes_unchecked(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject) -> bool {
+    // The session may capture its writes, either for a branch or for the lock check.
+    if txn.captures(link) {
+        return false;
+    }
     match about {
-        // The session captures its writes, either for a branch or for the lock check.
-        _ if txn.captures(link) => false,
         // A statement that the proxy does not know may write. `Counted` is one whose writes only the server's row counters
         // reveal, such as MERGE or CALL.
         Subject::Bind(bound) => bound.as_ref().is_none_or(|bound| {
@@ -125,11 +128,14 @@ pub(crate) fn writes_unchecked(link: &Link, txn: &Transaction, relay: &Relay, ab
         }),
         Subject::Query(query) => {
             // A Query that is a transaction of its own leaves nothing open that could join.
-            let open = !link.block.is_idle() || !relay.pending.is_empty() || about.moves_block();
+            let may_stay_open = !link.block.is_idle() || !relay.pending.is_empty() || about.moves_block();
 
             // A lone locking read writes nothing, unless it `calls` a function that may write.
-            let only_locks = matches!(&query.statements[..], [one] if matches!(&one.plan.class, Class::Locking(Some(locking)) if !locking.calls));
-            open && query.may_write() && !only_locks
+            let only_locks = match &query.statements[..] {
+                [only] => matches!(&only.plan.class, Class::Locking(Some(locking)) if !locking.calls),
+                _ => false,
+            };
+            may_stay_open && query.may_write() && !only_locks
         }
         Subject::Parse(_) | Subject::Nothing => false,
     }

@@ -10,9 +10,8 @@
 //! A *block* is a transaction that began with BEGIN, and `link.block.is_explicit()` says that the client has sent that BEGIN. A
 //! *batch* is the messages up to a Sync.
 //!
-//! The word *tag* has a second meaning in the wire protocol. `message.tag`, and any variable `tag` of the type `u8`, is a
-//! message's type byte: B for Bind, E for Execute, F for FunctionCall, Q for Query and S for Sync. Every other tag here is an xid
-//! tag.
+//! A *tag* here is an xid tag, except in `message.tag`. That is a message's type byte: B for Bind, E for Execute, F for
+//! FunctionCall, Q for Query and S for Sync.
 
 use super::{control_call::ControlCall, trailing_tag};
 use crate::{
@@ -50,18 +49,21 @@ pub(crate) async fn join_by_tag(
     message: &Message,
     about: &Subject,
 ) -> Result<bool, Stop> {
-    let tag = message.tag;
     let body = message.body();
 
     // `abort_reason` is set if the proxy itself has aborted the block.
-    if let Some(why) = link.block.abort_reason().filter(|_| fails_in_failed_block(about)) {
+    if let Some(why) = link.block.abort_reason()
+        && fails_in_failed_block(about)
+    {
         return Err(why.clone().into());
     }
 
     // `carried()` gives what a text carries: its `tags` in comments, and in `settings` its assignments to `atone.xid`. Remember
     // the xid of the newest text, which later reveals a prepared statement whose comment has an outdated xid.
-    about.carried().into_iter().for_each(|carried| txn.binding.tag_history.text_arrived(carried));
-    match (tag, about) {
+    if let Some(carried) = about.carried() {
+        txn.binding.tag_history.text_arrived(carried);
+    }
+    match (message.tag, about) {
         (_, Subject::Query(query)) => {
             let ends = join_query(link, txn, query).await?;
             check_trace(link, txn, about).await?;
@@ -81,10 +83,8 @@ pub(crate) async fn join_by_tag(
         }
         // The statement has joined at its Bind. The first field of an Execute is the name of its portal.
         (b'E', _) => {
-            return Ok(link
-                .portals
-                .statement(fields(body).next().unwrap_or_default())
-                .is_some_and(Statement::ends_transaction));
+            let portal = fields(body).next().unwrap_or_default();
+            return Ok(link.portals.statement(portal).is_some_and(Statement::ends_transaction));
         }
         _ => {}
     }
@@ -118,16 +118,17 @@ async fn check_trace(link: &Link, txn: &mut Transaction, about: &Subject) -> Res
 /// Ends the binding of a local transaction that a message has ended. That is a binding for which `is_local()` holds: the local
 /// transaction has joined a global one, but the session has not. A binding of the whole session stays.
 ///
-/// `tag` is the message's type byte, and `ends` is what `join_by_tag` has returned for the message.
-pub(crate) fn release_binding(link: &Link, txn: &mut Transaction, tag: u8, ends: bool) {
+/// `ends` is what `join_by_tag` has returned for the message.
+pub(crate) fn release_binding(link: &Link, txn: &mut Transaction, message_type: u8, ends: bool) {
     // A failed block stays open until its ROLLBACK. `skips()` means that an earlier message of the batch has failed, so the
     // client's messages are skipped until its Sync. A skipped COMMIT or ROLLBACK has ended nothing.
-    let failed = link.block.is_explicit() && link.skips() || link.block.has_failed();
+    let has_block_failed = (link.block.is_explicit() && link.skips()) || link.block.has_failed();
+    let ends_block = ends && !has_block_failed;
 
-    // `idle` says that the message ends an implicit transaction: the client has no block, and nothing that has run still awaits a
-    // Sync.
-    let idle = matches!(tag, b'S' | b'Q' | b'F') && !link.block.is_explicit() && !link.batch.awaits_sync();
-    if idle || ends && !failed {
+    // The client has no block, and nothing that has run still awaits a Sync.
+    let ends_implicit_transaction =
+        matches!(message_type, b'S' | b'Q' | b'F') && !link.block.is_explicit() && !link.batch.awaits_sync();
+    if ends_implicit_transaction || ends_block {
         // `txn.unchecked` remembers that the transaction has written without capture, which keeps it from joining. The next
         // transaction may join again.
         txn.unchecked.transaction_ended();
@@ -188,30 +189,34 @@ async fn join_bind(
     let own = of_handle.as_ref().unwrap_or(statement.carried());
 
     // Show the statement's trace to operators.
-    own.traceparent.iter().for_each(|trace| txn.binding.activity().note_trace(trace));
+    if let Some(trace) = &own.traceparent {
+        txn.binding.activity().note_trace(trace);
+    }
 
-    // If this is an untagged first write, the rest of the batch may have its tag, which is then `later`.
-    let later = match trailing_tag::may_follow(txn, statement, own) {
-        true => trailing_tag::await_next(link).await?,
-        false => None,
+    // If this is an untagged first write, the rest of the batch may have its tag.
+    let trailing = if trailing_tag::may_follow(txn, statement, own) {
+        trailing_tag::await_next(link).await?
+    } else {
+        None
     };
-    let carried = later.as_ref().unwrap_or(own);
-    let untagged = carried.tags.is_empty() && carried.settings.is_empty();
+    let carried = trailing.as_ref().unwrap_or(own);
+    let is_untagged = carried.tags.is_empty() && carried.settings.is_empty();
 
     // There is nothing to follow without a tag on the statement or on its transaction, or in a failed block. And nothing may keep
     // a client from rolling back.
-    if untagged && !txn.binding.is_local()
-        || link.block.has_failed()
-        || matches!(statement.class(), Class::Rollback { .. })
-    {
+    let has_no_xid = is_untagged && !txn.binding.is_local();
+    let is_rollback = matches!(statement.class(), Class::Rollback { .. });
+    if has_no_xid || link.block.has_failed() || is_rollback {
         return Ok(());
     }
 
     // An assignment to `atone.xid` may take its value from a parameter.
-    let bind = (!carried.settings.is_empty()).then(|| Bind::read(body)).flatten();
-    let assigned = assigned(carried, |at| {
-        Some(String::from_utf8_lossy(bind.as_ref()?.values.get(at)?.as_deref()?).into_owned())
-    })?;
+    let bind = if carried.settings.is_empty() { None } else { Bind::read(body) };
+    let parameter_text = |at: usize| {
+        let value = bind.as_ref()?.values.get(at)?.as_deref()?;
+        Some(String::from_utf8_lossy(value).into_owned())
+    };
+    let assigned = assigned(carried, parameter_text)?;
 
     // Outside a block, the assignment would end with its own statement.
     if !assigned.is_empty() && !link.block.is_explicit() {
@@ -263,12 +268,16 @@ async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Re
     // Without a comment, the xid comes from an assignment in this Query or from an earlier statement. It then covers only one
     // local transaction.
     if carried.tags.is_empty() && (xid.is_some() || txn.binding.is_local()) {
-        // The session cannot join or leave in the middle of a Query. So each statement that enters must lie between `first`, the
-        // assignment of the xid, and `end`, the first COMMIT or ROLLBACK.
-        let first_setting = statements.iter().position(|statement| !statement.carried().settings.is_empty());
-        let first = first_setting.filter(|_| txn.binding.joined().is_none()).unwrap_or(0);
-        let is_outside = |at: &usize| *at < first || end.is_some_and(|end| *at > end);
-        if end.is_some_and(|end| end < first) || entering.iter().any(is_outside) {
+        // The session cannot join or leave in the middle of a Query. So each statement that enters must lie between the
+        // assignment of the xid and `end`, the first COMMIT or ROLLBACK.
+        let joins_at = if txn.binding.joined().is_some() {
+            0
+        } else {
+            statements.iter().position(|statement| !statement.carried().settings.is_empty()).unwrap_or(0)
+        };
+        let ends_before_joining = end.is_some_and(|end| end < joins_at);
+        let is_outside = |at: &usize| *at < joins_at || end.is_some_and(|end| *at > end);
+        if ends_before_joining || entering.iter().any(is_outside) {
             let message = "this query has statements both inside and outside the local transaction that joins a \
                  global one; send them separately";
             return Err(ClientError::misuse(message).into());

@@ -84,14 +84,17 @@ pub(crate) async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str)
     let row = ran.kept.into_iter().flatten().next();
     let text = |at| text_at(row.as_ref()?, at);
     link.settings.lock_wait_read(text(1))?;
-    let number = text(0).and_then(|number| number.parse().ok());
-    let target = match number {
-        Some(oid) if text(3) == Some("t") => Target::WithPolicies(oid),
+    let readable_oid = text(0).and_then(|oid| oid.parse().ok());
+    let sets_lock_wait = text(1).is_some_and(|wait| !wait.is_empty());
+    let has_rules = text(2) == Some("t");
+    let has_policies = text(3) == Some("t");
+    let target = match readable_oid {
+        Some(oid) if has_policies => Target::WithPolicies(oid),
         Some(oid) => Target::Plain(oid),
-        None if text(2) == Some("t") => Target::WithRules,
+        None if has_rules => Target::WithRules,
         None => Target::Other,
     };
-    txn.targets.resolved(name, row.as_ref().map(|_| target), text(1).is_some_and(|wait| !wait.is_empty()));
+    txn.targets.resolved(name, row.is_some().then_some(target), sets_lock_wait);
     Ok(matches!(target, Target::Plain(_)))
 }
 
@@ -132,30 +135,24 @@ pub(crate) fn predict_plain(
         return None;
     }
 
-    // Find out how a mispredicted write could be taken back. In a block that is a savepoint, provided that no earlier captured
-    // statement still awaits its reply (`running`). Otherwise the whole implicit transaction is rolled back. It must then hold
-    // only this write, so nothing that executes may be queued (`only_prepares`). All portals must also be such that they can be
-    // bound again (`may_restart`).
-    let rewind = if link.block.is_explicit() {
-        (!link.block.has_failed() && txn.writes.running.is_empty()).then_some(SAVEPOINT)
-    } else {
-        (link.pipeline.only_prepares() && txn.may_restart(link)).then_some(Rewind::Transaction)
-    };
+    let rewind = rewind_for_prediction(link, txn)?;
 
     // In a simple Query, only the last statement is predicted.
     let is_last = link.batch.sync_follows() || !link.batch.is_query();
-    let rewind = rewind.filter(|_| is_last && may_be_plain(link, name))?;
+    if !is_last || !may_be_plain(link, name) {
+        return None;
+    }
 
-    // `number` is the predicted OID. The inner `None` means that the cache knows the name, but not as a plain table.
-    let Some(number) = txn.targets.predict(name, execution, rewind)? else { return Some(false) };
+    // The inner `None` means that the cache knows the name, but not as a plain table.
+    let Some(predicted_oid) = txn.targets.predict(name, execution, rewind)? else { return Some(false) };
 
     // A real lookup would also read `atone.lock_wait`. Unless the session is known to set that, it is assumed to be unset.
-    let waits = txn.targets.sets_lock_wait();
-    if !waits {
+    let sets_lock_wait = txn.targets.sets_lock_wait();
+    if !sets_lock_wait {
         // The confirmation checks this too.
         link.settings.lock_wait = None;
     }
-    let values = [name.to_owned(), number.to_string(), waits.to_string()];
+    let values = [name.to_owned(), predicted_oid.to_string(), sets_lock_wait.to_string()];
     let params: Vec<_> =
         TYPES.into_iter().zip(values).map(|(kind, value)| Param { kind, ..Param::text(&value) }).collect();
     rewind.mark(&mut link.pipeline);
@@ -163,9 +160,25 @@ pub(crate) fn predict_plain(
     Some(true)
 }
 
+/// How a mispredicted write could be taken back. `None` if it could not.
+fn rewind_for_prediction(link: &Link, txn: &Transaction) -> Option<Rewind> {
+    if link.block.is_explicit() {
+        // A savepoint serves, provided that no earlier captured statement still awaits its reply.
+        let can_use_savepoint = !link.block.has_failed() && txn.writes.running.is_empty();
+        return can_use_savepoint.then_some(SAVEPOINT);
+    }
+
+    // The whole implicit transaction is rolled back. It must hold only this write, so nothing that executes may be queued. All
+    // portals must also be such that they can be bound again.
+    let can_restart = link.pipeline.only_prepares() && txn.may_restart(link);
+    can_restart.then_some(Rewind::Transaction)
+}
+
 /// Queues the release of the prediction's savepoint.
 pub(crate) fn release_prediction(link: &mut Link, txn: &Transaction) {
-    if let Some(prediction) = txn.targets.prediction().filter(|_| !link.skips()) {
+    if !link.skips()
+        && let Some(prediction) = txn.targets.prediction()
+    {
         prediction.rewind.release(&mut link.pipeline);
     }
 }

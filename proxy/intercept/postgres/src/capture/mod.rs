@@ -56,21 +56,25 @@ pub(crate) async fn choose_method(
     let name = &execution.statement.tables()[0];
     let is_global = txn.binding.is_bound();
 
-    // `known` says whether RETURNING is used, and is `None` if the table must be looked up first. A local write goes by a cached
-    // answer, which is confirmed afterwards. The mode AT undoes by images, so it has no other way. The mode XA needs no image.
-    let known = match link.resource.backend.mode() {
-        _ if !is_global => predict_plain(link, txn, name, execution),
+    let uses_returning = match link.resource.backend.mode() {
+        // A local write goes by a cached answer if there is one, which is confirmed afterwards.
+        _ if !is_global => match predict_plain(link, txn, name, execution) {
+            Some(is_predicted_plain) => is_predicted_plain,
+            None => is_plain(link, txn, name).await?,
+        },
+        // The mode AT undoes by images, so it has no other way.
         Mode::At => {
             if !execution.statement.plan.traits.may_need_read_access {
                 Box::pin(refuse_unreadable_rows(link, txn, name)).await?;
             }
-            Some(true)
+            true
         }
-        Mode::Xa => Some(false),
+        // The mode XA needs no image.
+        Mode::Xa => false,
         // Any transaction can be prepared, so a write that cannot be captured makes it an XA branch.
-        Mode::Auto => None,
+        Mode::Auto => is_plain(link, txn, name).await?,
     };
-    if known == Some(true) || known.is_none() && is_plain(link, txn, name).await? {
+    if uses_returning {
         return Ok(Method::Returning);
     }
     if !is_global && Box::pin(returns_under_policies(link, txn, execution)).await? {
@@ -169,17 +173,11 @@ async fn refuse_unreadable_rows(link: &mut Link, txn: &mut Transaction, name: &s
     let rows = side_query(link, txn, place, APPLIES, &[Param::of_type_text(name)], 1).await?;
     link.proceed()?;
     let oid = rows.first().and_then(|row| text_at(row, 0)?.parse().ok());
-    match entry_of(&link.resource, oid).await? {
-        Some(entry)
-            if entry
-                .as_postgres()
-                .row_security
-                .is_some_and(|security| security.may_write_unreadable_rows) =>
-        {
-            let why = "its policies let this role change rows that it may not read, and those cannot be captured. Add a WHERE clause \
-                on a column, which applies the policies for SELECT too";
-            Err(ClientError::table(&entry.name, why).into())
-        }
-        _ => Ok(()),
+    let Some(entry) = entry_of(&link.resource, oid).await? else { return Ok(()) };
+    if entry.as_postgres().row_security.is_some_and(|security| security.may_write_unreadable_rows) {
+        let why = "its policies let this role change rows that it may not read, and those cannot be captured. Add a WHERE clause \
+            on a column, which applies the policies for SELECT too";
+        return Err(ClientError::table(&entry.name, why).into());
     }
+    Ok(())
 }

@@ -208,7 +208,9 @@ impl<'a> Rewritten<'a> {
             // Only the counters reveal what its functions write.
             txn.writes.counters.rely();
         }
-        rewind.inspect(|rewind| rewind.mark(&mut link.pipeline));
+        if let Some(rewind) = rewind {
+            rewind.mark(&mut link.pipeline);
+        }
 
         // Parse, bind and execute it. `write` is the index that the statement gets in `running` below, by which its rows find it.
         let prepared = self.parse(link);
@@ -222,7 +224,11 @@ impl<'a> Rewritten<'a> {
         // A read that `suspends` is executed with the client's row limit, so that it locks only the rows requested. A write runs
         // to completion. So does SKIP LOCKED with a limit above 1, since it can be repeated only for the whole result or its
         // first row.
-        let suspends = matches!(statement.class(), Class::Locking(Some(locking)) if limit == 1 || limit > 1 && !locking.skips);
+        let suspends = match statement.class() {
+            Class::Locking(Some(locking)) if locking.skips => limit == 1,
+            Class::Locking(Some(_)) => limit > 0,
+            _ => false,
+        };
         link.pipeline.execute(&portal, if suspends { limit } else { 0 }, capture);
 
         // Close what is no longer needed.
@@ -254,8 +260,6 @@ impl<'a> Rewritten<'a> {
 
     /// Whether no probe needs to be queued behind the statement. The risk is that the statement returns no row, and so no stamp.
     /// `is_reused` says that it was prepared for an earlier statement with the same text.
-    ///
-    /// An INSERT with VALUES that skips no row always returns one.
     fn may_lack_probe(&self, link: &Link, is_reused: bool) -> bool {
         let execution = self.execution;
         match execution.statement.class() {
@@ -263,7 +267,8 @@ impl<'a> Rewritten<'a> {
             // statement may change what the name means.
             Class::Write(write) => {
                 let skips_no_row = !execution.statement.plan.may_skip_inserts();
-                link.batch.sync_follows() || write.verb == Verb::Insert && write.values && skips_no_row
+                let always_returns_row = write.verb == Verb::Insert && write.values && skips_no_row;
+                link.batch.sync_follows() || always_returns_row
             }
             // A locking read without rows needs no confirmation, unless the server has inferred the types of its parameters from
             // an older definition of the table. The type 0 means that the client has declared none.
@@ -411,7 +416,7 @@ async fn counted_for_local(
             // triggers. The proxy fires those early only in a counted transaction, which keeps their notices before the command
             // tag.
             let is_counted = txn.targets.sets_lock_wait()
-                || !entry.as_postgres().self_contained && may_defer(resource).await;
+                || (!entry.as_postgres().self_contained && may_defer(resource).await);
             is_counted.then(|| CountedTables::Some([layout.oid].into()))
         }
         KnockOn::Tables(oids) => Some(CountedTables::Some(oids.as_ref().clone())),

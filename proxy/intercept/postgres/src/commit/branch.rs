@@ -152,7 +152,7 @@ impl Local for LocalCommit<'_> {
     ///
     /// Without other unique keys and without triggers that may assign keys, a row's before image has the same lock keys.
     fn keys_are_known(&self, branch: &Branch) -> bool {
-        let plain = |entry: &Arc<Entry>| {
+        let has_only_row_key = |entry: &Arc<Entry>| {
             !entry.as_postgres().has_triggers && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique())
         };
 
@@ -172,7 +172,7 @@ impl Local for LocalCommit<'_> {
         all_captured
             && branch.specific.unexplained.is_empty()
             && branch.specific.large_object_writes.is_none()
-            && branch.tables.iter().all(|entry| plain(entry) && !may_be_refused(entry))
+            && branch.tables.iter().all(|entry| has_only_row_key(entry) && !may_be_refused(entry))
     }
 
     /// Reads the missing before images into the branch, and returns all after images.
@@ -244,19 +244,19 @@ impl Local for LocalCommit<'_> {
             values.push(Some(undo.branch.as_u64().to_be_bytes().to_vec()));
             values.push(Some(link.resource.backend.account().user.clone().into_bytes()));
             link.queue_prepared(&RECORD_XA_BRANCH, values, ReplyAction::Drop);
-        }
-
-        // The parts go from the last to the first. Part 0 is the row for which an undo's guard row competes, and must be inserted
-        // last.
-        for (at, part) in undo.parts.iter().enumerate().rev().filter(|_| undo.prepare.is_none()) {
-            let values = vec![
-                Some(undo.xid.to_string().into_bytes()),
-                Some(undo.branch.as_u64().to_be_bytes().to_vec()),
-                Some((at as u16).to_be_bytes().to_vec()),
-                Some((undo.parts.len() as u16).to_be_bytes().to_vec()),
-                Some(part.to_vec()),
-            ];
-            link.queue_prepared(INSERT_UNDO, values, ReplyAction::Drop);
+        } else {
+            // The parts go from the last to the first. Part 0 is the row for which an undo's guard row competes, and must be
+            // inserted last.
+            for (at, part) in undo.parts.iter().enumerate().rev() {
+                let values = vec![
+                    Some(undo.xid.to_string().into_bytes()),
+                    Some(undo.branch.as_u64().to_be_bytes().to_vec()),
+                    Some((at as u16).to_be_bytes().to_vec()),
+                    Some((undo.parts.len() as u16).to_be_bytes().to_vec()),
+                    Some(part.to_vec()),
+                ];
+                link.queue_prepared(INSERT_UNDO, values, ReplyAction::Drop);
+            }
         }
 
         // Send that together with the COMMIT or PREPARE TRANSACTION.

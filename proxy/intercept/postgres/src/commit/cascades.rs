@@ -26,11 +26,30 @@ use std::{
     sync::Arc,
 };
 
-/// A row that changed: its state before, and its state afterwards, which is `None` if it is gone.
-type Changed = (Captured, Option<Captured>);
+/// A row that has been updated or deleted.
+#[derive(Clone)]
+struct Changed {
+    before: Captured,
+    /// `None` if the row is gone.
+    after: Option<Captured>,
+}
+
+/// The changed rows of one table.
+struct ChangedTable {
+    entry: Arc<Entry>,
+    rows: Vec<Changed>,
+}
 
 /// The changed rows at one depth of a cascade, by table name.
-type Level = BTreeMap<String, (Arc<Entry>, Vec<Changed>)>;
+type Level = BTreeMap<String, ChangedTable>;
+
+/// The list of this table's changed rows in a level. It is added if it is missing.
+fn rows_in_level<'l>(level: &'l mut Level, entry: &Arc<Entry>) -> &'l mut Vec<Changed> {
+    let table = level
+        .entry(entry.name.clone())
+        .or_insert_with(|| ChangedTable { entry: entry.clone(), rows: Vec::new() });
+    &mut table.rows
+}
 
 /// A child table with unexplained changes, and what has been found in it so far.
 struct Child {
@@ -38,7 +57,7 @@ struct Child {
     /// The branch's own rows by key, as its statements have left them. `None`: deleted.
     own: BTreeMap<Datum, Option<Captured>>,
     /// The keys of the rows that have been compared already. A row that several parents lead to must count only once.
-    read: BTreeSet<Datum>,
+    compared: BTreeSet<Datum>,
     /// The keys of rows whose parent was deleted under ON DELETE CASCADE.
     doomed: BTreeSet<Datum>,
     /// The rows that differ from their last known state, parents first.
@@ -49,7 +68,10 @@ impl Child {
     /// `None` if the table's rows cannot be followed by key: it cannot be captured, has no key, or has two different descriptions
     /// in the branch.
     fn new(entry: &Arc<Entry>, branch: &Branch, after: &AfterImages) -> Option<Self> {
-        entry.table.as_ref().ok().filter(|table| !table.is_keyless())?;
+        let has_key = entry.table.as_ref().is_ok_and(|table| !table.is_keyless());
+        if !has_key {
+            return None;
+        }
         let mut own = BTreeMap::new();
         if let Some(at) = branch.tables.iter().position(|other| other.name == entry.name) {
             if branch.tables.iter().any(|other| other.name == entry.name && other.table != entry.table) {
@@ -64,7 +86,7 @@ impl Child {
         Some(Self {
             entry: entry.clone(),
             own,
-            read: BTreeSet::new(),
+            compared: BTreeSet::new(),
             doomed: BTreeSet::new(),
             changed: Vec::new(),
         })
@@ -86,7 +108,10 @@ impl Child {
     /// otherwise have moved to another key.
     fn explains(&self, counted: u64) -> bool {
         self.changed.len() as u64 == counted
-            && self.changed.iter().all(|(was, now)| now.is_some() || self.doomed.contains(&was.key.bytes))
+            && self
+                .changed
+                .iter()
+                .all(|row| row.after.is_some() || self.doomed.contains(&row.before.key.bytes))
     }
 }
 
@@ -95,15 +120,18 @@ fn first_level(branch: &Branch, after: &AfterImages) -> Level {
     let mut level = Level::new();
     for change in branch.changes.iter().filter(|change| !branch.tables[change.table()].cascades.is_empty()) {
         let changed = match change {
-            Change::Deleted(_, was) => (was.clone(), None),
-            Change::Updated(at, was) => (was.clone(), after.get(&(*at, was.key.bytes.clone())).cloned()),
-            Change::Moved(_, was, now) => (was.clone(), Some(now.clone())),
+            Change::Deleted(_, old) => Changed { before: old.clone(), after: None },
+            Change::Updated(at, old) => {
+                let new = after.get(&(*at, old.key.bytes.clone()));
+                Changed { before: old.clone(), after: new.cloned() }
+            }
+            Change::Moved(_, old, new) => Changed { before: old.clone(), after: Some(new.clone()) },
             Change::Inserted(..) | Change::Resolved(..) | Change::Locked { .. } | Change::Returned { .. } => {
                 continue;
             }
         };
         let entry = &branch.tables[change.table()];
-        level.entry(entry.name.clone()).or_insert_with(|| (entry.clone(), Vec::new())).1.push(changed);
+        rows_in_level(&mut level, entry).push(changed);
     }
     level
 }
@@ -119,15 +147,17 @@ struct ChangedParents<'c> {
 /// Selects the rows whose change makes this foreign key cascade.
 fn changed_parents<'c>(table: &Table, reference: &Reference, changed: &'c [Changed]) -> ChangedParents<'c> {
     let columns: Vec<usize> = reference.columns.iter().filter_map(|(_, own)| table.column(own)).collect();
-    let differs = |was: &Captured, now: &Captured| columns.iter().any(|at| was.row.0[*at] != now.row.0[*at]);
-    let gone = changed.iter().filter(|(_, now)| now.is_none());
-    let updated = changed
-        .iter()
-        .filter(|(was, now)| reference.on_update && now.as_ref().is_some_and(|now| differs(was, now)));
-    ChangedParents {
-        gone: gone.map(|(was, _)| was).collect(),
-        updated: updated.map(|(was, _)| was).collect(),
+    let mut parents = ChangedParents { gone: Vec::new(), updated: Vec::new() };
+    for Changed { before, after } in changed {
+        let Some(after) = after else {
+            parents.gone.push(before);
+            continue;
+        };
+        if reference.on_update && columns.iter().any(|at| before.row.0[*at] != after.row.0[*at]) {
+            parents.updated.push(before);
+        }
     }
+    parents
 }
 
 /// Adds the cascaded rows to the branch. Returns false, and adds nothing, unless they explain all counted changes.
@@ -145,7 +175,7 @@ pub(crate) async fn follow_cascades(
     // Follow the foreign keys one level at a time. The changed children of one level are the parents of the next.
     let mut level = first_level(branch, after);
     while !level.is_empty() {
-        for (parent, changed) in std::mem::take(&mut level).into_values() {
+        for ChangedTable { entry: parent, rows: changed } in std::mem::take(&mut level).into_values() {
             let Ok(table) = &parent.table else { continue };
             for reference in &parent.cascades {
                 let parents = changed_parents(table, reference, &changed);
@@ -179,21 +209,18 @@ pub(crate) async fn follow_cascades(
                 };
                 let found = follow(link, backend, &parent, parents, reference, child).await?;
                 if !found.is_empty() && !entry.cascades.is_empty() {
-                    level
-                        .entry(entry.name.clone())
-                        .or_insert_with(|| (entry.clone(), Vec::new()))
-                        .1
-                        .extend(found);
+                    rows_in_level(&mut level, &entry).extend(found);
                 }
             }
         }
     }
 
     // The rows that were found must add up to the changes that the server has counted.
-    let explained =
-        |(name, counted)| children.get(name).is_some_and(|child| child.explains(u64::clone(counted)));
-    if !branch.specific.unexplained.iter().all(explained) {
-        return Ok(false);
+    for (name, counted) in &branch.specific.unexplained {
+        let is_explained = children.get(name).is_some_and(|child| child.explains(*counted));
+        if !is_explained {
+            return Ok(false);
+        }
     }
     add(branch, after, order.iter().filter_map(|name| children.remove(name)));
     if branch.bytes > BRANCH_BYTES {
@@ -201,7 +228,8 @@ pub(crate) async fn follow_cascades(
     }
 
     // `add` has counted the new rows and bytes already. This charges them to the memory budget.
-    branch.make_room(0, 0).map(|()| true).map_err(|_| CommitError::OutOfMemory)
+    branch.make_room(0, 0).map_err(|_| CommitError::OutOfMemory)?;
+    Ok(true)
 }
 
 /// Finds the children of these parents, and returns those that have changed. It also adds them to `child.changed`.
@@ -218,14 +246,16 @@ async fn follow(
 
     // Collect the last known state of each possible child: the branch's own version, or else the committed one.
     let mut known: Vec<Captured> = child.own.values().flatten().cloned().collect();
-    for (parents, dooms) in [(&gone, deletes), (&updated, false)] {
+    for (parents, deletes_children) in [(&gone, deletes), (&updated, false)] {
         let parents: Vec<&Row> = parents.iter().map(|row| &row.row).collect();
 
         // The service account reads the committed children. A row that the branch has written is in `known` already, or gone.
         let found = backend.referencing((parent, &parents), reference, &child.entry).await;
         for row in found.map_err(CommitError::Backend)? {
             if !child.own.contains_key(&row.key.bytes) {
-                child.doomed.extend(dooms.then(|| row.key.bytes.clone()));
+                if deletes_children {
+                    child.doomed.insert(row.key.bytes.clone());
+                }
                 known.push(row);
             }
         }
@@ -235,14 +265,15 @@ async fn follow(
     }
 
     // Compare those with what the client's transaction sees.
-    known.retain(|row| child.read.insert(row.key.bytes.clone()));
+    known.retain(|row| child.compared.insert(row.key.bytes.clone()));
     let mut current = current(link, backend, &child.entry, &known).await?;
-    let pairs = known.into_iter().map(|was| {
-        let now = current.remove(&was.key.bytes);
-        (was, now)
-    });
-    let changed: Vec<Changed> =
-        pairs.filter(|(was, now)| now.as_ref().is_none_or(|now| now.row != was.row)).collect();
+    let mut changed = Vec::new();
+    for before in known {
+        let after = current.remove(&before.key.bytes);
+        if after.as_ref().is_none_or(|after| after.row != before.row) {
+            changed.push(Changed { before, after });
+        }
+    }
     child.changed.extend(changed.iter().cloned());
     Ok(changed)
 }
@@ -281,17 +312,25 @@ async fn current(
 /// They go to the start, the deepest first. The undo runs backwards, and so restores each parent before its children. One of the
 /// branch's own rows goes to the end instead, since the cascade must follow the branch's earlier change of it.
 fn add(branch: &mut Branch, after: &mut AfterImages, children: impl Iterator<Item = Child>) {
-    let mut first = Vec::new();
+    let mut at_start = Vec::new();
     for Child { entry, own, changed, .. } in children {
         let at = branch.table(&entry);
-        for (was, now) in changed {
-            let id = (at, was.key.bytes.clone());
-            let changes = if own.contains_key(&id.1) { &mut branch.changes } else { &mut first };
-            branch.bytes += was.row.size();
-            changes.push(if now.is_some() { Change::Updated(at, was) } else { Change::Deleted(at, was) });
+        for Changed { before: old, after: new } in changed {
+            let is_own = own.contains_key(&old.key.bytes);
+            let id = (at, old.key.bytes.clone());
+            branch.bytes += old.row.size();
+
+            let change = if new.is_some() { Change::Updated(at, old) } else { Change::Deleted(at, old) };
+            if is_own {
+                branch.changes.push(change);
+            } else {
+                at_start.push(change);
+            }
             after.remove(&id);
-            after.extend(now.map(|now| (id, now)));
+            if let Some(new) = new {
+                after.insert(id, new);
+            }
         }
     }
-    branch.changes.splice(..0, first.into_iter().rev());
+    branch.changes.splice(..0, at_start.into_iter().rev());
 }

@@ -60,10 +60,8 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
     let sources = loop {
         drop_uncaptured(branch, &mut after);
         let sources = find_before_images(link, backend, branch).await?;
-        match table_with_changed_key(branch, &sources.fetched) {
-            Some(name) => branch.specific.uncaptured.insert(name),
-            None => break sources,
-        };
+        let Some(name) = table_with_changed_key(branch, &sources.fetched) else { break sources };
+        branch.specific.uncaptured.insert(name);
     };
 
     // Build the changes. `after` so far has only the rows whose keys were updated, and those are kept.
@@ -75,15 +73,15 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
     // Find the changes that were not returned: by following cascades, or else by a search. Cascades are not tried if a table must
     // be searched anyway.
     let explained = branch.specific.unexplained.is_empty()
-        || branch.specific.uncaptured.is_empty()
-            && Box::pin(follow_cascades(link, backend, branch, &mut after)).await?;
+        || (branch.specific.uncaptured.is_empty()
+            && Box::pin(follow_cascades(link, backend, branch, &mut after)).await?);
     if !explained {
         branch.specific.uncaptured.extend(branch.specific.unexplained.keys().cloned());
         drop_uncaptured(branch, &mut after);
     }
     if !branch.specific.uncaptured.is_empty() {
-        // `true` says that an undo needs the images of these rows, and not only their keys.
-        Box::pin(search_tables(link, branch, &mut after, evidence, true)).await?;
+        let needs_images = true;
+        Box::pin(search_tables(link, branch, &mut after, evidence, needs_images)).await?;
     }
 
     // Check that the undo will succeed. The *environment* is the settings, such as the time zone, on which the tables' own
@@ -112,10 +110,8 @@ struct ReturnedChange<'a> {
     /// The index of its table in `Branch::tables`.
     table: usize,
     row: &'a Captured,
-    /// The statement has deleted the row.
-    gone: bool,
-    /// The statement may have inserted the row.
-    new: bool,
+    is_deleted: bool,
+    may_be_inserted: bool,
     /// The server has also returned the row as it was before the statement, or said that it did not exist.
     has_old: bool,
 }
@@ -127,8 +123,8 @@ fn returned_changes(branch: &Branch) -> impl Iterator<Item = ReturnedChange<'_>>
             place,
             table: *table,
             row,
-            gone: *gone,
-            new: *new,
+            is_deleted: *gone,
+            may_be_inserted: *new,
             has_old: *gone || old.is_known(),
         }),
         Change::Updated(..)
@@ -145,7 +141,7 @@ const READ_AT_ONCE: usize = 1_000;
 
 /// Before images by table index and canonical key, which is the key as bytes that are equal whenever the database considers the
 /// keys equal.
-type Before = HashMap<(usize, Datum), Captured, foldhash::fast::RandomState>;
+type ImagesByKey = HashMap<(usize, Datum), Captured, foldhash::fast::RandomState>;
 
 /// Where the before images of the returned rows are.
 #[derive(Default)]
@@ -153,7 +149,7 @@ struct BeforeImages {
     /// The indexes of the changes that hold their row's before image, because RETURNING gave it.
     returned: Vec<usize>,
     /// The others, which the service account has read.
-    fetched: Before,
+    fetched: ImagesByKey,
 }
 
 /// Reads the before images that RETURNING has not given.
@@ -171,12 +167,15 @@ async fn find_before_images(
     // by table.
     let all_returned = branch.specific.uncaptured.is_empty() && branch.specific.unexplained.is_empty();
 
-    // `left` is a row as a statement has left it. Only the first appearance of each row counts.
-    for left in returned_changes(branch).filter(|left| seen.insert((left.table, &left.row.key.bytes))) {
-        if left.has_old && all_returned && branch.tables[left.table].as_postgres().self_contained {
-            images.returned.push(left.place);
+    for change in returned_changes(branch) {
+        // Only the first appearance of each row counts.
+        if !seen.insert((change.table, &change.row.key.bytes)) {
+            continue;
+        }
+        if change.has_old && all_returned && branch.tables[change.table].as_postgres().self_contained {
+            images.returned.push(change.place);
         } else {
-            wanted.entry(left.table).or_default().insert(&left.row.key.bytes, left.row);
+            wanted.entry(change.table).or_default().insert(&change.row.key.bytes, change.row);
         }
     }
 
@@ -207,24 +206,24 @@ async fn find_before_images(
 /// version.
 ///
 /// Only tables with triggers or unexplained changes are examined. All their before images are in `fetched`.
-fn table_with_changed_key(branch: &Branch, fetched: &Before) -> Option<String> {
+fn table_with_changed_key(branch: &Branch, fetched: &ImagesByKey) -> Option<String> {
     let mut exists = BTreeMap::new();
-    for left in returned_changes(branch) {
-        let entry = &branch.tables[left.table];
+    for change in returned_changes(branch) {
+        let entry = &branch.tables[change.table];
         let is_unexplained = branch.specific.unexplained.contains_key(&entry.name);
         if !is_unexplained && !entry.as_postgres().has_triggers {
             continue;
         }
-        let key = &left.row.key.bytes;
+        let key = &change.row.key.bytes;
 
         // Whether the row existed before this statement: an earlier statement shows that, or else the committed version does.
         let existed = exists
-            .insert((left.table, key), !left.gone)
-            .unwrap_or_else(|| fetched.contains_key(&(left.table, key.clone())));
+            .insert((change.table, key), !change.is_deleted)
+            .unwrap_or_else(|| fetched.contains_key(&(change.table, key.clone())));
 
         // A row that was updated and not inserted must have existed. For a deleted row, a missing image counts as a changed key
         // only if the table has unexplained changes.
-        let must_have_existed = if left.gone { is_unexplained } else { !left.new };
+        let must_have_existed = if change.is_deleted { is_unexplained } else { !change.may_be_inserted };
         if must_have_existed && !existed {
             return Some(entry.name.clone());
         }

@@ -79,8 +79,9 @@ pub(crate) async fn created_large_objects(
     // driver has written to an open object, it must be known to have opened only new ones for writing.
     let has_further_pages = writes.counted_pages > numbers(3).map(u64::from).sum::<u64>();
     let has_opened_other = writes.opened_for_writing.iter().any(|oid| !created.contains(oid));
-    let may_have_written_other = writes.opened_for_writing.is_empty() || has_opened_other;
-    if has_further_pages || writes.has_written_open_object && may_have_written_other {
+    let has_opened_only_new = !writes.opened_for_writing.is_empty() && !has_opened_other;
+    let may_have_written_other = writes.has_written_open_object && !has_opened_only_new;
+    if has_further_pages || may_have_written_other {
         return changes_existing();
     }
 

@@ -63,9 +63,7 @@ pub(crate) async fn commit_checked(
     // `planted` skips the check only in a build that tests whether the test suite notices a bug.
     let checked = if planted::skips_commit_check() { Ok(()) } else { check(link, txn, &mut branch).await };
 
-    // `lost` says that the database connection is lost, and `by_database` that the error is the server's own. `queued` are the
-    // client's messages that have not been sent yet.
-    let failed = |response, lost, by_database| Committed::No(FailedCommit { response, lost, by_database });
+    // These are the client's messages that have not been sent yet.
     let mut queued = link.pipeline.split();
     if let Err(error) = checked {
         // Record the conflict, so that an autocommit write can wait for that key and run again.
@@ -76,14 +74,18 @@ pub(crate) async fn commit_checked(
             link.run_into(&mut queued, &mut response).await.is_err() || matches!(error, CommitError::Lost);
         roll_back(link).await;
         response.extend(commit_error_response(link, None, error));
-        return Ok(failed(response, lost, false));
+        return Ok(Committed::No(FailedCommit { response, lost, by_database: false }));
     }
     Ok(match finish(link, queued, commit).await? {
         CommitAttempt::Done(reply) | CommitAttempt::Unconfirmed(reply) => {
             Committed::Yes { reply: reply.into(), prepared_at: None }
         }
-        CommitAttempt::Refused(error) => failed(error.payload.into(), false, true),
-        CommitAttempt::LostBefore | CommitAttempt::InDoubt => failed(Vec::new(), true, false),
+        CommitAttempt::Refused(error) => {
+            Committed::No(FailedCommit { response: error.payload.into(), lost: false, by_database: true })
+        }
+        CommitAttempt::LostBefore | CommitAttempt::InDoubt => {
+            Committed::No(FailedCommit { response: Vec::new(), lost: true, by_database: false })
+        }
     })
 }
 
@@ -99,27 +101,28 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
     }
 
     // Check the tables whose written rows are not known. Usually they have no global lock at all. If the statements that named
-    // their rows by key account for all changes of a table, `named` has those keys, and the table is not checked as a whole.
-    let named = txn.writes.named.explain(branch);
+    // their rows by key account for all changes of a table, it is checked by those keys and not as a whole.
+    let keys_from_statements = txn.writes.named.explain(branch);
     let tables =
         Tables { written: branch.specific.uncaptured.clone(), referred: branch.specific.referred.clone() };
-    let tables = LockRequest::tables(tables);
+    let mut whole_tables = LockRequest::tables(tables);
     let wait = link.lock_wait();
     let mut after = None;
 
     // Ask without waiting. A *refusal* is the coordinator's answer that a key is locked. Any other error fails the commit.
-    if let Err(error) = txn.lock_check(link).await_free(tables.clone(), Duration::ZERO).await {
+    if let Err(error) = txn.lock_check(link).await_free(whole_tables.clone(), Duration::ZERO).await {
         if !error.is_refusal() {
             return Err(error.into());
         }
         // Some keys of these tables are locked. Find out whether they belong to the written rows. `evidence` has what is known of
         // the writes, such as the server's counts of removed rows. The search adds its changes to `branch`, and their after
-        // images to `found`. The `false` tells the search that its rows serve only a lock check, and no undo.
+        // images to `found`.
         let mut found = AfterImages::default();
         let evidence = Evidence::of(branch);
         let only_inserts =
             branch.specific.uncaptured.iter().all(|table| evidence.counted(table).removed == 0);
-        match search_tables(link, branch, &mut found, evidence, false).await {
+        let is_for_undo = false;
+        match search_tables(link, branch, &mut found, evidence, is_for_undo).await {
             Ok(()) => {
                 // The search result replaces the returned rows of these tables.
                 let is_searched =
@@ -136,14 +139,15 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
             ) => {
                 // The rows cannot be found: a table cannot be searched, too many rows have changed, or the service account cannot
                 // compute their keys. So wait for the whole tables.
-                let mut tables = tables;
+                //
                 // The server's unique indexes keep two inserts of one value apart. An insert can only harm an undo by taking a
                 // value that a branch has freed. So there is no conflict if both this transaction and the undecided branches have
                 // only inserted into these tables.
-                if only_inserts && link.resource.undecided.are_all_inserts(&tables.tables.written).await {
-                    tables.tables.written.clear();
+                if only_inserts && link.resource.undecided.are_all_inserts(&whole_tables.tables.written).await
+                {
+                    whole_tables.tables.written.clear();
                 }
-                txn.lock_check(link).await_free(tables, wait).await?;
+                txn.lock_check(link).await_free(whole_tables, wait).await?;
             }
             Err(error) => return Err(error),
         }
@@ -151,14 +155,18 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
 
     // Wait for the keys of the written rows.
     let mut wanted = LockRequest { locks: locks_of(branch, after.as_ref()), ..LockRequest::default() };
-    wanted.locks.extend(&named);
+    wanted.locks.extend(&keys_from_statements);
     Ok(txn.lock_check(link).await_free(wanted, wait).await?)
 }
 
 /// Waits until no global transaction holds a row of the tables that DDL has affected, or a row that a new foreign key may
-/// reference. `named` has the names of the tables that the DDL has altered.
-async fn check_tables(link: &mut Link, txn: &Transaction, named: &[String]) -> Result<(), CommitError> {
-    let rows = query_one(link, TAKEN, &[&named.join("\n")], &[]).await?;
+/// reference. `altered_tables` has the names of the tables that the DDL has altered.
+async fn check_tables(
+    link: &mut Link,
+    txn: &Transaction,
+    altered_tables: &[String],
+) -> Result<(), CommitError> {
+    let rows = query_one(link, TAKEN, &[&altered_tables.join("\n")], &[]).await?;
     let resource = link.resource.clone();
     let wait = link.lock_wait();
     // `names` gives the tables of one kind in `TAKEN`, as lock keys name them. These are the old names, because the service

@@ -50,20 +50,19 @@ struct Found {
     /// The table or partition, as the proxy's catalog describes it.
     entry: Arc<Entry>,
     /// The rows that the transaction has created.
-    made: Vec<Captured>,
+    created: Vec<Captured>,
     /// The committed rows with the same keys.
     before: Vec<Captured>,
     /// The committed rows that it has deleted or updated, if they were looked for.
-    taken: Vec<Captured>,
+    removed: Vec<Captured>,
 }
 
 /// The two views that the search compares. `link` runs queries in the client's transaction, and `backend` as the service account.
 struct Search<'a> {
     link: &'a mut Link,
     backend: &'a Postgres,
-    /// The id of a transaction that began after the last write. It is an upper bound for the `xmin` of this transaction's rows,
-    /// and has nothing to do with the type `Newest`, which is a range of rows.
-    newest: u64,
+    /// The id of a transaction that began after the last write. It is an upper bound for the `xmin` of this transaction's rows.
+    xmin_bound: u64,
     /// The transaction's isolation level, and whether policies may hide rows from it.
     visibility: Visibility,
 }
@@ -83,29 +82,30 @@ pub(crate) async fn search_tables(
         return Ok(());
     }
 
-    // List the tables with uncaptured changes, and check that the session can read them. `open` has those whose changes are not
-    // found yet.
+    // List the tables with uncaptured changes, and check that the session can read them.
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
-    let mut open = written(backend, branch).await?;
-    let all = Vec::from_iter(open.values().flatten().cloned());
-    let (newest, visibility) = tokio::join!(backend.newest_transaction(), check_readable(link, &all));
-    let mut search =
-        Search { link, backend, newest: newest.map_err(CommitError::Backend)?, visibility: visibility? };
+    let mut unsolved = written(backend, branch).await?;
+    let all = Vec::from_iter(unsolved.values().flatten().cloned());
+    let (xmin_bound, visibility) = tokio::join!(backend.newest_transaction(), check_readable(link, &all));
+    let xmin_bound = xmin_bound.map_err(CommitError::Backend)?;
+    let mut search = Search { link, backend, xmin_bound, visibility: visibility? };
 
     // The rows of one table may lead to those of another, so the near guess is repeated while it succeeds somewhere. The same is
     // then done with the far guess.
     let mut found = Vec::new();
     let mut range = NEAR;
-    while !open.is_empty() {
-        let unsolved = open.len();
-        for (name, parts) in std::mem::take(&mut open) {
-            match search.guess(&name, &parts, &mut evidence, range).await? {
-                Some(complete) => found.extend(complete),
-                None => drop(open.insert(name, parts)),
+    while !unsolved.is_empty() {
+        let mut has_solved_any = false;
+        for (name, parts) in std::mem::take(&mut unsolved) {
+            if let Some(changes) = search.guess(&name, &parts, &mut evidence, range).await? {
+                found.extend(changes);
+                has_solved_any = true;
+            } else {
+                unsolved.insert(name, parts);
             }
         }
-        if open.len() == unsolved {
+        if !has_solved_any {
             if range.rows == FAR.rows {
                 break;
             }
@@ -114,24 +114,25 @@ pub(crate) async fn search_tables(
     }
 
     // Scan the tables whose rows no guess has found.
-    found.extend(search.scan(&Vec::from_iter(open.into_values().flatten()), needs_images).await?);
+    found.extend(search.scan(&Vec::from_iter(unsolved.into_values().flatten()), needs_images).await?);
 
     // Add the rows to the branch, within its limits.
-    for Found { entry, made, before, taken } in found {
+    for Found { entry, created, before, removed } in found {
         let table = table_of(&entry)?;
         let at = branch.table(&entry);
 
         // `net` matches the created row versions with the committed ones, and gives the net change of each row: an insert, an
         // update, a deletion or a change of its key. `record` adds those to the branch. Rows without a key have no after images.
-        key_changes::record(branch, at, net(table, &made, before, taken));
-        after.extend(
-            made.into_iter().filter(|_| !table.is_keyless()).map(|row| ((at, row.key.bytes.clone()), row)),
-        );
+        key_changes::record(branch, at, net(table, &created, before, removed));
+        if !table.is_keyless() {
+            after.extend(created.into_iter().map(|row| ((at, row.key.bytes.clone()), row)));
+        }
     }
 
     // Check the size of the images, and take the memory that the branch has not been charged for yet.
     let bytes: usize = after.values().map(|row| row.row.size()).sum();
-    if needs_images && branch.rows() > resource.max_rows || bytes > BRANCH_BYTES {
+    let has_too_many_rows = needs_images && branch.rows() > resource.max_rows;
+    if has_too_many_rows || bytes > BRANCH_BYTES {
         return Err(CommitError::TooLarge);
     }
     branch.make_room(0, bytes.saturating_sub(branch.bytes)).map_err(|_| CommitError::OutOfMemory)
@@ -177,10 +178,10 @@ impl Search<'_> {
         // `seen` counts the versions that the found rows account for. It gives zero if they lack a row that a statement has
         // returned.
         let seen = |found: &[Found]| {
-            let made = Vec::from_iter(found.iter().flat_map(|part| &part.made));
+            let created = Vec::from_iter(found.iter().flat_map(|part| &part.created));
             let replaced =
-                Vec::from_iter(found.iter().flat_map(|part| part.before.iter().chain(&part.taken)));
-            evidence.seen(name, &made, &replaced, has_key).unwrap_or_default()
+                Vec::from_iter(found.iter().flat_map(|part| part.before.iter().chain(&part.removed)));
+            evidence.seen(name, &created, &replaced, has_key).unwrap_or_default()
         };
 
         // An insert, or an update that keeps its key, is found by its new version.
@@ -199,10 +200,10 @@ impl Search<'_> {
         }
 
         // These rows may lead to those of other tables.
-        for Found { entry, made, before, taken } in &found {
+        for Found { entry, created, before, removed } in &found {
             let table = table_of(entry)?;
-            made.iter().chain(taken).for_each(|row| evidence.mentioned.add_row(table, row));
-            evidence.note_removed(name, before.iter().chain(taken));
+            created.iter().chain(removed).for_each(|row| evidence.mentioned.add_row(table, row));
+            evidence.note_removed(name, before.iter().chain(removed));
         }
         Ok(Some(found))
     }
@@ -213,13 +214,13 @@ impl Search<'_> {
         let refused = |why: String| Err(CommitError::Unsearchable(first.name.clone(), why));
 
         // Where the mode allows XA (`may_prepare`), a large table is not scanned. This error makes the branch an XA branch
-        // instead, which stays prepared and needs no images. `name` holds the OID of the first large table, and not its name.
+        // instead, which stays prepared and needs no images. The error has the OID of the first large table in place of a name.
         if needs_images
             && self.link.resource.backend.mode().may_prepare()
-            && let Some(name) = texts(query_one(self.link, LARGE, &[&oids(entries)], entries).await?)
+            && let Some(large_oid) = texts(query_one(self.link, LARGE, &[&oids(entries)], entries).await?)
         {
             return Err(CommitError::Unsearchable(
-                name.concat(),
+                large_oid.concat(),
                 "an XA branch costs less than its scan".into(),
             ));
         }
@@ -250,18 +251,18 @@ impl Search<'_> {
     ) -> Result<Vec<Found>, CommitError> {
         let mut queries = Vec::new();
         for (entry, condition) in entries.iter().zip(conditions) {
-            queries.push((own_rows(table_of(entry)?, condition, self.newest), Vec::new()));
+            queries.push((own_rows(table_of(entry)?, condition, self.xmin_bound), Vec::new()));
         }
         let mut found = Vec::new();
         for (entry, rows) in entries.iter().zip(query_all(self.link, &queries, entries).await?) {
             let table = table_of(entry)?;
-            let made = decode_rows(self.backend, entry, table, rows).await?;
-            let keys = Vec::from_iter(made.iter().filter(|_| !table.is_keyless()));
+            let created = decode_rows(self.backend, entry, table, rows).await?;
+            let keys = if table.is_keyless() { Vec::new() } else { Vec::from_iter(&created) };
             let before = match self.backend.before_images(entry, &keys).await {
                 Err(error) if error.is_lock_wait() => return Err(table_is_locked(entry)),
                 before => before.map_err(CommitError::Backend)?,
             };
-            found.push(Found { entry: entry.clone(), made, before, taken: Vec::new() });
+            found.push(Found { entry: entry.clone(), created, before, removed: Vec::new() });
         }
         Ok(found)
     }
@@ -297,7 +298,7 @@ impl Search<'_> {
         for (part, gone) in found.iter_mut().zip(query_all(self.link, &queries, &entries).await?) {
             if let Some([at, by]) = texts(gone).as_deref() {
                 let places = Places { at: at.clone(), by: by.clone() };
-                part.taken =
+                part.removed =
                     self.backend.rows_at(&part.entry, &places).await.map_err(CommitError::Backend)?;
             }
         }

@@ -42,11 +42,18 @@ use std::{sync::Arc, time::Instant};
 /// The query for the session's search path, which decides what the names in a statement mean.
 const PATH: &str = "SHOW search_path";
 
+/// A fence that is up.
+struct StandingFence {
+    /// The tables that it covers.
+    reach: Reach,
+    fence: Fence,
+}
+
 /// A session's fences.
 #[derive(Default)]
 pub(crate) struct Fences {
-    /// The fences that are up, each with the tables that it covers.
-    standing: Vec<(Reach, Fence)>,
+    /// The fences that are up, oldest first.
+    standing: Vec<StandingFence>,
     /// How many of those fences belong to statements that have succeeded.
     succeeded: usize,
     turns: Turns,
@@ -81,6 +88,8 @@ impl Fences {
     ) -> Result<(), Stop> {
         let tag = message.tag;
         let body = message.body();
+        // A Parse only prepares its statement.
+        let runs = tag != b'P';
 
         // These messages run something, which may change the search path.
         if matches!(tag, b'E' | b'S' | b'Q') {
@@ -88,38 +97,29 @@ impl Fences {
         }
         let statements = about.statements();
         let rolls_back_to = || statements.first().is_some_and(|first| first.plan.traits.rolls_back_to);
-        if self.turns.any() && tag != b'P' && rolls_back_to() {
+        if self.turns.any() && runs && rolls_back_to() {
             self.turns.rolled_back_to_savepoint().await;
         }
 
         // Only a Query, Parse, Bind or FunctionCall may need a fence. A FunctionCall names its function by OID.
-        if !matches!(tag, b'Q' | b'P' | b'B' | b'F')
-            || !txn.checks_local_writes(link)
-            || link.block.has_failed()
-        {
+        let may_need_fence = matches!(tag, b'Q' | b'P' | b'B' | b'F');
+        if !may_need_fence || !txn.checks_local_writes(link) || link.block.has_failed() {
             return Ok(());
-        } else if tag == b'F' {
-            // Most calls are to built-in large-object functions.
-            let Some(oid) =
-                body.first_chunk().map(|oid| u32::from_be_bytes(*oid)).filter(|oid| *oid >= FIRST_USER_OID)
-            else {
+        }
+        if tag == b'F' {
+            let Some(oid) = body.first_chunk().map(|oid| u32::from_be_bytes(*oid)) else { return Ok(()) };
+            if oid < FIRST_USER_OID {
+                // Most calls are to built-in large-object functions.
                 return Ok(());
-            };
+            }
             self.raised_after = link.block.ends();
-            let text = backend_of(&link.resource).call_of(oid).await?;
-
-            // `text` is a call of that function in SQL. `true` says that it runs now.
-            return Box::pin(self.raise_one(link, txn, Need::Call, &text, true, begins_batch)).await;
+            let call_in_sql = backend_of(&link.resource).call_of(oid).await?;
+            return Box::pin(self.raise_one(link, txn, Need::Call, &call_in_sql, runs, begins_batch)).await;
         }
         let needs = fences_needed(link, statements);
         if !needs.is_empty() || statements.iter().any(|statement| may_have_ddl(link, statement)) {
-            // `ends()` counts the transactions that the client has ended. A Query may end further ones before its last statement
-            // that needs a fence or a turn, so those are added.
-            let is_fenced =
-                |one: &Arc<Statement>| !one.plan.definition.fences.is_empty() || may_have_ddl(link, one);
-            let earlier = &statements[..statements.iter().rposition(is_fenced).unwrap_or(0)];
-            self.raised_after =
-                link.block.ends() + earlier.iter().filter(|one| one.ends_transaction()).count() as u64;
+            // `ends()` counts the transactions that the client has ended before this message.
+            self.raised_after = link.block.ends() + ends_before_last_fenced(link, statements);
         }
 
         // Raise the fences, and then wait for the turn of any DDL. `fenced_names` is the part of a statement's text in which to
@@ -129,12 +129,12 @@ impl Fences {
                 Vec::from_iter(statements.iter().map(|one| one.plan.definition.fenced_names.as_str()))
                     .join("; ");
             for need in needs {
-                Box::pin(self.raise_one(link, txn, need, &names, tag != b'P', begins_batch)).await?;
+                Box::pin(self.raise_one(link, txn, need, &names, runs, begins_batch)).await?;
             }
         }
         // A procedure that commits has a fence, which covers its DDL too. That DDL needs no turn.
         let is_covered = self.guard_a_call() && !link.block.is_explicit();
-        if tag != b'P' && !is_covered && statements.iter().any(|statement| may_have_ddl(link, statement)) {
+        if runs && !is_covered && statements.iter().any(|statement| may_have_ddl(link, statement)) {
             Box::pin(queue_ddl(link, txn, &mut self.turns, statements)).await?;
         }
         Ok(())
@@ -153,8 +153,8 @@ impl Fences {
     ) -> Result<(), Stop> {
         let resource = link.resource.clone();
         let backend = backend_of(&resource);
-        let how = match need {
-            Need::Fence(how) => how,
+        let follow = match need {
+            Need::Fence(follow) => follow,
             Need::Call | Need::Cursor => Follow::Writes,
             Need::Turn => Follow::Parts,
         };
@@ -166,21 +166,21 @@ impl Fences {
         {
             return Ok(());
         }
-        let procedure = need == Need::Fence(Follow::Writes);
+        let is_procedure = need == Need::Fence(Follow::Writes);
 
         // Inside `BEGIN` a procedure cannot commit, so the check at the commit suffices. A procedure that cannot be looked up
         // counts as one that commits, and gets the fence.
-        if procedure && (link.block.is_explicit() || !backend.commits(text).await.unwrap_or(true)) {
+        if is_procedure && (link.block.is_explicit() || !backend.commits(text).await.unwrap_or(true)) {
             return Ok(());
         }
 
         // Query the search path. These statements must be first in their pipeline, so the query gets its own Sync. It runs only
         // where that Sync ends nothing of the client's: no message is queued or awaits a Sync, and no portal may be open.
-        if begins_batch
+        let sync_ends_nothing = begins_batch
             && !link.batch.awaits_sync()
             && !link.batch.has_unknown_portals()
-            && link.pipeline.is_empty()
-        {
+            && link.pipeline.is_empty();
+        if sync_ends_nothing {
             self.path = first_value(&link.query_with_sync(PATH).await?.kept);
         }
         if !runs {
@@ -193,8 +193,8 @@ impl Fences {
             None if need != Need::Turn => path_within(link, txn).await?,
             path => path,
         };
-        let mut reach = backend.reach(text, path.as_deref(), how).await?;
-        if procedure && txn.writes.may_have_written() {
+        let mut reach = backend.reach(text, path.as_deref(), follow).await?;
+        if is_procedure && txn.writes.may_have_written() {
             // The procedure also commits the earlier writes of its pipeline, so the fence must cover their tables. The row
             // counters add those that no statement has returned rows of (`uncaptured`). `referred` are the tables that their
             // foreign keys reference.
@@ -206,8 +206,8 @@ impl Fences {
             }
         }
 
-        // No fence is needed if the statement will be skipped, if it reaches no table, or if the same fence is up already.
-        if link.skips() || reach.is_nothing() || self.standing.iter().any(|(around, _)| *around == reach) {
+        let is_up_already = self.standing.iter().any(|standing| standing.reach == reach);
+        if link.skips() || reach.is_nothing() || is_up_already {
             return Ok(());
         }
 
@@ -224,17 +224,16 @@ impl Fences {
                     reaches_further: false,
                     is_computed: false,
                 };
-                Ok(self
-                    .turns
-                    .take(link, wanted, wait)
-                    .await
-                    .map_err(|error| ClientError::lock_check(None, &error))?)
+                let taken = self.turns.take(link, wanted, wait).await;
+                taken.map_err(|error| ClientError::lock_check(None, &error))?;
+                Ok(())
             }
             (_, reach) => {
                 let site = resource.fence_site(reach.clone(), link.server.id);
                 let raised = raise_fence(site, wait, link.server.cancellable.interrupt());
                 let fence = link.waiter().wait(WaitKind::Optional, Instant::now(), raised).await?;
-                self.standing.push((reach, fence.map_err(|error| ClientError::local_write_check(&error))?));
+                let fence = fence.map_err(|error| ClientError::local_write_check(&error))?;
+                self.standing.push(StandingFence { reach, fence });
                 Ok(())
             }
         }
@@ -243,8 +242,10 @@ impl Fences {
     /// Lifts fences and ends turns after ReadyForQuery: all if the transaction is over, and those of its last statements if it
     /// has failed. If it goes on without an error, all stay and count as `succeeded`.
     pub(crate) async fn lift(&mut self, link: &Link) {
+        if link.skips() {
+            return;
+        }
         let is_over = match link.block.status() {
-            _ if link.skips() => return,
             IDLE => true,
             // The transaction has ended, but another block is open, as after `COMMIT AND CHAIN`.
             _ if link.block.ends() > self.raised_after => true,
@@ -258,7 +259,7 @@ impl Fences {
         if is_over {
             self.succeeded = 0;
         }
-        for (_, fence) in self.standing.split_off(self.succeeded) {
+        for StandingFence { fence, .. } in self.standing.split_off(self.succeeded) {
             fence.lift().await;
         }
         self.turns.end(is_over).await;
@@ -281,6 +282,15 @@ fn fences_needed(link: &Link, statements: &[Arc<Statement>]) -> Vec<Need> {
     needs
 }
 
+/// How many transactions the statements of a Query end before the last one that needs a fence or a turn.
+fn ends_before_last_fenced(link: &Link, statements: &[Arc<Statement>]) -> u64 {
+    let is_fenced = |statement: &Arc<Statement>| {
+        !statement.plan.definition.fences.is_empty() || may_have_ddl(link, statement)
+    };
+    let last_fenced = statements.iter().rposition(is_fenced).unwrap_or(0);
+    statements[..last_fenced].iter().filter(|statement| statement.ends_transaction()).count() as u64
+}
+
 fn first_value(results: &[Rows]) -> Option<String> {
     text_at(results.first()?.first()?, 0).map(str::to_owned)
 }
@@ -290,7 +300,10 @@ fn first_value(results: &[Rows]) -> Option<String> {
 /// transaction may have changed it.
 async fn path_within(link: &mut Link, txn: &mut Transaction) -> Result<Option<String>, End> {
     if link.settings.major() >= 18 {
-        return Ok(link.settings.get("search_path").filter(|_| !txn.targets.have_moved()).map(str::to_owned));
+        if txn.targets.have_moved() {
+            return Ok(None);
+        }
+        return Ok(link.settings.get("search_path").map(str::to_owned));
     }
     Ok(first_value(&query_after_queue(link, txn, PATH, ReplyAction::KeepWithHeld).await?.query_results))
 }

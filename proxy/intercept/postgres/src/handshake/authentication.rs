@@ -91,7 +91,10 @@ async fn finish(
     loop {
         let message = next(&mut database, &mut client).await?;
         match message.tag {
-            b'E' => return client.write(&message.frame).await.map(|()| None),
+            b'E' => {
+                client.write(&message.frame).await?;
+                return Ok(None);
+            }
             b'S' => parameters.extend(parameter(message.body())),
             b'K' => key = message.body().to_vec(),
             // At ReadyForQuery, query the session's settings and the server's identity. A login to another database than the
@@ -110,7 +113,8 @@ async fn finish(
                     Err(_) => {
                         if is_protected(&mut database, &mut client).await? {
                             let refusal = wrong_listener(startup.database(), backend.database());
-                            return client.write(&error::fatal_response(&refusal)).await.map(|()| None);
+                            client.write(&error::fatal_response(&refusal)).await?;
+                            return Ok(None);
                         }
                         InitialSettings::default()
                     }
@@ -171,11 +175,11 @@ impl Handshake<'_> {
             route.server.mode == SslMode::Prefer && database.is_tls() && !self.applicant.client.is_tls();
         loop {
             let message = next(&mut database, &mut self.applicant.client).await?;
-            let first = std::mem::take(&mut may_retry);
+            let may_retry_now = std::mem::take(&mut may_retry);
             match (message.tag, BodyReader(message.body()).int()) {
                 // The server has refused the proxy's TLS connection. This may be a `hostnossl` account, which this client could
                 // use directly, so try again without TLS.
-                (b'E', _) if first && Fault::read(message.body()).state == NO_ENTRY => {
+                (b'E', _) if may_retry_now && Fault::read(message.body()).state == NO_ENTRY => {
                     database = route.server.connect().await.map_err(|error| self.unreachable(&error))?;
                     database.write(&self.applicant.packet).await?;
                 }
@@ -227,8 +231,13 @@ impl Handshake<'_> {
 
         // Channel binding works end to end only if the proxy shows the server's own certificate. Otherwise it is removed from the
         // offered mechanisms.
-        let own = route.client_tls.as_ref().filter(|_| client.is_tls()).map(|tls| tls.certificate());
-        if kind == SASL && (own.is_none() || own.as_ref() != database.peer_certificate()) {
+        let proxy_certificate = match &route.client_tls {
+            Some(tls) if client.is_tls() => Some(tls.certificate()),
+            _ => None,
+        };
+        let shows_server_certificate =
+            || proxy_certificate.is_some() && proxy_certificate.as_ref() == database.peer_certificate();
+        if kind == SASL && !shows_server_certificate() {
             let offered = without_channel_binding(request.body())
                 .ok_or_else(|| invalid("a malformed list of SASL mechanisms"))?;
 
@@ -236,11 +245,12 @@ impl Handshake<'_> {
             // proxy asks the client for its password, and runs SCRAM itself (`super::scram`).
             if client.is_tls() && offered != request.body() {
                 let answer = self.request(&framed(b'R', &CLEARTEXT_PASSWORD.to_be_bytes())).await?;
-                let password = BodyReader(answer.body()).text().filter(|_| answer.tag == b'p');
-                let error =
-                    scram::log_in(database, password.ok_or_else(|| invalid("not a password message"))?)
-                        .await?;
-                return error.map_or(Ok(()), |error| Err(Failure::Refused(error.frame.into())));
+                let password = if answer.tag == b'p' { BodyReader(answer.body()).text() } else { None };
+                let password = password.ok_or_else(|| invalid("not a password message"))?;
+                return match scram::log_in(database, password).await? {
+                    Some(error) => Err(Failure::Refused(error.frame.into())),
+                    None => Ok(()),
+                };
             }
             frame = framed(b'R', &offered);
         }

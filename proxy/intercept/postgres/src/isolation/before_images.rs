@@ -36,8 +36,13 @@ const MAX_PARAMETERS: usize = u16::MAX as usize;
 struct Rewritten {
     text: Vec<u8>,
     bind: Bind,
-    /// Each replaced table, by its name in the statement and in lock keys.
-    tables: Vec<(String, String)>,
+    tables: Vec<ReplacedTable>,
+}
+
+/// The two names of a table that a rewritten read replaces.
+struct ReplacedTable {
+    name_in_statement: String,
+    name_in_lock_keys: String,
 }
 
 /// Gives the client the read's result without the undecided changes. If it returns [`NoImages`], the client has got nothing.
@@ -65,21 +70,22 @@ pub(super) async fn answer_from_images(
     let deadline = pin_deadline(link.lock_wait());
     loop {
         // Guess the rows, and rewrite the read. `guess` fails after the `deadline`, which ends this loop.
-        let attempt = read
-            .guess(deadline)
-            .await
-            .and_then(|guess| Ok((rewrite(&guess, first_run.rows, execution)?, guess)));
-        let (rewritten, guess) = match attempt {
-            Ok(attempt) => attempt,
+        let guess = match read.guess(deadline).await {
+            Ok(guess) => guess,
+            Err(why) => return Ok(Err(why)),
+        };
+        let rewritten = match rewrite(&guess, first_run.rows, execution) {
+            Ok(rewritten) => rewritten,
             Err(why) => return Ok(Err(why)),
         };
 
         // An image must not hide the transaction's own write, and each name must mean the guessed table in this session.
-        for (name, table) in &rewritten.tables {
-            if written.contains(table) && may_have_written(txn, table, &guess) {
+        for ReplacedTable { name_in_statement, name_in_lock_keys } in &rewritten.tables {
+            if written.contains(name_in_lock_keys) && may_have_written(txn, name_in_lock_keys, &guess) {
                 return Ok(Err(NoImages::OWN_WRITE));
             }
-            if table_named(link, txn, name).await?.is_some_and(|entry| entry.name != *table) {
+            let meant = table_named(link, txn, name_in_statement).await?;
+            if meant.is_some_and(|entry| entry.name != *name_in_lock_keys) {
                 return Ok(Err(NoImages::OTHER_TABLES));
             }
         }
@@ -138,15 +144,14 @@ fn rewrite(guess: &Guess, uses: &TableUses, execution: &Execution) -> Result<Rew
     // Each `place` is one use of a table in the text. PostgreSQL lets a query that groups by a primary key select the table's
     // other columns. The subquery has no key, so `group_by_also` adds those columns to such a GROUP BY.
     for Replacement { place, entry, table, columns, rows } in guess.replacements(conditions, uses)? {
-        edits
-            .extend(place.replace(&committed_rows(table, &columns, rows, &mut added).ok_or(NoImages::FORM)?));
-        edits.extend(
-            place.group_by_also(
-                table,
-                &Vec::from_iter(columns.iter().map(|at| quote(&table.columns[*at].name))),
-            ),
-        );
-        tables.push((place.text().to_owned(), entry.name.clone()));
+        let subquery = committed_rows(table, &columns, rows, &mut added).ok_or(NoImages::FORM)?;
+        edits.extend(place.replace(&subquery));
+        let column_names = Vec::from_iter(columns.iter().map(|at| quote(&table.columns[*at].name)));
+        edits.extend(place.group_by_also(table, &column_names));
+        tables.push(ReplacedTable {
+            name_in_statement: place.text().to_owned(),
+            name_in_lock_keys: entry.name.clone(),
+        });
     }
     if own_count + added.values.len() > MAX_PARAMETERS {
         return Err(NoImages("the images have more values than a statement may have parameters"));

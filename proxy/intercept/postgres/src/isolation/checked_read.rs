@@ -19,16 +19,12 @@
 //! * A `Moment`, or *mark*, is a point in the order in which this proxy has learned of registrations and undos. An undo after the
 //!   mark of a snapshot may have removed rows that the snapshot still shows.
 //! * `TableUses` describes the rows and columns that a statement reads. `RowsRead` is the check of those rows.
-//! * `reads_as()` is the global transaction whose undecided changes the session may see, which is its own.
 //! * A row is *stale* for a reader that has been given its before image. Reading it again ends that state, so such a reader's
 //!   rows must be looked at even if the tables are quiet.
 //! * The *row counters* are the server's counts of changed rows for each table. `expects_counts` says that they are in use.
 //! * The proxy resolves table names from a cache, and *may be mistaken* if another schema has a changed table of the same name.
 //!   It then has the server confirm the names.
 //! * A *gate* is a query for `atone.isolation` that precedes the read. Its result decides whether the reply is buffered.
-//! * A *stand-in* is a statement without the tag that stays prepared, and runs in place of the client's (`crate::stand_in`).
-//! * `Place` is the transaction state before the read: `Idle`, in a `Block` that began with `BEGIN`, or after other statements of
-//!   an `Implicit` transaction.
 
 use super::{before_images::answer_from_images, tables_read::is_plain_read, views::expand_views};
 use super::{
@@ -50,7 +46,7 @@ use crate::{
     reserve::{renew_snapshot, rows_named_by},
     results::record_results,
     round_trip::{begin_counting, exchange, expects_counts, send},
-    statement::{Execution, ISOLATION, ReadCheckKind},
+    statement::{Execution, ISOLATION, ReadCheckKind, Statement},
     transaction::{Budget, RunVerdict, Transaction},
 };
 use atone_proxy_branch::ClientError;
@@ -85,7 +81,7 @@ pub(crate) struct CheckedRead {
     since: Moment,
     /// The read can be bound again.
     may_repeat: bool,
-    /// The state of the transaction before the read.
+    /// The state of the transaction before the read: idle, in a block that began with `BEGIN`, or in an implicit transaction.
     place: Place,
     /// A gate precedes the read.
     has_gate: bool,
@@ -95,7 +91,7 @@ pub(crate) struct CheckedRead {
     may_sync: bool,
     /// The server has confirmed what its names mean.
     are_names_confirmed: bool,
-    /// Its first run uses this statement in place of the client's.
+    /// A statement without the tag that stays prepared (`crate::stand_in`). The first run uses it in place of the client's.
     stand_in: Option<StandIn>,
 }
 
@@ -110,8 +106,32 @@ enum Checked {
         /// The moment before the snapshot of the next run.
         mark: Moment,
         /// The read may be repeated in the same transaction.
-        repeats: bool,
+        can_repeat: bool,
     },
+}
+
+/// The result of one run of the read.
+struct FinishedRun {
+    /// The reply that is held back.
+    held: Held,
+    /// The client's Sync has gone to the server with the read.
+    is_synced: bool,
+}
+
+/// What a brief wait for the read's writers has led to.
+enum BriefWait {
+    /// All writers have committed, so the buffered reply may be sent.
+    WritersCommitted,
+    /// The client has got the result from before images.
+    AnsweredFromImages,
+    /// Before images cannot answer the read, for this reason. The client has got nothing.
+    Unanswered(NoImages),
+}
+
+/// Whether the statement may call a function that has an effect although it writes no rows, such as `nextval`.
+fn has_effects_beyond_rows(statement: &Statement) -> bool {
+    let traits = &statement.plan.traits;
+    traits.takes_advisory_locks || traits.changes_session_state
 }
 
 impl CheckedRead {
@@ -134,15 +154,14 @@ impl CheckedRead {
         // `has_later_snapshots` says that a routine reads some of the rows, perhaps in a later snapshot than the statement's.
         let has_later_snapshots = statement.plan.reads(backend_of(&link.resource)).has_later_snapshots;
         // The rows of a portal or cursor were checked when it was opened, unless a routine reads them later.
-        // `has_late_cursor` says that a cursor may have such rows. A statement that is neither a read nor `Counted::Plain`, such
-        // as CALL or EXECUTE, may read tables that its text does not show.
-        let has_unchecked_rows = match statement.starts_with(&["FETCH"]) {
-            true => link.portals.has_late_cursor(),
-            false => {
-                let has_known_reads =
-                    matches!(statement.class(), Class::Read | Class::Counted(Counted::Plain));
-                (is_first || has_later_snapshots) && (may_read_tables(link, statement) || !has_known_reads)
-            }
+        let has_unchecked_rows = if statement.starts_with(&["FETCH"]) {
+            link.portals.has_late_cursor()
+        } else if is_first || has_later_snapshots {
+            // Other classes of statements, such as CALL or EXECUTE, may read tables that their text does not show.
+            let has_known_reads = matches!(statement.class(), Class::Read | Class::Counted(Counted::Plain));
+            may_read_tables(link, statement) || !has_known_reads
+        } else {
+            false
         };
         if kind == ReadCheckKind::Writers && !has_unchecked_rows {
             return Ok(None);
@@ -162,7 +181,9 @@ impl CheckedRead {
                 || !seems_quiet(link, txn, statement, earliest_snapshot(link, txn, since)).await)
         {
             uses = Box::pin(uses_of_query(link, txn, execution)).await?;
-            if let Some(uses) = uses.as_ref().filter(|uses| may_be_mistaken(link, statement, uses, since)) {
+            if let Some(uses) = &uses
+                && may_be_mistaken(link, statement, uses, since)
+            {
                 are_names_confirmed = Box::pin(confirms_names(link, txn, statement, uses)).await?;
             }
             link.proceed()?;
@@ -172,9 +193,7 @@ impl CheckedRead {
         // that the portal was bound to. A Sync may commit, so only a read without effects and with one snapshot goes with it.
         let is_current = execution.is_simple() || link.statements.is_current(&execution.bind, statement);
         let may_repeat = is_first && is_current;
-        let traits = &statement.plan.traits;
-        let has_effects =
-            *statement.class() != Class::Read || traits.takes_advisory_locks || traits.changes_session_state;
+        let has_effects = *statement.class() != Class::Read || has_effects_beyond_rows(statement);
         let may_sync = kind == ReadCheckKind::Writers && may_repeat && !has_effects && !has_later_snapshots;
 
         let mut execution = execution.clone();
@@ -229,7 +248,19 @@ impl CheckedRead {
     /// Tells the pipeline to buffer the reply to the Execute that was queued last. `None`: the read has been answered in another
     /// way.
     pub(crate) fn buffered(self, link: &mut Link) -> Option<Self> {
-        (!link.skips() && link.pipeline.hold_last()).then_some(self)
+        if link.skips() {
+            return None;
+        }
+        let is_held = link.pipeline.hold_last();
+        is_held.then_some(self)
+    }
+
+    /// The execution of a `Writers` read. `None` for a `Holders` read, and for a portal that only the server knows.
+    fn writers_execution(&self) -> Option<&Execution> {
+        match self.kind {
+            ReadCheckKind::Writers => self.execution.as_ref(),
+            ReadCheckKind::Holders => None,
+        }
     }
 
     /// Runs the queue, which ends with the read's Execute. If its rows pass the check, the client gets them.
@@ -243,16 +274,16 @@ impl CheckedRead {
             return Ok(RunVerdict::Passed);
         }
 
-        // `held` has the buffered reply. `skips()` means that a message has failed, so there are no rows to check.
-        let (mut held, is_synced) = self.run(link, txn).await?;
+        let FinishedRun { mut held, is_synced } = self.run(link, txn).await?;
         if link.skips() {
+            // A message has failed, so there are no rows to check.
             return Ok(RunVerdict::Passed);
         }
         if self.has_gate {
             // In `LOCKING` the real setting is the last column.
-            let settings = held.query_results.first().and_then(|rows| rows.first());
-            let setting = settings
-                .and_then(|row| text_at(row, if self.kind == ReadCheckKind::Holders { 3 } else { 0 }));
+            let isolation_column = if self.kind == ReadCheckKind::Holders { 3 } else { 0 };
+            let gate_row = held.query_results.first().and_then(|rows| rows.first());
+            let setting = gate_row.and_then(|row| text_at(row, isolation_column));
 
             // Record the session's `atone.isolation`. If it is unset, the database's configured level applies.
             txn.reads.isolation_read(link.resource.rules.isolation, setting)?;
@@ -279,24 +310,26 @@ impl CheckedRead {
             }
             Box::pin(self.check_reply(link, txn, &mut held, has_ended)).await?
         };
-        let (mark, repeats) = match checked {
+        match checked {
             Checked::Stands => {
                 // Move the buffered reply into the client's. `complete` is the offset of the last CommandComplete in each.
                 link.reply.complete =
                     held.complete.map(|at| link.reply.bytes.len() + at).or(link.reply.complete);
                 link.reply.bytes.extend(held.frames);
-                return Ok(RunVerdict::Passed);
+                Ok(RunVerdict::Passed)
             }
-            Checked::Replaced => return Ok(RunVerdict::Passed),
-            Checked::Undone { mark, repeats } => (mark, repeats),
-        };
-
-        // The read must run again. If it cannot, the client gets an error that names the setting `atone.isolation` (`ISOLATION`).
-        if !(self.may_repeat && repeats && budget.spend_on_undone_read()) {
-            return Err(ClientError::undone(ISOLATION, repeats).into());
+            Checked::Replaced => Ok(RunVerdict::Passed),
+            Checked::Undone { mark, can_repeat } => {
+                // If the read cannot run again, the client gets an error that names the setting `atone.isolation`.
+                let runs_again = self.may_repeat && can_repeat && budget.spend_on_undone_read();
+                if !runs_again {
+                    return Err(ClientError::undone(ISOLATION, can_repeat).into());
+                }
+                self.since = mark;
+                self.may_sync = false;
+                Ok(RunVerdict::RunAgain)
+            }
         }
-        (self.since, self.may_sync) = (mark, false);
-        Ok(RunVerdict::RunAgain)
     }
 
     /// Runs the stand-in. Returns whether the client has got its rows. Otherwise the client's own statement is queued.
@@ -316,9 +349,9 @@ impl CheckedRead {
         Ok(false)
     }
 
-    /// Runs the queue. Returns the reply that is held back, and whether the client's Sync has gone with it.
-    async fn run(&self, link: &mut Link, txn: &mut Transaction) -> Result<(Held, bool), Stop> {
-        if let Some(execution) = self.execution.as_ref().filter(|_| self.kind == ReadCheckKind::Writers) {
+    /// Runs the queue, and holds the read's reply back.
+    async fn run(&self, link: &mut Link, txn: &mut Transaction) -> Result<FinishedRun, Stop> {
+        if let Some(execution) = self.writers_execution() {
             let since = self.earliest_snapshot(link, txn);
             let statement = &execution.statement;
             let is_quiet = link.resource.undecided.seems_quiet(since, txn.binding.reads_as(), any_table());
@@ -371,7 +404,7 @@ impl CheckedRead {
         if let Some(error) = error {
             Box::pin(self.check_error(link, txn, &error)).await?;
         }
-        Ok((held, syncs))
+        Ok(FinishedRun { held, is_synced: syncs })
     }
 
     /// Waits for the writers of the rows that may have caused the read's error. Unless they commit, the client gets a retryable error
@@ -379,7 +412,7 @@ impl CheckedRead {
     ///
     /// For example, a division by zero or a failed cast may be due to a value that an undo will remove.
     async fn check_error(&self, link: &mut Link, txn: &mut Transaction, error: &Message) -> Result<(), Stop> {
-        let Some(execution) = self.execution.as_ref().filter(|_| self.kind == ReadCheckKind::Writers) else {
+        let Some(execution) = self.writers_execution() else {
             return Ok(());
         };
         let since = self.earliest_snapshot(link, txn);
@@ -423,7 +456,7 @@ impl CheckedRead {
 
     /// Whether it is known without a query that no undecided change concerns the read, which has run.
     async fn is_clear(&self, link: &mut Link, txn: &mut Transaction) -> bool {
-        let Some(execution) = self.execution.as_ref().filter(|_| self.kind == ReadCheckKind::Writers) else {
+        let Some(execution) = self.writers_execution() else {
             return false;
         };
         let since = self.earliest_snapshot(link, txn);
@@ -438,11 +471,11 @@ impl CheckedRead {
             return true;
         }
         let Some(rows) = &self.uses else { return false };
-        Box::pin(
-            RowsRead { rows, execution: Some(execution), since, locks: RowLocks::None }.is_clear(link, txn),
-        )
-        .await
-            && (self.are_names_confirmed || !may_be_mistaken(link, statement, rows, since))
+        let check = RowsRead { rows, execution: Some(execution), since, locks: RowLocks::None };
+        if !Box::pin(check.is_clear(link, txn)).await {
+            return false;
+        }
+        self.are_names_confirmed || !may_be_mistaken(link, statement, rows, since)
     }
 
     /// Queues the next run, after [`RunVerdict::RunAgain`].
@@ -511,11 +544,11 @@ impl CheckedRead {
         // `may_keep_snapshot` says that the isolation level may use one snapshot for the whole transaction. `has_begun` says that
         // the client has got a part of the reply, which rules a second run out.
         if has_ended && !held.has_begun && (self.uses.is_none() || txn.reads.may_keep_snapshot()) {
-            return Ok(Checked::Undone { mark: link.resource.undecided.mark(), repeats: true });
+            return Ok(Checked::Undone { mark: link.resource.undecided.mark(), can_repeat: true });
         }
 
         // The Sync has also dropped the portal.
-        if let Some(execution) = self.execution.as_ref().filter(|_| has_ended) {
+        if has_ended && let Some(execution) = &self.execution {
             link.rebind(&execution.bind);
         }
         if self.kind == ReadCheckKind::Writers {
@@ -528,14 +561,14 @@ impl CheckedRead {
         let results = held
             .query_results
             .first_chunk()
-            .and_then(|[before, after]| before.first().zip(Touched::read(after)));
+            .and_then(|[settings_rows, touched_rows]| settings_rows.first().zip(Touched::read(touched_rows)));
         let (settings, touched) = results
             .ok_or_else(|| ClientError::internal("an internal query of the proxy returned no result"))?;
-        let is_isolated = txn.reads.isolation() == Isolation::ReadCommitted;
+        let is_read_committed = txn.reads.isolation() == Isolation::ReadCommitted;
 
         // `fit` is an error if the session may not enter global transactions: it is on another database than the protected one,
         // or is a replication connection. A plain read of such a session passes. Any other checked read fails.
-        if is_isolated
+        if is_read_committed
             && link.settings.fit.is_err()
             && held.overflow.is_none()
             && self.kind == ReadCheckKind::Writers
@@ -546,15 +579,17 @@ impl CheckedRead {
 
         // The columns of `settings` are `atone.isolation`, `atone.lock_wait` and `transaction_isolation`.
         link.settings.lock_wait_read(text_at(settings, 1))?;
-        let fits = || match held.overflow {
-            Some(overflow) => Err(ClientError::result_too_large(overflow, is_isolated.then_some(ISOLATION))),
+        let stands_unless_too_large = || match held.overflow {
+            Some(overflow) => {
+                Err(ClientError::result_too_large(overflow, is_read_committed.then_some(ISOLATION)))
+            }
             None => Ok(Checked::Stands),
         };
 
         // Without `read_committed`, a locking read only waits for the holders of its rows.
         let traits = self.execution.as_ref().map(|execution| &execution.statement.plan.traits);
-        if !is_isolated {
-            fits()?;
+        if !is_read_committed {
+            stands_unless_too_large()?;
             let wait =
                 if traits.is_some_and(|traits| traits.is_nowait) { Duration::ZERO } else { link.lock_wait() };
             self.await_locked_rows(link, txn, touched, wait).await?;
@@ -569,37 +604,40 @@ impl CheckedRead {
             Some(execution) => Box::pin(executed_with_all_reads(link, txn, &execution.statement)).await,
             None => None,
         };
-        let text = executed.as_ref().or(execution);
-        let rows = match self.uses.as_ref().filter(|_| executed.is_none()) {
-            Some(uses) => uses.clone(),
-            None => Arc::new(touched.table_uses(link, text.map(|text| &*text.statement)).await),
+        let effective_execution = executed.as_ref().or(execution);
+        let rows = match &self.uses {
+            Some(uses) if executed.is_none() => uses.clone(),
+            _ => {
+                let statement = effective_execution.map(|execution| &*execution.statement);
+                Arc::new(touched.table_uses(link, statement).await)
+            }
         };
         if rows.is_empty() {
-            return Ok(fits()?);
+            return Ok(stands_unless_too_large()?);
         }
 
-        // `is_fresh`: each statement takes its own snapshot, so only undos since this read's start matter.
-        let is_fresh = text_at(settings, 2).is_some_and(has_snapshot_per_statement);
-        let since = if is_fresh && !is_cursor { self.since } else { since };
-        // Some functions have effects although they write no rows.
+        // If each statement takes its own snapshot, only undos since this read's start matter.
+        let has_own_snapshot = text_at(settings, 2).is_some_and(has_snapshot_per_statement);
+        let since = if has_own_snapshot && !is_cursor { self.since } else { since };
         let has_effects =
-            traits.is_some_and(|traits| traits.takes_advisory_locks || traits.changes_session_state);
+            self.execution.as_ref().is_some_and(|execution| has_effects_beyond_rows(&execution.statement));
         let only_reads = execution.is_some_and(|execution| *execution.statement.class() == Class::Read);
         let can_run_again =
             (only_reads || !touched.has_written) && !is_cursor && !has_effects && !held.has_begun;
-        let locks = RowLocks::of_read(touched.has_written, can_run_again && is_fresh);
-        let check = RowsRead { rows: &rows, execution: text, since, locks };
+        let locks = RowLocks::of_read(touched.has_written, can_run_again && has_own_snapshot);
+        let check = RowsRead { rows: &rows, execution: effective_execution, since, locks };
 
         // A read waits only briefly, if before images can answer it. That answer streams, so it also serves a result of any size.
-        let no_images = match self.for_images(link, execution, is_fresh, has_effects).await {
+        let no_images = match self.for_images(link, execution, has_own_snapshot, has_effects).await {
             _ if held.has_begun => NoImages("a change arrived after its first rows had been sent"),
             Err(why) => why,
             Ok(execution) => {
                 match Box::pin(self.wait_briefly(link, txn, &check, execution, held, &touched.written))
                     .await?
                 {
-                    Ok(checked) => return Ok(checked),
-                    Err(why) => why,
+                    BriefWait::WritersCommitted => return Ok(Checked::Stands),
+                    BriefWait::AnsweredFromImages => return Ok(Checked::Replaced),
+                    BriefWait::Unanswered(why) => why,
                 }
             }
         };
@@ -607,15 +645,18 @@ impl CheckedRead {
         // Otherwise wait for the decision. `no_images` only explains an error. `await_writers` gives `Some` with the next run's
         // mark if a writer was undone.
         tracing::debug!(reason = no_images.0, "a read cannot use before images");
+        let can_stream_in_next_run = has_own_snapshot && can_run_again;
         match check.await_writers(link, txn).await {
             // All writers have committed, so the buffered reply is right. If it was too large and the read cannot run again,
-            // `fits` gives the error.
-            Ok(None) if held.overflow.is_none() || !(is_fresh && can_run_again) => Ok(fits()?),
+            // the client gets an error.
+            Ok(None) if held.overflow.is_none() || !can_stream_in_next_run => Ok(stands_unless_too_large()?),
             // A writer was undone, or the result was too large to buffer, in which case it streams in the next run. That run
             // needs a new snapshot.
             Ok(mark) => {
-                let repeats = can_run_again && (is_fresh || Box::pin(self.renew_snapshot(link, txn)).await?);
-                Ok(Checked::Undone { mark: mark.unwrap_or_else(|| link.resource.undecided.mark()), repeats })
+                let can_repeat =
+                    can_run_again && (has_own_snapshot || Box::pin(self.renew_snapshot(link, txn)).await?);
+                let mark = mark.unwrap_or_else(|| link.resource.undecided.mark());
+                Ok(Checked::Undone { mark, can_repeat })
             }
             Err(Stop::Refused(failure))
                 if matches!(failure.kind(), ErrorKind::LockTimeout | ErrorKind::Deadlock) =>
@@ -628,8 +669,6 @@ impl CheckedRead {
 
     /// Waits for the writers that have just begun, and then answers the read from before images, unless all its writers have
     /// committed. `written` has the tables that its local transaction has written.
-    ///
-    /// `Ok(Err(_))` gives the reason why images cannot answer it. The client has then got nothing.
     async fn wait_briefly(
         &self,
         link: &mut Link,
@@ -638,28 +677,31 @@ impl CheckedRead {
         execution: &Execution,
         held: &Held,
         written: &[String],
-    ) -> Result<Result<Checked, NoImages>, Stop> {
+    ) -> Result<BriefWait, Stop> {
         // Only tables that the text names can be replaced by images, so views are first replaced by their definitions.
         let mut expanded = None;
         if !first_run.rows.are_all_named() {
             expanded = expand_views(link, txn, execution).await?;
             link.proceed()?;
-            let Some((read, rows)) = &expanded else { return Ok(Err(NoImages::OTHER_TABLES)) };
+            let Some((read, rows)) = &expanded else {
+                return Ok(BriefWait::Unanswered(NoImages::OTHER_TABLES));
+            };
             if may_be_mistaken(link, &read.statement, rows, first_run.since)
                 && !confirms_names(link, txn, &read.statement, rows).await?
             {
-                return Ok(Err(NoImages::OTHER_TABLES));
+                return Ok(BriefWait::Unanswered(NoImages::OTHER_TABLES));
             }
         }
         let (execution, rows) =
             expanded.as_ref().map_or((execution, first_run.rows), |(read, rows)| (read, rows));
         let check = RowsRead { rows, execution: Some(execution), ..*first_run };
         if check.await_writers_briefly(link, txn).await?.is_none() && held.overflow.is_none() {
-            return Ok(Ok(Checked::Stands));
+            return Ok(BriefWait::WritersCommitted);
         }
-        Ok(answer_from_images(link, txn, &check, execution, self.place, written)
-            .await?
-            .map(|()| Checked::Replaced))
+        match answer_from_images(link, txn, &check, execution, self.place, written).await? {
+            Ok(()) => Ok(BriefWait::AnsweredFromImages),
+            Err(why) => Ok(BriefWait::Unanswered(why)),
+        }
     }
 
     /// Restarts a transaction that has only run the read, so that the next run has a new snapshot. Returns whether it has.
@@ -669,15 +711,18 @@ impl CheckedRead {
     async fn renew_snapshot(&self, link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
         let only_reads =
             self.execution.as_ref().is_some_and(|execution| *execution.statement.class() == Class::Read);
-        let is_alone =
-            self.place == Place::Idle && only_reads && !link.block.is_open() && !expects_counts(link, txn);
-        if is_alone {
-            link.pipeline.sync();
-            send(link, txn).await?;
-        } else if self.place == Place::Block && only_reads {
-            return renew_snapshot(link, txn).await;
+        if !only_reads {
+            return Ok(false);
         }
-        Ok(is_alone)
+        match self.place {
+            Place::Idle if !link.block.is_open() && !expects_counts(link, txn) => {
+                link.pipeline.sync();
+                send(link, txn).await?;
+                Ok(true)
+            }
+            Place::Block => renew_snapshot(link, txn).await,
+            Place::Idle | Place::Implicit => Ok(false),
+        }
     }
 
     /// The read, if it may be answered from before images as far as its text and its session tell.
@@ -685,14 +730,14 @@ impl CheckedRead {
         &self,
         link: &Link,
         execution: Option<&'e Execution>,
-        is_fresh: bool,
+        has_own_snapshot: bool,
         has_effects: bool,
     ) -> Result<&'e Execution, NoImages> {
         // A `limit` of 0 says that the Execute asks for all rows.
         let execution = execution.filter(|execution| execution.limit == 0 && self.may_repeat);
         let execution = execution.ok_or(NoImages("it uses a cursor, or its driver limits its rows"))?;
         let statement = &execution.statement;
-        if !is_fresh {
+        if !has_own_snapshot {
             Err(NoImages("its transaction is not at READ COMMITTED"))
         } else if self.place == Place::Implicit {
             Err(NoImages("it follows another statement in an implicit transaction"))

@@ -58,10 +58,9 @@ async fn isolation(
 
 /// Whether the session's locks are compared with those of global transactions. A replica has no global locks.
 pub(crate) fn checks_guards(link: &Link, txn: &Transaction) -> bool {
-    // `checks_writes` says that the session's local writes are checked for global locks, and `fit` that it may enter a global
-    // transaction.
-    let is_checked =
-        link.settings.checks_writes || txn.binding.joined().is_some() && link.settings.fit.is_ok();
+    // `fit` says that the session may enter a global transaction.
+    let has_joined = txn.binding.joined().is_some() && link.settings.fit.is_ok();
+    let is_checked = link.settings.checks_writes || has_joined;
     is_checked && !link.resource.backend.is_read_only()
 }
 
@@ -75,13 +74,16 @@ pub(crate) async fn await_children(
     let Class::Locking(Some(locking)) = execution.statement.class() else { return Ok(()) };
 
     // The read guards its children if it has FOR UPDATE or FOR NO KEY UPDATE (`exclusive`), and neither NOWAIT nor SKIP LOCKED
-    // (`waits`). `weak` is FOR KEY SHARE. There is nothing to wait for unless the proxy's copy of the global locks (`view`) has a
-    // branch of another transaction.
+    // (`waits`). `weak` is FOR KEY SHARE.
     let locks_parents = locking.exclusive && !locking.weak && locking.waits && !locking.skips;
-    let (resource, xid) = (link.resource.clone(), txn.binding.xid());
-    if !(locks_parents && link.can_run() && checks_guards(link, txn))
-        || resource.undecided.view().peek(|view| view.has_other_branches(xid)) != Some(true)
-    {
+    if !locks_parents || !link.can_run() || !checks_guards(link, txn) {
+        return Ok(());
+    }
+
+    // There is nothing to wait for unless the proxy's copy of the global locks has a branch of another transaction.
+    let resource = link.resource.clone();
+    let xid = txn.binding.xid();
+    if resource.undecided.view().peek(|view| view.has_other_branches(xid)) != Some(true) {
         return Ok(());
     }
 
@@ -130,13 +132,16 @@ async fn await_guard(
 
     // A session that holds row locks could block the undo that it waits for, so it waits only briefly for an undo. Any earlier
     // statement of the client's open transaction may have taken such locks.
-    let may_hold_rows = txn.writes.may_have_changed_rows() || link.block.is_open() && !txn.is_at_start(link);
-    let (locks, limit) = (RowLocks::held_if(may_hold_rows), lock_wait.min(statement_timeout));
+    let has_earlier_statements = link.block.is_open() && !txn.is_at_start(link);
+    let locks = RowLocks::held_if(txn.writes.may_have_changed_rows() || has_earlier_statements);
+    let limit = lock_wait.min(statement_timeout);
     let waited = await_holders(&mut txn.lock_check(link), what, holders, locks, limit).await;
 
-    // `Err` is a failure of the wait itself. `Ok(Some(..))` is the client's error for a holder that is still undecided.
-    let failure = waited.map_err(|error| txn.retryable_lock_error(&error))?;
-    failure.map_or(Ok(()), |failure| Err(failure.into()))
+    match waited {
+        Ok(None) => Ok(()),
+        Ok(Some(still_undecided)) => Err(still_undecided.into()),
+        Err(failed_wait) => Err(txn.retryable_lock_error(&failed_wait).into()),
+    }
 }
 
 /// The advisory locks that the session holds.

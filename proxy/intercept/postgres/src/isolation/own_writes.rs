@@ -63,7 +63,10 @@ pub(crate) async fn note_self_contained_statement(
     // Make the branch an XA branch that may have changed these tables. For a write, `written_rows` also describes its rows, for
     // `check_read`. `marks` collects the advisory locks by which a prepared branch shows which tables it has written.
     let branch = txn.writes.open_branch();
-    tables.iter().for_each(|entry| branch.xa.get_or_insert_default().tables.whole(entry));
+    let xa = branch.xa.get_or_insert_default();
+    for entry in &tables {
+        xa.tables.whole(entry);
+    }
     if let Class::Write(write) = statement.class() {
         let constants = |operand: &str| constant(execution, operand);
         branch.written_rows.add_write(&first.name, statement.plan.conditions(), &write.assigned, &constants);
@@ -132,8 +135,9 @@ pub(crate) async fn check_read(
         }
         _ => Some(statement.plan.code().to_owned()),
     };
-    let Some(text) = text.filter(|_| !written.is_unknown()) else {
-        return Err(ClientError::missed_own_write(None).into());
+    let text = match text {
+        Some(text) if !written.is_unknown() => text,
+        _ => return Err(ClientError::missed_own_write(None).into()),
     };
 
     // The views, functions and policies that the read reaches have no conditions that could be compared, so any mention of a
@@ -146,7 +150,7 @@ pub(crate) async fn check_read(
     for table in written.tables() {
         let is_reached = reached.iter().any(|definition| may_search(definition, table));
         if is_reached
-            || may_search(&text, table) && may_read_written_rows(link, execution, &written, table).await?
+            || (may_search(&text, table) && may_read_written_rows(link, execution, &written, table).await?)
         {
             return Err(ClientError::missed_own_write(Some(table)).into());
         }
@@ -197,7 +201,9 @@ fn constant(execution: &Execution, operand: &str) -> Constant {
         return Constant::of_text(&value);
     }
     // If the server infers the type of a binary value, printable bytes may be a text as well as a number.
-    let may_be_integer = INTEGER_TYPES.contains(&kind) || kind == UNSPECIFIED_TYPE && !is_printable;
+    let is_untyped_non_text = kind == UNSPECIFIED_TYPE && !is_printable;
+    let may_be_integer = INTEGER_TYPES.contains(&kind) || is_untyped_non_text;
+    let may_be_uuid = kind == UUID_TYPE || is_untyped_non_text;
     match *value {
         [a, b] if may_be_integer => Constant::of_integer(Some(i16::from_be_bytes([a, b]).into())),
         [a, b, c, d] if may_be_integer => Constant::of_integer(Some(i32::from_be_bytes([a, b, c, d]).into())),
@@ -205,7 +211,7 @@ fn constant(execution: &Execution, operand: &str) -> Constant {
             Constant::of_integer(Some(i64::from_be_bytes([a, b, c, d, e, f, g, h])))
         }
         // A binary UUID is compared as its hexadecimal digits.
-        _ if value.len() == 16 && (kind == UUID_TYPE || kind == UNSPECIFIED_TYPE && !is_printable) => {
+        _ if value.len() == 16 && may_be_uuid => {
             Constant::of_text(String::from_iter(value.iter().map(|byte| format!("{byte:02x}"))).as_bytes())
         }
         _ if kind == UNSPECIFIED_TYPE && is_printable => Constant::of_text(&value).without_integer(),

@@ -37,8 +37,7 @@ pub(crate) fn settings_query(link: &Link) -> &'static str {
 
 /// A session's state for checked reads.
 pub(crate) struct Reads {
-    /// The session has started at `read_committed`.
-    given: bool,
+    starts_at_read_committed: bool,
     /// The session has mentioned the setting.
     mentioned: bool,
     /// The last message that was inspected has ended a batch: it was a Sync (`S`), a Query (`Q`) or a FunctionCall (`F`).
@@ -46,16 +45,17 @@ pub(crate) struct Reads {
 }
 
 impl Reads {
-    /// The state of a new session. `given`: it starts at `read_committed`.
-    pub(crate) fn new(startup: &Startup, given: bool) -> Self {
-        let names = |text: &str| text.to_ascii_lowercase().contains(ISOLATION);
-        let mentioned = startup.parameters.iter().any(|(name, value)| names(name) || names(value));
-        Self { given, mentioned, between_batches: true }
+    /// The state of a new session.
+    pub(crate) fn new(startup: &Startup, starts_at_read_committed: bool) -> Self {
+        let names_setting = |text: &str| text.to_ascii_lowercase().contains(ISOLATION);
+        let mentioned =
+            startup.parameters.iter().any(|(name, value)| names_setting(name) || names_setting(value));
+        Self { starts_at_read_committed, mentioned, between_batches: true }
     }
 
     /// Whether the session may use `read_committed`.
     pub(crate) fn is_enabled(&self) -> bool {
-        self.given || self.mentioned
+        self.starts_at_read_committed || self.mentioned
     }
 
     /// Whether the session's level may have changed since its start.
@@ -91,13 +91,19 @@ impl Reads {
             // changed rows reveal such a write, so it need not be refused here.
             if !link.block.has_failed() && !txn.captures(link) && inserts_undo_row {
                 return Err(error::undo_table());
-            } else if let Some(wait) = lock_wait.filter(|_| !link.block.has_failed()) {
+            }
+            if !link.block.has_failed()
+                && let Some(wait) = lock_wait
+            {
                 link.settings.lock_wait = *wait.as_ref().map_err(|why| ClientError::invalid_value(why))?;
             }
         }
 
         // A Bind may pass the name to `set_config`.
-        self.mentioned |= tag == b'B' && mentions_atone(message.body()) && mentions_isolation();
+        if tag == b'B' && mentions_atone(message.body()) && mentions_isolation() {
+            self.mentioned = true;
+        }
+
         // A statement of this session has just failed (`expects_retry`), perhaps because of an undo. The client may have learned
         // from another proxy that the undo has ended, while this proxy does not know yet. So `catch_up` brings the copy of the
         // global locks up to date, or the same undo could fail the retry too.

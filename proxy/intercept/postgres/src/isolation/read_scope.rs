@@ -57,8 +57,8 @@ pub(crate) fn may_read_tables(link: &Link, statement: &Statement) -> bool {
 fn runs_reading_code(link: &Link, statement: &Statement) -> bool {
     let backend = backend_of(&link.resource);
     let may_run_code = statement.starts_with(&["TRUNCATE"])
-        || statement.starts_with(&["ALTER"])
-            && statement.plan.fills_column_by_routine(&backend.side_effects());
+        || (statement.starts_with(&["ALTER"])
+            && statement.plan.fills_column_by_routine(&backend.side_effects()));
     may_run_code && statement.plan.reads(backend).has_later_snapshots
 }
 
@@ -90,14 +90,16 @@ pub(super) async fn seems_quiet(
 ) -> bool {
     // `reads_as` is the session's own global transaction, whose undecided changes its reads may see. The test for all tables
     // comes first, because it needs no lookup of names.
-    let (undecided, xid) = (&link.resource.undecided, txn.binding.reads_as());
+    let undecided = &link.resource.undecided;
+    let xid = txn.binding.reads_as();
     undecided.seems_quiet(since, xid, any_table())
         || undecided.seems_quiet(since, xid, &table_names(link, txn, statement).await)
 }
 
 /// Like [`seems_quiet`], for certain, once the statement has run.
 pub(super) async fn was_quiet(link: &Link, txn: &Transaction, statement: &Statement, since: Moment) -> bool {
-    let (undecided, xid) = (&link.resource.undecided, txn.binding.reads_as());
+    let undecided = &link.resource.undecided;
+    let xid = txn.binding.reads_as();
     undecided.was_quiet(since, xid, any_table()).await
         || Box::pin(async { undecided.was_quiet(since, xid, &table_names(link, txn, statement).await).await })
             .await
@@ -142,11 +144,13 @@ pub(super) async fn uses_of_query(
         // path, and use the result if every table in it has a name.
         let may_narrow =
             is_known(link, txn, statement).await && statement.plan.reads(backend).found.spans_schemas;
-        let rows = if may_narrow { Some(rows_read(link, txn, execution).await?) } else { None };
-        let is_narrow = |rows: &TableUses| {
-            rows.unresolved.is_empty() && rows.namesakes.iter().all(|all| all.name.is_some())
-        };
-        return Ok(rows.filter(is_narrow).map(Arc::new));
+        if !may_narrow {
+            return Ok(None);
+        }
+        let rows = rows_read(link, txn, execution).await?;
+        let are_all_named =
+            rows.unresolved.is_empty() && rows.namesakes.iter().all(|namesakes| namesakes.name.is_some());
+        return Ok(if are_all_named { Some(Arc::new(rows)) } else { None });
     }
 
     // If a query names all its tables itself, its conditions apply to them, and it can be rewritten to use before images.
@@ -202,12 +206,19 @@ pub(super) fn may_be_mistaken(link: &Link, statement: &Statement, uses: &TableUs
 fn is_only_in_other_schemas(searches: &Searches, table: &str) -> bool {
     let Searches::Listed(searches) = searches else { return false };
     let table = table.to_lowercase();
-    let mut namesakes = searches
-        .iter()
-        .filter_map(|search| Some((search, table.strip_suffix(&search.name)?.strip_suffix('.')?)))
-        .peekable();
-    namesakes.peek().is_some()
-        && namesakes.all(|(search, schema)| search.schema.as_ref().is_some_and(|written| written != schema))
+    let mut is_searched = false;
+    for search in searches {
+        let Some(schema) = table.strip_suffix(&search.name).and_then(|prefix| prefix.strip_suffix('.'))
+        else {
+            continue;
+        };
+        let names_other_schema = search.schema.as_ref().is_some_and(|written| written != schema);
+        if !names_other_schema {
+            return false;
+        }
+        is_searched = true;
+    }
+    is_searched
 }
 
 /// Asks the server whether each name of a statement that [may be mistaken](may_be_mistaken) means one of the tables in `uses`, or
@@ -237,12 +248,12 @@ pub(super) async fn confirms_names(
     let tables = uses.restricted().filter_map(Restricted::table).map(|table| table.name.clone());
     // The names are in lower case, so a table's own spelling counts too. Each query returns one row.
     for name in BTreeSet::from_iter(names.into_iter().chain(tables)) {
-        let (place, name) = (Place::before_statement(link), [Param::of_type_text(&quote(&name))]);
-        let rows = side_query(link, txn, place, TABLE, &name, 1).await?;
-        if !rows
-            .first()
-            .is_some_and(|row| text_at(row, 0).is_none_or(|oid| oids.iter().any(|known| known == oid)))
-        {
+        let place = Place::before_statement(link);
+        let params = [Param::of_type_text(&quote(&name))];
+        let rows = side_query(link, txn, place, TABLE, &params, 1).await?;
+        let Some(row) = rows.first() else { return Ok(false) };
+        let means_other_table = text_at(row, 0).is_some_and(|oid| !oids.iter().any(|known| known == oid));
+        if means_other_table {
             return Ok(false);
         }
     }

@@ -52,8 +52,16 @@ pub(crate) struct Touched {
 
     /// All accessed tables, without views.
     tables: Vec<String>,
-    /// Tables and views, each with its OID if it is a plain table.
-    relations: Vec<(String, Option<u32>)>,
+    /// All accessed tables and views.
+    relations: Vec<Relation>,
+}
+
+/// An accessed table or view.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Relation {
+    name: String,
+    /// Its OID, if it is a plain table.
+    plain_oid: Option<u32>,
 }
 
 /// Whether a statement is a read that calls no function which may read tables.
@@ -69,10 +77,21 @@ impl Touched {
         for row in rows {
             let (Some(kind), Some(Some(name))) = (text_at(row, 1), row.get(2)) else { continue };
             let name = String::from_utf8_lossy(name).into_owned();
-            touched.locked.extend(text_at(row, 3).filter(|_| kind != "v").map(|_| name.clone()));
-            touched.written.extend(text_at(row, 5).map(|_| name.clone()));
-            touched.relations.push((name.clone(), text_at(row, 4).and_then(|oid| oid.parse().ok())));
-            touched.tables.extend((kind != "v").then_some(name));
+            let is_view = kind == "v";
+            let has_locked_rows = text_at(row, 3).is_some();
+            let plain_oid = text_at(row, 4).and_then(|oid| oid.parse().ok());
+            let may_be_written = text_at(row, 5).is_some();
+
+            if has_locked_rows && !is_view {
+                touched.locked.push(name.clone());
+            }
+            if may_be_written {
+                touched.written.push(name.clone());
+            }
+            if !is_view {
+                touched.tables.push(name.clone());
+            }
+            touched.relations.push(Relation { name, plain_oid });
         }
         // A partitioned table comes once for itself and once for its partitions.
         touched.relations.sort();
@@ -98,9 +117,10 @@ impl Touched {
             Class::Write(_) | Class::Locking(Some(_)) => !statement.calls(),
             _ => is_plain_read,
         };
-        let Some(conditions) = statement.plan.conditions().filter(|_| reads_only_named_tables) else {
+        if !reads_only_named_tables {
             return whole();
-        };
+        }
+        let Some(conditions) = statement.plan.conditions() else { return whole() };
 
         // Match each `place`, where the text names a table, with an accessed relation. The target of a write is left out. A name
         // without a relation may belong to a `WITH` query. If a name is ambiguous, or is no plain table, the conditions cannot be
@@ -120,9 +140,9 @@ impl Touched {
 
         // A table may be locked although the text does not name it. In a transaction block, an earlier statement may have locked
         // it. For a plain read outside one, an operator or a cast must have read it, so all tables count whole.
-        let is_alone = is_plain_read && !link.block.is_explicit();
+        let is_only_statement = is_plain_read && !link.block.is_explicit();
         let is_named = |table: &String| uses.iter().any(|(_, entry)| entry.name == *table);
-        if is_alone && !self.tables.iter().all(is_named) { whole() } else { TableUses::read(uses) }
+        if is_only_statement && !self.tables.iter().all(is_named) { whole() } else { TableUses::read(uses) }
     }
 
     /// The accessed relations that a name may mean, each with its OID if it is a plain table.
@@ -130,6 +150,10 @@ impl Touched {
         let path = place.path().join(".");
         let is_meant =
             |name: &str| name == path || name.strip_suffix(&path).is_some_and(|schema| schema.ends_with('.'));
-        self.relations.iter().filter(|(name, _)| is_meant(name)).map(|(_, oid)| *oid).collect()
+        self.relations
+            .iter()
+            .filter(|relation| is_meant(&relation.name))
+            .map(|relation| relation.plain_oid)
+            .collect()
     }
 }

@@ -88,14 +88,17 @@ pub(crate) async fn await_sources(
     let now = link.resource.undecided.mark();
     let mut since = earliest_snapshot(link, txn, now);
     let is_quiet = seems_quiet(link, txn, statement, since).await;
-    if may_query && (reads.may_have_set() || since < now && !is_quiet) {
+    let older_snapshot_matters = since < now && !is_quiet;
+    if may_query && (reads.may_have_set() || older_snapshot_matters) {
         let settings = read_settings(link, txn, place, settings_query(link)).await?;
         let setting = |at| text_at(settings.first()?, at);
         if reads.may_have_set() {
             txn.reads.isolation_read(link.resource.rules.isolation, setting(0))?;
         }
         link.settings.lock_wait_read(setting(1))?;
-        since = if setting(2).is_some_and(has_snapshot_per_statement) { now } else { since };
+        if setting(2).is_some_and(has_snapshot_per_statement) {
+            since = now;
+        }
     }
     if txn.reads.isolation() != Isolation::ReadCommitted {
         return Ok(None);
@@ -127,9 +130,9 @@ pub(crate) async fn await_sources(
     link.turn.forget_undos();
 
     // Undos during the wait do no harm if the statement takes a new snapshot. With an older one, the later check must see them.
-    let later = link.resource.undecided.mark();
-    let is_fresh = !keeps_snapshot || has_fresh_snapshot(link, txn).await?;
-    Ok(Some(Sources { since: if is_fresh { later } else { since }, rows: Some(rows) }))
+    let after_wait = link.resource.undecided.mark();
+    let takes_new_snapshot = !keeps_snapshot || has_fresh_snapshot(link, txn).await?;
+    Ok(Some(Sources { since: if takes_new_snapshot { after_wait } else { since }, rows: Some(rows) }))
 }
 
 /// The rows that a statement reads. The proxy resolves table names by a cache, which may be wrong. That matters if another table
@@ -198,10 +201,11 @@ impl Sources {
         let check =
             RowsRead { rows: &rows, execution: Some(execution), since: self.since, locks: RowLocks::Held };
 
-        // `Some` means that a writer was undone. With `false`, the error says that the statement could not be repeated.
-        match check.await_writers(link, txn).await? {
-            Some(_) => Err(ClientError::undone(ISOLATION, false).into()),
-            None => Ok(()),
+        let was_writer_undone = check.await_writers(link, txn).await?.is_some();
+        if was_writer_undone {
+            let was_repeated = false;
+            return Err(ClientError::undone(ISOLATION, was_repeated).into());
         }
+        Ok(())
     }
 }

@@ -4,10 +4,10 @@
 //! The methods only append to the queue, and `run` sends it. The server's message tags in `run` are `Z` (ReadyForQuery), `N`
 //! (notice), `E` (error), `t` (ParameterDescription) and `G` (CopyInResponse).
 //!
-//! Two separate mechanisms keep a reply from the client, and their names look alike:
+//! Two separate mechanisms keep a reply from the client:
 //!
 //! * The reply of a *captured* statement, a write or locking read with extra columns, stays in the client's buffer, since a later
-//!   check may replace it with an error. `holds` says that the buffer is being kept, and `hold` and `HOLD` limit its size.
+//!   check may replace it with an error. `RETRACTABLE_BYTES` limits that for a local write.
 //! * The reply of a read at `read_committed` is *held* in a buffer of its own until its check, or until `stream_check` lets a
 //!   part of it pass. `ReplyAction::Hold`, `hold_last`, `held_bytes` and `release_held` belong to this one.
 //!
@@ -48,11 +48,11 @@ const LARGE_ROW: usize = 1 << 20;
 const CANCELLED: &str = "57014";
 
 /// Replies are forwarded when this much is buffered.
-const PASS_ON: usize = 32 << 10;
+const FORWARD_AT_BYTES: usize = 32 << 10;
 
 /// The most bytes of a local write's reply that stay in the client's buffer. More is forwarded early, since only a failed commit
 /// would retract it.
-const HOLD: usize = 1 << 20;
+const RETRACTABLE_BYTES: usize = 1 << 20;
 
 /// A new name for one of the proxy's statements or portals. No name is used twice, because an error makes the server skip the
 /// Close, and the old object then stays.
@@ -76,7 +76,7 @@ pub(crate) struct Pipeline {
     /// Messages have been sent since the last Sync.
     unsynced: bool,
     /// Notices are forwarded immediately. This is set only in the pipeline whose reply goes straight to the client.
-    prompt: bool,
+    forwards_notices: bool,
     /// Set while the deadlock monitor may cancel the running statement. The `WriteLog` is the session's record of its writes,
     /// which is told of the resulting error.
     gate: Option<(Arc<InterruptGate>, Arc<WriteLog>)>,
@@ -89,7 +89,7 @@ pub(crate) struct Pipeline {
 impl Pipeline {
     /// The session's main pipeline, whose reply goes straight to the client.
     pub(crate) fn of_client() -> Self {
-        Self { prompt: true, ..Self::default() }
+        Self { forwards_notices: true, ..Self::default() }
     }
 
     /// An empty pipeline that can be interrupted like this one.
@@ -123,7 +123,8 @@ impl Pipeline {
         gate: (Arc<InterruptGate>, Arc<WriteLog>),
         wait: Option<Arc<PreparedWait>>,
     ) {
-        (self.gate, self.prepared_wait) = (Some(gate), wait);
+        self.gate = Some(gate);
+        self.prepared_wait = wait;
     }
 
     /// Ends that period. A late cancel cannot hit the next statement: the backend gets it first, and discards it while idle.
@@ -289,6 +290,26 @@ impl Pipeline {
         self.bind(&Bind { statement, ..Bind::default() }, ReplyAction::Drop);
     }
 
+    /// Whether a captured statement, a write or locking read with extra columns, is queued.
+    fn has_captured_statement(&self) -> bool {
+        self.awaited.iter().any(|(_, action)| matches!(action, ReplyAction::Capture { .. }))
+    }
+
+    /// How many bytes of a reply that may be retracted can stay in the client's buffer. The reply of a global write, and the
+    /// rows of a locking read, are never forwarded before their check.
+    fn retractable_limit(&self) -> usize {
+        let is_local = self.max_captured.is_some();
+
+        // `reads` is the number of a locking read's tables, and 0 for a write.
+        let is_locking_read =
+            |action: &ReplyAction| matches!(action, ReplyAction::Capture { reads, .. } if *reads >= 1);
+        if is_local && !self.awaited.iter().any(|(_, action)| is_locking_read(action)) {
+            RETRACTABLE_BYTES
+        } else {
+            usize::MAX
+        }
+    }
+
     /// Sends the queue and reads the replies up to the first error. The client's part is appended to `reply`, and is forwarded early
     /// only if it cannot need retracting.
     pub(crate) async fn run(
@@ -317,23 +338,12 @@ impl Pipeline {
             drop(out);
         }
 
-        // Decide how much of the client's reply may be buffered before it is forwarded. A captured statement's `reads` is 0 for a
-        // write, and the number of its tables for a locking read. `captures(n)` says whether the queue has one with at least n.
-        // So `captures(0)` means "a write or locking read", and `captures(1)` means "a locking read".
-        let captures = |tables| {
-            self.awaited
-                .iter()
-                .any(|(_, action)| matches!(action, ReplyAction::Capture { reads, .. } if *reads >= tables))
-        };
+        // While the client's reply may be retracted, its buffer may grow to `retractable_limit`.
+        let retractable_limit = self.retractable_limit();
+        let mut may_retract = self.has_captured_statement();
+        let mut is_in_copy_from = false;
 
-        // Only local writes have `max_captured`. The reply of a global write, and the rows of a locking read, are never forwarded
-        // before their check.
-        let hold = if self.max_captured.is_some() && !captures(1) { HOLD } else { usize::MAX };
-
-        // While `holds` is set, the client's buffer may grow to `hold` instead of `PASS_ON`. The held reply of a read is offered
-        // to `stream_check` once it exceeds `check_at` bytes. `copying` is set during COPY FROM.
-        let mut holds = captures(0);
-        let mut copying = false;
+        // The held reply of a read is offered to `stream_check` once it exceeds `check_at` bytes.
         let stream_check = self.stream_check.take();
         let mut check_at = STREAMED_PART;
 
@@ -342,12 +352,14 @@ impl Pipeline {
         let mut replies = Replies::new(reply, self.max_captured, std::mem::take(&mut client.buffered));
         while !self.awaited.is_empty() {
             // Read the next message. A large captured row is skipped if there is no room for it.
-            let arrived = if copying {
+            let arrived = if is_in_copy_from {
                 forward_copy_data(database, client).await?
             } else {
                 database.arrived_message(LIMIT)
             };
-            copying &= arrived.is_some();
+            if arrived.is_none() {
+                is_in_copy_from = false;
+            }
             let message = match arrived {
                 Some(message) => message,
                 None => match database.large_row(LARGE_ROW).await? {
@@ -360,52 +372,54 @@ impl Pipeline {
             };
             if message.tag == b'Z' {
                 // The server has skipped the messages before the Sync.
-                self.awaited.drain(
-                    ..self.awaited.iter().position(|(expected, _)| expected.awaits_ready()).unwrap_or(0),
-                );
+                let skipped =
+                    self.awaited.iter().position(|(expected, _)| expected.awaits_ready()).unwrap_or(0);
+                self.awaited.drain(..skipped);
             }
 
             // Handle it: a notice, an error, the end of the expected reply, or a part of that. `gated` turns `Hold` into `Pass`
             // if the read needs no further check, as when an earlier query in the queue has found another level than
-            // `read_committed`. `is_urgent` sends the client's buffer at once.
-            let expected = self.awaited[0].0;
-            let action = replies.gated(self.awaited[0].1);
-            let mut is_urgent = false;
+            // `read_committed`.
+            let (expected, queued_action) = self.awaited[0];
+            let action = replies.gated(queued_action);
+            let mut flushes_now = false;
             match (message.tag, expected) {
                 (b'N', _) => {
-                    // `is_last` says that this notice is the last message that has arrived from a running statement, and that the
-                    // client's buffer may be sent (`prompt`, and not `holds`). The statement may run for a long time before its
-                    // next message, so the notice is forwarded at once. If the read's reply is held, its check runs at once
-                    // instead.
-                    let is_last = self.prompt
-                        && !holds
-                        && expected == Expected::Execute
-                        && database.arrived().is_empty();
-                    is_urgent = replies.notice(&message, expected, action) && is_last;
-                    check_at = if is_last && action == ReplyAction::Hold { 0 } else { check_at };
+                    // A running statement may take a long time before its next message. So if nothing has arrived after the
+                    // notice, it is forwarded at once. If the read's reply is held, its check runs at once instead.
+                    let may_forward = self.forwards_notices && !may_retract;
+                    let is_due =
+                        may_forward && expected == Expected::Execute && database.arrived().is_empty();
+                    flushes_now = replies.notice(&message, expected, action) && is_due;
+                    if is_due && action == ReplyAction::Hold {
+                        check_at = 0;
+                    }
                 }
                 (b'E', _) => {
                     let error = match failure_of_wait.take() {
                         Some(frame) => Message { tag: b'E', frame },
                         None => self.translate_error(message).await,
                     };
-                    // The client gets the rows before the error, as it would without a proxy. `false` releases only the rows so
-                    // far, and does not mark the read as checked.
-                    if let Some(check) = stream_check.as_ref().filter(|_| action == ReplyAction::Hold)
+                    // The client gets the rows before the error, as it would without a proxy.
+                    if let Some(check) = &stream_check
+                        && action == ReplyAction::Hold
                         && replies.held_bytes() > 0
                         && Box::pin(check.lets_rows_pass()).await
                     {
-                        replies.release_held(false);
+                        let covers_whole_read = false;
+                        replies.release_held(covers_whole_read);
                     }
                     replies.error(error, expected, action);
                     // The server skips to the next Sync, so only Syncs still get a reply. If the proxy's empty Query
                     // (`Expected::Nothing`) has failed, nothing is skipped, and each ReadyForQuery is still due.
+                    let has_empty_query_failed = expected == Expected::Nothing;
                     self.awaited.retain(|(later, _)| {
-                        *later == Expected::Sync || expected == Expected::Nothing && later.awaits_ready()
+                        *later == Expected::Sync || (has_empty_query_failed && later.awaits_ready())
                     });
 
                     // The error stays in the client's buffer, because the caller may still replace it or run the statement again.
-                    (holds, copying) = (true, false);
+                    may_retract = true;
+                    is_in_copy_from = false;
                 }
                 (tag, _) if expected.ends(tag) => {
                     self.awaited.pop_front();
@@ -417,7 +431,10 @@ impl Pipeline {
                         // The rest of the reply is like that to the Describe of a portal.
                         b't' => self.awaited[0].0 = Expected::DescribePortal,
                         // COPY FROM: the client sends its rows now.
-                        b'G' => (is_urgent, copying) = (true, true),
+                        b'G' => {
+                            flushes_now = true;
+                            is_in_copy_from = true;
+                        }
                         _ => {}
                     }
                 }
@@ -425,45 +442,41 @@ impl Pipeline {
 
             // Forward what may pass by now.
             if let Some(check) = &stream_check
-                && !holds
+                && !may_retract
                 && replies.held_bytes() > check_at
             {
                 if Box::pin(check.lets_rows_pass()).await {
                     replies.release_held(check.has_one_snapshot);
-                    is_urgent = true;
+                    flushes_now = true;
                 }
 
                 // After a failed check, wait until twice as much is held.
                 check_at = STREAMED_PART.max(2 * replies.held_bytes());
             }
-            if is_urgent || replies.buffered().len() > if holds { hold } else { PASS_ON } {
+            let buffer_limit = if may_retract { retractable_limit } else { FORWARD_AT_BYTES };
+            if flushes_now || replies.buffered().len() > buffer_limit {
                 client.write(replies.buffered()).await?;
                 replies.flushed();
             }
         }
         let (ran, charge) = replies.finish();
         client.buffered = charge;
-        match ran.ready.filter(|_| !self.unsynced) {
-            Some(status) => server.has_synced(status),
-            None => server.has_flushed(ran.error.is_some()),
+        match ran.ready {
+            Some(status) if !self.unsynced => server.has_synced(status),
+            _ => server.has_flushed(ran.error.is_some()),
         }
         Ok(ran)
     }
 
     /// Replaces the error of a cancelled deadlock victim with a deadlock error.
     async fn translate_error(&self, error: Message) -> Message {
-        match &self.gate {
-            Some((gate, write_log)) if Fault::read(error.body()).state == CANCELLED => {
-                match gate.cycle().await {
-                    Some(cycle) => {
-                        let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
-                        write_log.note_error(&failure);
-                        Message { tag: b'E', frame: error::response(&failure).into() }
-                    }
-                    None => error,
-                }
-            }
-            _ => error,
+        let Some((gate, write_log)) = &self.gate else { return error };
+        if Fault::read(error.body()).state != CANCELLED {
+            return error;
         }
+        let Some(cycle) = gate.cycle().await else { return error };
+        let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
+        write_log.note_error(&failure);
+        Message { tag: b'E', frame: error::response(&failure).into() }
     }
 }

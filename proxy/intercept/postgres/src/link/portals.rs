@@ -205,8 +205,11 @@ impl Portals {
     /// Ends the proxy's portal that runs in place of this one, as when it has returned all its rows. `take_stale` gives its name
     /// to the caller that closes it.
     pub(crate) fn exhausted(&mut self, name: &[u8]) {
-        self.stale
-            .extend(self.portals.get_mut(name).and_then(|portal| portal.own.take()).map(|own| own.name));
+        if let Some(portal) = self.portals.get_mut(name)
+            && let Some(own) = portal.own.take()
+        {
+            self.stale.push(own.name);
+        }
     }
 
     pub(crate) fn take_stale(&mut self) -> Vec<String> {
@@ -215,7 +218,10 @@ impl Portals {
 
     /// The portal runs as a checked read. Returns the moment before its snapshot, and whether this is its first Execute.
     pub(crate) fn read(&mut self, name: &[u8]) -> Option<(Moment, bool)> {
-        self.portals.get_mut(name).map(|portal| (portal.since, !std::mem::replace(&mut portal.is_read, true)))
+        let portal = self.portals.get_mut(name)?;
+        let is_first_execute = !portal.is_read;
+        portal.is_read = true;
+        Some((portal.since, is_first_execute))
     }
 
     /// Records that a portal's checked read is repeated, with a snapshot from after the moment `since`.
@@ -228,8 +234,11 @@ impl Portals {
     /// A DECLARE has been queued. `locks` says that its cursor locks rows.
     pub(crate) fn declared(&mut self, statement: &Statement, locks: bool) {
         self.locking_cursor |= locks;
-        let binary = statement.plan.cursor.as_ref().filter(|cursor| cursor.is_binary);
-        self.binary_cursors.extend(binary.map(|cursor| cursor.name.clone()));
+        if let Some(cursor) = &statement.plan.cursor
+            && cursor.is_binary
+        {
+            self.binary_cursors.insert(cursor.name.clone());
+        }
     }
 
     /// A statement has run whose routines read rows. It may have opened a cursor.

@@ -84,9 +84,17 @@ impl<'a> Replies<'a> {
     /// Records that the client's part of the replies has been sent early. The offsets into that buffer are reset.
     pub(crate) fn flushed(&mut self) {
         self.reply.clear();
-        self.start = self.start.map(|_| 0);
-        (self.ran.last_complete, self.ran.flushed) = (None, true);
-        self.ran.completions.iter_mut().rev().take_while(|one| one.offset > 0).for_each(|one| one.offset = 0);
+        if self.start.is_some() {
+            self.start = Some(0);
+        }
+        self.ran.last_complete = None;
+        self.ran.flushed = true;
+
+        // The completions from before an earlier flush have the offset 0 already.
+        for completion in self.ran.completions.iter_mut().rev().take_while(|completion| completion.offset > 0)
+        {
+            completion.offset = 0;
+        }
     }
 
     pub(crate) fn finish(self) -> (RunResult, Charge) {
@@ -247,12 +255,13 @@ impl<'a> Replies<'a> {
         // The server returns all rows at once. Those beyond the client's limit wait for its next Execute. `given` counts the rows
         // that the client gets now.
         if limit > 0 {
-            let rest = ran.unfetched.entry(write).or_default();
-            if rest.given >= limit {
-                self.unfetched_bytes += self.reply.len() - row_start;
-                rest.frames.push_back(self.reply.split_off(row_start));
-            } else {
-                rest.given += usize::from(self.reply.len() > row_start);
+            let client_row_bytes = self.reply.len() - row_start;
+            let unfetched = ran.unfetched.entry(write).or_default();
+            if unfetched.given >= limit {
+                self.unfetched_bytes += client_row_bytes;
+                unfetched.frames.push_back(self.reply.split_off(row_start));
+            } else if client_row_bytes > 0 {
+                unfetched.given += 1;
             }
         }
 
@@ -275,11 +284,10 @@ impl<'a> Replies<'a> {
     fn make_room(&mut self, write: usize, more: usize) {
         let ran = &mut self.ran;
 
-        // `result` is the client's part of this statement's rows. `all` adds the earlier replies and the captured rows.
         let start = self.start.unwrap_or_default().min(self.reply.len());
-        let result = self.reply.len() - start + self.unfetched_bytes;
-        let all = start + result + self.captured_bytes + more;
-        if let Some(overflow) = overflow_of(result, all, &mut self.charge) {
+        let client_result_bytes = self.reply.len() - start + self.unfetched_bytes;
+        let total_bytes = start + client_result_bytes + self.captured_bytes + more;
+        if let Some(overflow) = overflow_of(client_result_bytes, total_bytes, &mut self.charge) {
             ran.unbuffered = Some((write, overflow));
             ran.captured.retain(|row| row.write != write);
             ran.captured.shrink_to_fit();
@@ -297,7 +305,9 @@ impl<'a> Replies<'a> {
         action: ReplyAction,
     ) -> io::Result<()> {
         // Count the client's own Parse and Close messages that have succeeded.
-        self.ran.named += usize::from(matches!(message.tag, b'1' | b'3') && action == ReplyAction::Pass);
+        if matches!(message.tag, b'1' | b'3') && action == ReplyAction::Pass {
+            self.ran.named += 1;
+        }
         match (message.tag, action) {
             _ if expected == Expected::Execute => self.completion(message, action),
             (b'Z', _) => self.ran.ready = message.body().first().copied(),
@@ -362,7 +372,9 @@ impl<'a> Replies<'a> {
                     row_count: rows_of(tag).unwrap_or(0),
                 });
                 self.ran.last_complete = Some(self.reply.len());
-                self.ran.suspended.extend((!is_complete).then_some(write));
+                if !is_complete {
+                    self.ran.suspended.insert(write);
+                }
                 match self.ran.unfetched.get_mut(&write) {
                     // The client has got as many rows as it asked for. The server would suspend here, not knowing yet whether
                     // rows remain. So the client gets PortalSuspended, and the CommandComplete waits for a later Execute.
@@ -391,7 +403,9 @@ impl<'a> Replies<'a> {
                 self.hold(message);
             }
             _ if passes => {
-                self.ran.last_complete = is_complete.then_some(self.reply.len()).or(self.ran.last_complete);
+                if is_complete {
+                    self.ran.last_complete = Some(self.reply.len());
+                }
                 self.reply.extend(&message.frame);
             }
             _ => {}

@@ -54,7 +54,7 @@ enum Ending {
 impl ServerConnection {
     /// Records that all messages have been answered, and that the last was a Sync which has left this transaction status.
     pub(super) fn has_synced(&mut self, status: u8) {
-        self.round_trip_ended((status != FAILED).then_some(Ending::Sync));
+        self.round_trip_ended(if status == FAILED { None } else { Some(Ending::Sync) });
     }
 
     /// Records that a ReadyForQuery with this status has answered all that was sent. The last message may have been a simple
@@ -70,7 +70,7 @@ impl ServerConnection {
     /// Records that all messages have been answered, and that the last was no Sync. After an error (`has_failed`) the server
     /// skips all messages until a Sync, so no wait can run there.
     pub(crate) fn has_flushed(&mut self, has_failed: bool) {
-        self.round_trip_ended((!has_failed).then_some(Ending::Flush));
+        self.round_trip_ended(if has_failed { None } else { Some(Ending::Flush) });
     }
 
     /// Whether something was sent since the last call of [`Self::has_synced`] or [`Self::has_flushed`].
@@ -124,8 +124,11 @@ impl ServerWait for ServerConnection {
     /// Sends the query that waits, as a prepared statement and a portal that it closes again. Returns whether it was sent.
     fn begin_wait(&mut self, lock: WaitLockId, kind: WaitKind) -> BoxFuture<'_, Result<bool, Stopped>> {
         Box::pin(async move {
-            // False: the server's state is not known, or it can run no statement, so the session cannot wait there.
-            let Some(ending) = self.waits.ending.filter(|_| !self.has_sent_more()) else { return Ok(false) };
+            // The session cannot wait on the server if its state is not known, or if it can run no statement.
+            if self.has_sent_more() {
+                return Ok(false);
+            }
+            let Some(ending) = self.waits.ending else { return Ok(false) };
             let name = own_name();
             let mut out = Vec::new();
             build::parse(&mut out, &name, query(lock, kind).as_bytes(), &[]);
@@ -161,7 +164,8 @@ impl ServerWait for ServerConnection {
                         self.waits.closing_error = Some(message.frame);
 
                         // After an error the server skips all messages until a Sync.
-                        if std::mem::replace(&mut ending, Ending::Sync) == Ending::Flush {
+                        if ending == Ending::Flush {
+                            ending = Ending::Sync;
                             let mut sync = Vec::new();
                             build::sync(&mut sync);
                             self.packets.write(&sync).await?;

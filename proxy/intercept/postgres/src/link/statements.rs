@@ -7,8 +7,7 @@
 //! statement under a name of the proxy, and the handle keeps its own tag. A new handle first gets a statement of its own. At the
 //! end of its batch it *moves* to an older one, if that has the same text and the server describes both alike.
 //!
-//! The statements of Parse messages are in `parsed`. Those of SQL's PREPARE are in `by_sql`, `prepares` and `lockers`. The
-//! unnamed statement has the empty name. Its Parse is *withheld* if the server has not got it (`super::withheld_parse`).
+//! The unnamed statement has the empty name. Its Parse is *withheld* if the server has not got it (`super::withheld_parse`).
 //!
 //! A *batch* is the client's messages up to a Sync. A `Subject` has the statements of a Query or Parse, or the one that a Bind
 //! names. `Subject::Bind(None)` names a statement that was prepared in SQL, or that the proxy does not know.
@@ -30,8 +29,11 @@ use std::{
 /// The most statements that are remembered. An evicted one is refused in a global transaction.
 const CAPACITY: usize = 20_000;
 
-/// A name and the statement that it referred to before a Parse or Close. `None`: there is nothing to restore.
-type Before = Option<(Vec<u8>, Arc<Statement>)>;
+/// A name and the statement that it referred to before a Parse or Close.
+struct Replaced {
+    name: Vec<u8>,
+    statement: Arc<Statement>,
+}
 
 /// What the proxy knows of the prepared statements of one session.
 #[derive(Default)]
@@ -49,13 +51,13 @@ pub(crate) struct Statements {
     /// The last seen value of a number that changes when a new table, function or type may hide an older one of the same name.
     names_version: u64,
     /// Names prepared with SQL's PREPARE, and whether each was always a read.
-    by_sql: BTreeMap<String, bool>,
+    sql_only_reads: BTreeMap<String, bool>,
     /// The latest PREPARE statement of each of those names.
     prepares: BTreeMap<String, Arc<Statement>>,
     /// The names prepared with SQL's PREPARE that may be locking reads.
-    lockers: BTreeSet<String>,
-    /// For each Parse and Close that awaits its reply, what it has replaced.
-    unanswered: VecDeque<Before>,
+    sql_locking_reads: BTreeSet<String>,
+    /// For each Parse and Close that awaits its reply, what it has replaced. `None`: there is nothing to restore.
+    unanswered: VecDeque<Option<Replaced>>,
     /// The statements parsed after an Execute and since the last Sync, in order. If the commit fails, the client loses their
     /// ParseComplete and will prepare them again, so they must be closed.
     parsed_late: Vec<String>,
@@ -109,7 +111,9 @@ impl Statements {
     ) -> Arc<str> {
         let on_server = self.handles.add(name, statement, comments);
         // The client's name is closed again if it does not get its reply.
-        self.parsed_late.extend(is_late.then(|| String::from_utf8_lossy(name).into_owned()));
+        if is_late {
+            self.parsed_late.push(String::from_utf8_lossy(name).into_owned());
+        }
         self.parse_sent(on_server.as_bytes(), statement, false);
         on_server
     }
@@ -123,7 +127,9 @@ impl Statements {
     /// Removes a handle. If no other handle shares its statement, this returns the statement's name on the server, which the
     /// caller must close.
     pub(crate) fn remove_handle(&mut self, name: &[u8]) -> Option<Arc<str>> {
-        self.handles.remove(name).inspect(|shared| self.remove(shared.as_bytes()))
+        let on_server = self.handles.remove(name)?;
+        self.remove(on_server.as_bytes());
+        Some(on_server)
     }
 
     /// Keeps new handles from moving to the present shared statements, because those may be outdated or gone.
@@ -133,17 +139,17 @@ impl Statements {
 
     /// The PREPARE that has defined this name, unless a Parse has done so since.
     pub(crate) fn prepare_of(&self, name: &str) -> Option<&Arc<Statement>> {
-        self.prepares.get(name).filter(|_| !self.parsed.contains_key(name.as_bytes()))
+        if self.parsed.contains_key(name.as_bytes()) { None } else { self.prepares.get(name) }
     }
 
     /// The statement with this name or, for a read that was prepared in SQL, its PREPARE.
     pub(crate) fn find(&self, name: &[u8]) -> Option<&Arc<Statement>> {
-        let by_sql = || {
+        let read_prepared_in_sql = || {
             let prepare = self.prepares.get(std::str::from_utf8(name).ok()?)?;
             matches!(prepare.plan.session.prepares, Prepares::Named { only_reads: true, .. })
                 .then_some(prepare)
         };
-        self.parsed.get(self.on_server(name)).or_else(by_sql)
+        self.parsed.get(self.on_server(name)).or_else(read_prepared_in_sql)
     }
 
     /// The statements of a message with this body. A Bind may also name a read that was prepared in SQL. `subject` takes that
@@ -179,7 +185,7 @@ impl Statements {
             // A statement prepared in SQL can be bound by the protocol too.
             Subject::Bind(None) => {
                 let name = std::str::from_utf8(subject(b'B', body));
-                self.incomplete || name.is_ok_and(|name| self.by_sql.get(name) == Some(&false))
+                self.incomplete || name.is_ok_and(|name| self.sql_only_reads.get(name) == Some(&false))
             }
             Subject::Parse(_) | Subject::Bind(Some(_)) | Subject::Nothing => {
                 about.moves_block() || about.statements().iter().any(|statement| statement.may_write())
@@ -190,7 +196,7 @@ impl Statements {
     /// Whether EXECUTE of this name definitely only reads. If both a Parse and a PREPARE have used the name, it is not known
     /// which one the server has.
     pub(crate) fn reads(&self, name: &str) -> bool {
-        match (self.parsed.get(name.as_bytes()), self.by_sql.get(name)) {
+        match (self.parsed.get(name.as_bytes()), self.sql_only_reads.get(name)) {
             (Some(statement), None) => *statement.class() == Class::Read,
             (None, Some(reads)) => *reads && !self.incomplete,
             _ => false,
@@ -202,7 +208,7 @@ impl Statements {
         let locking = |statement: &Arc<Statement>| {
             matches!(statement.class(), Class::Locking(_)) || statement.locks_within()
         };
-        self.lockers.contains(name) || self.parsed.get(name.as_bytes()).is_some_and(locking)
+        self.sql_locking_reads.contains(name) || self.parsed.get(name.as_bytes()).is_some_and(locking)
     }
 
     /// Records the `hidden` side effects of the statement with this name: whether it may write or lock through a view or
@@ -211,8 +217,10 @@ impl Statements {
         if let Some(statement) = self.get(name) {
             statement.hides(hidden);
         } else if let Ok(name) = std::str::from_utf8(name) {
-            self.by_sql.entry(name.into()).and_modify(|reads| *reads &= hidden == Hidden::default());
-            self.lockers.extend(hidden.locks.then(|| name.into()));
+            self.sql_only_reads.entry(name.into()).and_modify(|reads| *reads &= hidden == Hidden::default());
+            if hidden.locks {
+                self.sql_locking_reads.insert(name.into());
+            }
         }
     }
 
@@ -245,10 +253,10 @@ impl Statements {
             }
             // If the name was already in use, the server keeps the old statement. So the name counts as a read only if both are
             // reads.
-            let known = self.by_sql.entry(name.clone()).or_insert(reads);
+            let known = self.sql_only_reads.entry(name.clone()).or_insert(reads);
             *known &= reads;
             if statement.plan.traits.may_lock {
-                self.lockers.insert(name.clone());
+                self.sql_locking_reads.insert(name.clone());
             }
 
             // The same holds if a Parse has used the name, so the proxy no longer knows its statement.
@@ -261,7 +269,7 @@ impl Statements {
     fn forget_all(&mut self) {
         self.incomplete = true;
         self.parsed.clear();
-        self.by_sql.clear();
+        self.sql_only_reads.clear();
         self.prepares.clear();
         self.handles.stop_sharing();
         self.own.forget_all();
@@ -290,7 +298,7 @@ impl Statements {
         // A Parse under a name in use fails, and keeps the old statement. The unnamed one is always dropped. `sent` is a
         // statement's text, and with the same text there is nothing to restore.
         let before = self.get(name).filter(|before| !name.is_empty() && before.sent() != statement.sent());
-        self.unanswered.push_back(before.map(|before| (name.to_vec(), before)));
+        self.unanswered.push_back(before.map(|statement| Replaced { name: name.to_vec(), statement }));
         self.replace(name, statement, is_late);
     }
 
@@ -320,7 +328,9 @@ impl Statements {
 
     /// Gives `name` to this statement.
     fn replace(&mut self, name: &[u8], statement: &Arc<Statement>, is_late: bool) {
-        self.parsed_late.extend(is_late.then(|| String::from_utf8_lossy(name).into_owned()));
+        if is_late {
+            self.parsed_late.push(String::from_utf8_lossy(name).into_owned());
+        }
         self.remove(name);
         if statement.is_utf8() {
             self.remember(name.to_vec(), statement.clone());
@@ -332,8 +342,13 @@ impl Statements {
 
     /// Records a Close, with the statement's name if it closes one.
     pub(crate) fn close_sent(&mut self, name: Option<&[u8]>) {
-        self.unanswered.push_back(name.and_then(|name| Some((name.to_vec(), self.get(name)?))));
-        name.into_iter().for_each(|name| self.remove(name));
+        let Some(name) = name else {
+            self.unanswered.push_back(None);
+            return;
+        };
+        let closed = self.get(name).map(|statement| Replaced { name: name.to_vec(), statement });
+        self.unanswered.push_back(closed);
+        self.remove(name);
     }
 
     /// The first `done` unanswered Parse and Close messages have succeeded. After an `error`, the rest did not.
@@ -347,10 +362,10 @@ impl Statements {
     /// Reverts the first `count` unanswered messages, which failed or were skipped.
     pub(crate) fn undo_skipped(&mut self, count: usize) {
         let count = count.min(self.unanswered.len());
-        let all: Vec<Before> = self.unanswered.drain(..count).collect();
-        for (name, before) in all.into_iter().rev().flatten() {
+        let skipped: Vec<Option<Replaced>> = self.unanswered.drain(..count).collect();
+        for Replaced { name, statement } in skipped.into_iter().rev().flatten() {
             self.remove(&name);
-            self.remember(name, before);
+            self.remember(name, statement);
         }
     }
 

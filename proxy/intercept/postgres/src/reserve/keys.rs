@@ -92,14 +92,16 @@ pub(crate) async fn find_table(
     name: &str,
     may_query: bool,
 ) -> Result<Option<Arc<Entry>>, Stop> {
-    // Try the cache first. `Some(None)`: the name has lately meant no table. `may_be_plain` is false for a name that cannot be
-    // resolved, such as one with a database prefix. A table that DDL has locked gets no entry, because the statement must wait
-    // for it in the server.
-    let guessed = txn.targets.guess(name);
-    if guessed == Some(None) || !may_be_plain(link, name) {
+    // Try the cache first. `may_be_plain` is false for a name that cannot be resolved, such as one with a database prefix.
+    let cached = txn.targets.guess(name);
+    let has_meant_no_table = cached == Some(None);
+    if has_meant_no_table || !may_be_plain(link, name) {
         return Ok(None);
     }
-    let entry = entry_unless_locked(&link.resource, guessed.flatten()).await?;
+
+    // A table that DDL has locked gets no entry, because the statement must wait for it in the server.
+    let cached_oid = cached.flatten();
+    let entry = entry_unless_locked(&link.resource, cached_oid).await?;
     let place = Place::before_statement(link);
 
     // Otherwise ask the server. After DDL in this transaction (`has_ddl`), the name may mean a table that the service account
@@ -126,9 +128,10 @@ impl<'a> ExpectedKeys<'a> {
         let plan = &execution.statement.plan;
         let mut entries = Vec::with_capacity(plan.tables.len());
         for name in &plan.tables {
-            // The `true` lets the lookup ask the server even in an implicit transaction. Where the lookup of its own table fails,
-            // the statement would fail too.
-            let mut entry = find_table(link, txn, name, true).await?;
+            // Ask the server even in an implicit transaction. Where the lookup of its own table fails, the statement would fail
+            // too.
+            let may_query = true;
+            let mut entry = find_table(link, txn, name, may_query).await?;
             if let Some(found) = &entry
                 && compares_unreadable_column(link, txn, execution, found).await?
             {
@@ -164,14 +167,16 @@ impl<'a> ExpectedKeys<'a> {
             return (locks, Named::All);
         };
 
-        // `complete` says that no query for further rows is needed: the statement is an INSERT, or its WHERE lists values of the
-        // row key. `names_rows` says that its condition gives some unique key.
-        let (given, complete) = sources.given_keys(table, layout, &|marker| self.execution.argument(marker));
+        let (given, gives_all_keys) =
+            sources.given_keys(table, layout, &|marker| self.execution.argument(marker));
         locks.given(&entry.name, &given, self.rows.intent);
-        let named = match (complete, given.names_rows) {
-            (true, _) => Named::All,
-            (false, true) => Named::UniqueKey,
-            (false, false) => Named::Nothing,
+        let named = if gives_all_keys {
+            // The statement is an INSERT, or its WHERE lists values of the row key.
+            Named::All
+        } else if given.names_rows {
+            Named::UniqueKey
+        } else {
+            Named::Nothing
         };
         (locks, named)
     }
@@ -186,10 +191,14 @@ impl<'a> ExpectedKeys<'a> {
     /// that is always so, since the proxy knows none of its keys. For another write it is so only beside undecided rows.
     pub(crate) fn proposed_rows(&self, link: &Link, xid: Option<Xid>) -> Option<&Arc<ProposedRows>> {
         let rows = self.tables.proposed_rows()?;
-        let is_selected = rows.are_selected() && self.rows.intent == Intent::Insert;
-        let is_wanted =
-            is_selected || link.resource.undecided.has_holders(&self.tables.only_entry()?.name, xid);
-        (is_wanted && self.may_query(Place::before_statement(link))).then_some(rows)
+        let is_insert_select = rows.are_selected() && self.rows.intent == Intent::Insert;
+        if !is_insert_select {
+            let entry = self.tables.only_entry()?;
+            if !link.resource.undecided.has_holders(&entry.name, xid) {
+                return None;
+            }
+        }
+        if self.may_query(Place::before_statement(link)) { Some(rows) } else { None }
     }
 
     /// The keys of those rows. `None` if the query has failed, or there are no rows.
@@ -199,11 +208,8 @@ impl<'a> ExpectedKeys<'a> {
         txn: &mut Transaction,
         rows: &ProposedRows,
     ) -> Result<Option<Locks>, Stop> {
-        let Some((entry, keys)) =
-            self.tables.only_entry().and_then(|entry| Some((entry, entry.table_keys()?)))
-        else {
-            return Ok(None);
-        };
+        let Some(entry) = self.tables.only_entry() else { return Ok(None) };
+        let Some(keys) = entry.table_keys() else { return Ok(None) };
         let Some(query) = rows.key_query(&keys, self.execution.statement.values()) else { return Ok(None) };
         let records = self.records(link, txn, &query.query).await?;
         let mut locks = Locks::default();
@@ -237,18 +243,17 @@ impl<'a> ExpectedKeys<'a> {
         // A child table that cannot be looked up gets no reservation. The check at the commit still finds its global locks.
         let child_of = |key: Reference| async move { entry_of(resource, Some(key.oid)).await.ok().flatten() };
         for cascade in write.contended(&resource.undecided, child_of).await {
-            let matching =
-                self.tables.matching_rows().filter(|_| self.may_query(Place::before_statement(link)));
-            let Some(matching) = matching.and_then(|query| query.filled(self.execution.statement.values()))
-            else {
+            // This query selects the rows that the write matches.
+            let Some(query) = self.tables.matching_rows() else { break };
+            if !self.may_query(Place::before_statement(link)) {
                 break;
-            };
+            }
+            let Some(matching) = query.filled(self.execution.statement.values()) else { break };
             let Some(keys) = cascade.child.table_keys() else { continue };
 
-            // `matching` selects the rows that the write matches, and `cascade.rows` the child rows that it reaches from them.
-            // `list` is a child's record.
-            let list = keys.layout.key_parts(keys.table, None).in_hexadecimal("c");
-            let sql = format!("SELECT {list} FROM ({}) c", cascade.rows(&matching.sql, quote));
+            let child_record = keys.layout.key_parts(keys.table, None).in_hexadecimal("c");
+            let reached_children = cascade.rows(&matching.sql, quote);
+            let sql = format!("SELECT {child_record} FROM ({reached_children}) c");
             let records = self.records(link, txn, &Filled { sql, ..matching }).await?;
             let folds = folds_of(&link.resource, &cascade.child, &records).await;
             for record in &records {
@@ -279,10 +284,11 @@ impl<'a> ExpectedKeys<'a> {
         let place = Place::before_statement(link);
 
         // Run the statement's condition as a query that returns the keys of each table.
-        let query = self.tables.key_query().filter(|_| self.may_query(place));
-        let Some(query) = query.and_then(|query| query.filled(self.execution.statement.values())) else {
+        let Some(query) = self.tables.key_query() else { return Ok(None) };
+        if !self.may_query(place) {
             return Ok(None);
-        };
+        }
+        let Some(query) = query.filled(self.execution.statement.values()) else { return Ok(None) };
         let params = self.execution.params(&query.params);
 
         // An Execute may fetch only `limit` rows of a locking read. A `limit` of 0 means all rows.
@@ -302,29 +308,30 @@ impl<'a> ExpectedKeys<'a> {
             Some(_) | None => side_query_keeping(link, txn, place, &query.sql, &params, wanted).await?,
         };
 
-        // Each table has `ADDED_COLUMNS` columns at the end of a row. The last but one of them holds its record.
-        for (from_end, entry) in self.tables.entries().iter().rev().enumerate() {
+        for (tables_after, entry) in self.tables.entries().iter().rev().enumerate() {
             let Some(entry) = entry else { continue };
-            let record =
-                |row: &Row| decode_hex(text_at(row, row.len().checked_sub(from_end * ADDED_COLUMNS + 2)?)?);
-            let records: Vec<_> = rows.iter().filter_map(record).collect();
-            let Ok(folds) = backend_of(&link.resource)
-                .folds(entry, &Vec::from_iter(records.iter().map(Vec::as_slice)))
-                .await
-            else {
+            let records: Vec<_> = rows.iter().filter_map(|row| record_in(row, tables_after)).collect();
+            let record_slices = Vec::from_iter(records.iter().map(Vec::as_slice));
+            let Ok(folds) = backend_of(&link.resource).folds(entry, &record_slices).await else {
                 return Ok(None);
             };
 
-            // The first argument of `keys_of` says that the records of this table have only its keys.
-            for row in records
-                .iter()
-                .filter_map(|record| keys_of(std::slice::from_ref(entry), entry, record, &folds))
-            {
-                locks.matched(&entry.name, &row, self.rows.intent);
+            let tables_with_only_keys = std::slice::from_ref(entry);
+            for record in &records {
+                if let Some(row) = keys_of(tables_with_only_keys, entry, record, &folds) {
+                    locks.matched(&entry.name, &row, self.rows.intent);
+                }
             }
         }
         Ok(Some(locks))
     }
+}
+
+/// One table's record in a row of the key query. Each table has `ADDED_COLUMNS` columns at the end of the row, and the last but
+/// one of them holds its record. `tables_after` is the number of tables whose columns follow this table's.
+fn record_in(row: &Row, tables_after: usize) -> Option<Vec<u8>> {
+    let column = row.len().checked_sub(tables_after * ADDED_COLUMNS + 2)?;
+    decode_hex(text_at(row, column)?)
 }
 
 /// The folded key values of these records. If they cannot be computed, those keys are not reserved, and the commit checks them.
@@ -344,8 +351,8 @@ pub(crate) async fn resolve_name(
     let column = |at| text_at(rows.first()?, at);
     let oid = column(0).and_then(|oid| oid.parse().ok());
 
-    // The client may read only some of the columns.
-    if let (Some(oid), Some("f")) = (oid, column(1)) {
+    let may_read_only_some_columns = column(1) == Some("f");
+    if may_read_only_some_columns && let Some(oid) = oid {
         txn.targets.note_column_grants(oid);
     }
     Ok(oid)
@@ -366,11 +373,14 @@ pub(crate) async fn compares_unreadable_column(
     let place = Place::before_statement(link);
     let params = [Param::text(&layout.oid.to_string())];
     let unreadable = Box::pin(side_query(link, txn, place, UNREADABLE, &params, 0)).await?;
-    let uses = execution.statement.plan.conditions().into_iter().flat_map(Conditions::uses);
-    let of_table = uses.filter(|one| one.path().last() == Some(&table.name));
-    let mut compared = of_table
-        .flat_map(|one| Vec::from_iter(one.restriction().predicate.columns().into_iter().map(str::to_owned)));
-    Ok(compared.any(|name| unreadable.iter().any(|row| text_at(row, 0) == Some(&name))))
+    let is_unreadable = |column: &str| unreadable.iter().any(|row| text_at(row, 0) == Some(column));
+    for table_use in execution.statement.plan.conditions().into_iter().flat_map(Conditions::uses) {
+        let is_this_table = table_use.path().last() == Some(&table.name);
+        if is_this_table && table_use.restriction().predicate.columns().into_iter().any(is_unreadable) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The keys of a statement outside any global transaction, taken from its text and parameters. It serves a statement to which the
@@ -416,5 +426,8 @@ pub(crate) async fn rows_named_by(
     }
     let tables = link.plans.on_tables(plan, &[Some(entry.clone())]);
     let (locks, named) = ExpectedKeys { execution, rows, tables }.given();
-    Ok((named == Named::All && !locks.is_empty()).then_some(NamedRows { table: entry, locks }))
+    if named != Named::All || locks.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(NamedRows { table: entry, locks }))
 }

@@ -124,17 +124,17 @@ pub(crate) async fn reserve(
         reserved = boxed(|| find_and_wait(link, txn, execution, rows)).await?;
     }
 
-    // Wait for the hidden rows of its routines, triggers and views. For EXECUTE, `text` is the prepared statement that it runs.
+    // Wait for the hidden rows of its routines, triggers and views. For EXECUTE, the prepared statement that it runs counts.
     // `own_searches` is `None` if no such wait is needed. Otherwise it says whether the conditions in the statement's own text
     // need this wait too.
     let executed =
         link.executed_by(statement).filter(|executed| executed.statement.plan.skipped_tables().is_empty());
-    let text = executed.as_ref().unwrap_or(execution);
+    let effective = executed.as_ref().unwrap_or(execution);
     if waits
         && let Some(own) =
-            unplanned::own_searches(txn, &text.statement, executed.is_some(), reserved.table_code)
+            unplanned::own_searches(txn, &effective.statement, executed.is_some(), reserved.table_code)
     {
-        let searcher = Searcher { execution: text, is_prepared: executed.is_some() };
+        let searcher = Searcher { execution: effective, is_prepared: executed.is_some() };
         reserved.unplanned_rows = Box::pin(unplanned::wait(link, txn, searcher, own)).await?.map(Box::new);
     }
 
@@ -144,10 +144,11 @@ pub(crate) async fn reserve(
         if link.block.is_explicit()
             && check.may_concern_undo_since(&link.resource.undecided, txn.snapshot_mark)
         {
-            Box::pin(check_old_snapshot(link, txn, text, check)).await?;
+            Box::pin(check_old_snapshot(link, txn, effective, check)).await?;
         }
     }
-    link.proceed().map(|()| reserved)
+    link.proceed()?;
+    Ok(reserved)
 }
 
 /// Finds the keys that the statement is expected to lock, and waits until they are reserved.
@@ -190,22 +191,25 @@ async fn find_and_wait(
     // `named_keys` are the row keys by which the statement finds its rows, for the check after it. They are taken before
     // `further` is added, since the statement finds no rows by those keys.
     let table = expected.tables.only_entry().and_then(|entry| entry.table.as_ref().ok());
-    let named_keys = table
-        .filter(|_| named == Named::All && rows.intent != Intent::Insert)
-        .map(|table| named_rows(&given, table));
+    let finds_rows_by_key = named == Named::All && rows.intent != Intent::Insert;
+    let named_keys = match table {
+        Some(table) if finds_rows_by_key => Some(named_rows(&given, table)),
+        _ => None,
+    };
     given.extend(&further);
 
-    // Find the lock mode, which differs for a counter update (`adds`), and whether a policy or trigger may search further rows. A
+    // Find the lock mode, which differs for a counter update, and whether a policy or trigger may search further rows. A
     // table is `self_contained` if it has no triggers, cascades or user functions.
     let entry = expected.tables.only_entry();
-    let adds = entry.is_some_and(|entry| is_counter_update(&link.resource.backend, entry, execution));
+    let only_adds_to_counters =
+        entry.is_some_and(|entry| is_counter_update(&link.resource.backend, entry, execution));
     let runs_code = if rows.is_read() {
         expected.tables.locked_rows().restricted().any(|table| table.entry.has_row_security())
     } else {
         entry.is_none_or(|entry| !entry.as_postgres().self_contained)
     };
     let table_code = if runs_code { TableCode::Possible } else { TableCode::None };
-    let mode = LockMode::of(rows.intent, adds);
+    let mode = LockMode::of(rows.intent, only_adds_to_counters);
     let is_nowait = rows.is_nowait();
     let mut waiting = Waiting { link, txn, expected: &expected, begun, has_limit: false, polls: false };
 
@@ -274,9 +278,10 @@ impl Waiter for Waiting<'_> {
         let wanted = LockRequest { locks, ..LockRequest::default() };
         let checked = self.txn.lock_check(self.link).await_free(wanted, Duration::ZERO).await;
         // Any other failure, such as an outage, comes again at the check after the statement.
-        let refusal = checked.err().and_then(CheckError::into_refusal);
-        refusal
-            .map_or(Ok(()), |refusal| Err(ClientError::reservation(self.txn.binding.xid(), &refusal).into()))
+        match checked.err().and_then(CheckError::into_refusal) {
+            Some(refusal) => Err(ClientError::reservation(self.txn.binding.xid(), &refusal).into()),
+            None => Ok(()),
+        }
     }
 
     /// Reserves keys, and returns whether it had to wait.
@@ -292,18 +297,17 @@ impl Waiter for Waiting<'_> {
     /// Renews the snapshot after a wait, if possible. `holders` are the transactions that had hidden matching rows. A transaction
     /// that keeps its snapshot cannot see a row that an undo has brought back, so it fails unless they have all committed.
     async fn before_next_round(&mut self, holders: &BTreeSet<Xid>) -> Result<(), Stop> {
-        // Without hidden rows the snapshot is renewed only at the start of a block. `renew_snapshot` returns whether the next
-        // statement sees all that has committed so far.
-        if holders.is_empty() && !self.txn.is_at_start(self.link)
-            || renew_snapshot(self.link, self.txn).await?
-        {
+        // Without hidden rows the snapshot is renewed only at the start of a block.
+        if holders.is_empty() && !self.txn.is_at_start(self.link) {
+            return Ok(());
+        }
+        let will_see_all_commits = renew_snapshot(self.link, self.txn).await?;
+        if will_see_all_commits {
             return Ok(());
         }
         for holder in holders {
-            if !matches!(
-                self.link.resource.coordinator.status(*holder).await,
-                Ok(Some((TxStatus::Committed, _)))
-            ) {
+            let status = self.link.resource.coordinator.status(*holder).await;
+            if !matches!(status, Ok(Some((TxStatus::Committed, _)))) {
                 return Err(error::undone_after_snapshot().into());
             }
         }

@@ -228,11 +228,9 @@ pub(crate) async fn search_path(
     // a number that changes whenever the session may resolve names differently.
     let catalog = backend_of(&link.resource).side_effects();
     let context = txn.targets.name_context();
-    if let Some(known) = txn
-        .targets
-        .search_path
-        .as_ref()
-        .filter(|known| known.context == context && known.catalog.as_ptr() == Arc::as_ptr(&catalog))
+    if let Some(known) = &txn.targets.search_path
+        && known.context == context
+        && known.catalog.as_ptr() == Arc::as_ptr(&catalog)
     {
         return Ok(Some(known.schemas.clone()));
     }
@@ -277,8 +275,8 @@ async fn add_search(
     // (`name: None`). `except` leaves out one table.
     let is_partition = backend.partition_names().has_any(std::slice::from_ref(&search.name));
     let namesakes = |except| Namesakes {
-        name: (!is_partition).then(|| search.name.clone()),
-        schema: search.schema.clone().filter(|_| !is_partition),
+        name: if is_partition { None } else { Some(search.name.clone()) },
+        schema: if is_partition { None } else { search.schema.clone() },
         except,
         row_use: search.row_use,
     };
@@ -322,15 +320,16 @@ async fn add_search(
     let mut rows = Restricted::new(&entry, restriction);
 
     // A client could time a wait, and so learn the values of columns that it may not read. If its own text compares such a
-    // column, the server will refuse it, so the search is left out. In stored code, the search loses its condition instead. So
-    // does that of an insert whose trigger may store other values. Without a condition, any undecided row of the table counts.
+    // column, the server will refuse it, so the search is left out. In stored code, the search loses its condition instead.
     let has_column_grants =
         entry.as_postgres().layout.as_ref().is_some_and(|layout| txn.targets.has_column_grants(layout.oid));
     if search.origin == Origin::Statement && compares_unreadable_column(link, txn, execution, &entry).await? {
         return Ok(());
-    } else if search.origin != Origin::Statement && has_column_grants
-        || search.lists_rows() && entry.has_triggers()
-    {
+    }
+    let may_reveal_columns = search.origin != Origin::Statement && has_column_grants;
+    let trigger_may_store_other_values = search.lists_rows() && entry.has_triggers();
+    if may_reveal_columns || trigger_may_store_other_values {
+        // Without a condition, any undecided row of the table counts.
         rows.forget_predicate();
     }
     uses.add_search(rows, search.row_use);

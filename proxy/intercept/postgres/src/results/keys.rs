@@ -22,7 +22,7 @@ use atone_proxy_config::WriteRules;
 use atone_proxy_database::{BackendError, Entry, UNDO_LOG};
 use atone_sql::{
     postgres::{Verb, Write},
-    table::{Captured, Row},
+    table::{Captured, Row, Table},
 };
 use atone_undo_log::images::postgres::Folds;
 use std::{collections::BTreeSet, sync::Arc};
@@ -41,9 +41,7 @@ pub(crate) async fn record_keys(
     write: &Write,
     Returned { rows, overflow, requested, .. }: &Returned,
 ) -> Result<(), ClientError> {
-    let Write { verb, assigned, .. } = write;
-    let verb = *verb;
-    let only_deletes = verb == Verb::Delete;
+    let only_deletes = write.verb == Verb::Delete;
 
     // Tables with more rows than were kept are marked as a whole.
     for (oid, rows) in overflow {
@@ -58,7 +56,9 @@ pub(crate) async fn record_keys(
         rely_if_counted(writes);
         return Ok(());
     };
-    rows.iter().for_each(|row| writes.counters.captured(row.found, 1, write));
+    for row in rows {
+        writes.counters.captured(row.found, 1, write);
+    }
     let Some(entry) = protected_entry(link, writes, target).await? else {
         rely_if_counted(writes);
         return Ok(());
@@ -70,12 +70,12 @@ pub(crate) async fn record_keys(
     };
 
     // Compute the rows' keys. A table that inherits from this one (an *heir*) has its own key, so it is marked as a whole below.
-    // A partition's rows count as the table's own. `folds` are the parts of keys that only the server can compute. `true`
-    // includes the values of index expressions, which written rows need.
+    // A partition's rows count as the table's own. `folds` are the parts of keys that only the server can compute.
     let mut heir_oids = BTreeSet::new();
     let mut keys = Vec::with_capacity(rows.len());
-    let own = rows.iter().filter(|row| row.found == target || layout.partitioned);
-    let folds = match folds_of(&link.resource, requested, &entry, own, true).await {
+    let own_rows = rows.iter().filter(|row| row.found == target || layout.partitioned);
+    let with_index_values = true;
+    let folds = match folds_of(&link.resource, requested, &entry, own_rows, with_index_values).await {
         Err(BackendError::Uncomputed(..)) => {
             mark_whole_table(writes, target, &entry, only_deletes);
             Folds::default()
@@ -104,14 +104,9 @@ pub(crate) async fn record_keys(
         }
     }
 
-    // A row's key may have changed if the statement assigns it, or updates a table with triggers or without a key. Only the old
-    // rows would then show the old keys. `assigned` has the columns of the SET list, so an INSERT with any is an upsert.
-    let is_key = |column: &String| table.key.parts.iter().any(|p| table.columns[p.column].name == *column);
-    let identity_column = table.auto_increment.map(|c| &table.columns[c].name);
-    let assigns_key = assigned.iter().any(|column| is_key(column) || Some(column) == identity_column);
-    let updates = verb == Verb::Update || verb == Verb::Insert && !assigned.is_empty();
-    let may_change_keys = assigns_key || updates && (entry.as_postgres().has_triggers || table.is_keyless());
-    let returns_old = rows.iter().all(|row| row.old.is_known());
+    // If a row's key may have changed, only the old rows would show the old keys.
+    let may_lack_old_keys =
+        may_change_keys(write, &entry, table) && !rows.iter().all(|row| row.old.is_known());
     let exceeds_row_limit = writes.check_row_limit(&link.resource, keys.len()).is_err();
 
     // Record the keys, and mark each table of which they do not show everything.
@@ -120,7 +115,7 @@ pub(crate) async fn record_keys(
             mark_whole_table(writes, oid, &child, only_deletes);
         }
     }
-    if exceeds_row_limit || may_change_keys && !returns_old {
+    if exceeds_row_limit || may_lack_old_keys {
         mark_whole_table(writes, target, &entry, only_deletes);
     }
     if !exceeds_row_limit {
@@ -134,6 +129,19 @@ pub(crate) async fn record_keys(
         }
     }
     Ok(())
+}
+
+/// Whether a write may change the key of an existing row: it assigns a key column, or updates a table that has triggers or no key.
+fn may_change_keys(write: &Write, entry: &Entry, table: &Table) -> bool {
+    let is_key =
+        |column: &String| table.key.parts.iter().any(|part| table.columns[part.column].name == *column);
+    let identity_column = table.auto_increment.map(|at| &table.columns[at].name);
+    let assigns_key = write.assigned.iter().any(|column| is_key(column) || Some(column) == identity_column);
+
+    // `assigned` has the columns of the SET list.
+    let is_upsert = write.verb == Verb::Insert && !write.assigned.is_empty();
+    let updates = write.verb == Verb::Update || is_upsert;
+    assigns_key || (updates && (entry.as_postgres().has_triggers || table.is_keyless()))
 }
 
 /// A write has returned nothing relevant, but its triggers and functions may have written. If the counters have a baseline, the
@@ -165,7 +173,8 @@ pub(crate) async fn record_uncaptured(
         return Ok(());
     }
     if let Some(entry) = protected_entry(link, writes, uncaptured.oid).await? {
-        mark_whole_table(writes, uncaptured.oid, &entry, false);
+        let only_deletes = false;
+        mark_whole_table(writes, uncaptured.oid, &entry, only_deletes);
     }
     Ok(())
 }
@@ -184,8 +193,11 @@ async fn protected_entry(
 
     // The table may be one that this transaction has created with foreign keys. Its rows then reference other tables, which the
     // commit finds by their table locks.
-    if let (Some(branch), None) = (&mut writes.branch, &entry) {
-        branch.specific.takes_tables |= branch.specific.created_foreign_keys;
+    if entry.is_none()
+        && let Some(branch) = &mut writes.branch
+        && branch.specific.created_foreign_keys
+    {
+        branch.specific.takes_tables = true;
     }
     let is_listed =
         |table: &str| link.settings.required_tables.iter().any(|listed| WriteRules::names(listed, table));

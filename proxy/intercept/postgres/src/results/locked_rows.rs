@@ -37,10 +37,10 @@ pub(crate) async fn check_locked_rows(
     Returned { rows, overflow, requested, .. }: &Returned,
     rerun: Result<(), &'static str>,
 ) -> Result<Option<LockedRows>, ClientError> {
-    // `bound`: the session is in a global transaction. `overflow` has the tables with more rows than the proxy has kept.
-    // `requested` has the tables whose returned rows have only their key columns.
-    let bound = txn.binding.is_bound();
-    if bound && !overflow.is_empty() {
+    // `overflow` has the tables with more rows than the proxy has kept. `requested` has the tables whose returned rows have only
+    // their key columns.
+    let is_in_global_transaction = txn.binding.is_bound();
+    if is_in_global_transaction && !overflow.is_empty() {
         let limit = link.resource.max_rows;
         return Err(ClientError::too_large(&format!("the read would lock over {limit} rows (max_rows)")));
     }
@@ -58,30 +58,28 @@ pub(crate) async fn check_locked_rows(
         let Some(entry) = entry.filter(|entry| !entry.is_unprotected(&resource.rules)) else { continue };
         // The whole table is checked if it has too many rows. The same holds for SKIP LOCKED on a table without a key, because a
         // row can be skipped only by its key.
-        let by_table =
-            overflow.contains_key(oid) || locking.skips && entry.table.as_ref().is_ok_and(|t| t.is_keyless());
-        let has_row_keys = entry.table.is_ok() && !by_table;
-        let Some(layout) = entry.as_postgres().layout.as_ref().filter(|_| has_row_keys) else {
+        let skips_keyless_rows = locking.skips && entry.table.as_ref().is_ok_and(|table| table.is_keyless());
+        let has_row_keys = entry.table.is_ok() && !overflow.contains_key(oid) && !skips_keyless_rows;
+        let layout = if has_row_keys { entry.as_postgres().layout.as_ref() } else { None };
+        let Some(layout) = layout else {
             whole_tables.insert(entry.name.clone());
             continue;
         };
 
-        // `folds` has the lowercase forms of `citext` key values, which only the server can compute. `false` leaves out the
-        // values of expression indexes, which only written rows need.
+        // `folds` has the lowercase forms of `citext` key values, which only the server can compute. Only written rows
+        // need the values of expression indexes too.
+        let with_index_values = false;
         let of_table = || rows.iter().filter(|row| row.target == *oid);
-        let folds = folds_of(&link.resource, requested, &entry, of_table(), false)
+        let folds = folds_of(&link.resource, requested, &entry, of_table(), with_index_values)
             .await
             .map_err(|e| ClientError::backend(&e))?;
         for row in of_table() {
-            let captured = match row.found != row.target && !layout.partitioned {
-                // The row is in an inheritance child, which has a key of its own. So that child table is checked as a whole.
-                true => None,
-                false => keys_of(requested, &entry, &row.row, &folds),
-            };
-            match captured {
-                Some(captured) => keyed_rows.push((entry.clone(), captured)),
-                None => whole_tables
-                    .extend(entry_of(&resource, Some(row.found)).await?.map(|found| found.name.clone())),
+            // An inheritance child has a key of its own, so it is checked as a whole.
+            let is_in_child = row.found != row.target && !layout.partitioned;
+            if !is_in_child && let Some(captured) = keys_of(requested, &entry, &row.row, &folds) {
+                keyed_rows.push((entry.clone(), captured));
+            } else if let Some(storing_table) = entry_of(&resource, Some(row.found)).await? {
+                whole_tables.insert(storing_table.name.clone());
             }
         }
     }
@@ -90,14 +88,15 @@ pub(crate) async fn check_locked_rows(
     let shared = !locking.exclusive;
     let mut wanted = LockRequest::tables(Tables::only(whole_tables));
     let keys: Vec<_> = keyed_rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
-    if shared { &mut wanted.locks.shared } else { &mut wanted.locks.exclusive }.extend(keys.iter().cloned());
-    if bound {
+    let wanted_keys = if shared { &mut wanted.locks.shared } else { &mut wanted.locks.exclusive };
+    wanted_keys.extend(keys.iter().cloned());
+    if is_in_global_transaction {
         txn.writes.check_row_limit(&resource, keyed_rows.len())?;
     }
 
     // With SKIP LOCKED, or if the read can run again and all its rows have keys, only ask which rows others hold. The session
     // then does not wait for a global lock while it has the row locks.
-    let only_asks = locking.skips || rerun.is_ok() && wanted.tables.is_empty();
+    let only_asks = locking.skips || (rerun.is_ok() && wanted.tables.is_empty());
     if only_asks {
         // If the read cannot run again, one held row is enough to fail it.
         let limit = if rerun.is_ok() { HELD_ROWS_PER_ATTEMPT } else { 1 };
@@ -115,7 +114,7 @@ pub(crate) async fn check_locked_rows(
     }
 
     // In a global transaction, add the rows to the branch, so that its registration takes their global locks.
-    if bound {
+    if is_in_global_transaction {
         let branch = txn.writes.open_branch();
         for (entry, row) in keyed_rows {
             let at = branch.table(&entry);

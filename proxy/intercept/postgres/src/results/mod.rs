@@ -107,7 +107,8 @@ pub(crate) async fn record_results(
     // be due to an undecided row. `check_key_error` then gives a replacement. Otherwise `explain_error` gets the first statement
     // that has not completed.
     if let Some(error) = &ran.error {
-        if let Some(since) = before_queue.filter(|_| error.is_forwarded)
+        if error.is_forwarded
+            && let Some(since) = before_queue
             && let Err(replacement) =
                 Box::pin(missed_rows::check_key_error(link, txn, &Fault::read(error.message.body()), since))
                     .await
@@ -123,7 +124,8 @@ pub(crate) async fn record_results(
     // The remaining readings of the counters show what has changed besides the returned rows. An error replaces the last
     // CommandComplete. In a simple Query outside a block, that may be the one of a COPY from an earlier round trip, because
     // pg_restore takes an error after it for a mere warning. `AFTER_RESULTS` is an offset that replaces nothing.
-    let earlier_complete = link.reply.complete.filter(|_| link.batch.is_query() && !link.block.is_explicit());
+    let is_autocommit_query = link.batch.is_query() && !link.block.is_explicit();
+    let earlier_complete = if is_autocommit_query { link.reply.complete } else { None };
     let last_complete = ran.last_complete.or(earlier_complete).unwrap_or(AFTER_RESULTS);
     for rows in counts {
         let in_catalogs = match compare_counts(link, txn, &rows, last_complete).await {
@@ -196,11 +198,11 @@ async fn capture_rows(
     let mut captured = VecDeque::from(std::mem::take(&mut ran.captured));
     for &CompletedWrite { index: number, reply_offset, row_count: count } in &ran.writes {
         // Take this statement's rows from the front of the list. Usually there is one statement, which takes the whole list.
-        let own = captured.iter().take_while(|row| row.write == number).count();
-        let rows = if own == captured.len() {
+        let own_row_count = captured.iter().take_while(|row| row.write == number).count();
+        let rows = if own_row_count == captured.len() {
             Vec::from(std::mem::take(&mut captured))
         } else {
-            captured.drain(..own).collect()
+            captured.drain(..own_row_count).collect()
         };
         let Some(running) = running.get(number) else { continue };
 
@@ -212,7 +214,9 @@ async fn capture_rows(
         let reject = |error| Rejection { offset: reply_offset, error };
 
         // The statement's rows did not fit into the buffer, so some are missing.
-        if let Some((_, overflow)) = ran.unbuffered.filter(|(write, _)| *write == number) {
+        if let Some((overflowed_write, overflow)) = ran.unbuffered
+            && overflowed_write == number
+        {
             return Err(reject(match running.execution.statement.class() {
                 Class::Write(_) => ClientError::returned_too_much(overflow),
                 _ => ClientError::result_too_large(overflow, None),
@@ -289,7 +293,9 @@ async fn record_locking_read(
     let held_by_others = check_locked_rows(link, txn, locking, returned, rerun).await?;
 
     // Confirm the table, unless the read runs again anyway. `is_reused`: the server had prepared it for an earlier statement.
-    if let Some(sighting) = sighting.filter(|_| held_by_others.is_none()) {
+    if held_by_others.is_none()
+        && let Some(sighting) = sighting
+    {
         if !returned.rows.is_empty() {
             sighting.confirm_locked(&link.resource, txn, statement).await;
         } else if running.is_reused {

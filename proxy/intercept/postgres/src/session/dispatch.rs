@@ -214,30 +214,34 @@ impl Session {
         let Self { link, txn, reads, .. } = self;
         link.block.statement_received(BlockRole::Other);
 
-        // `true` says that the Execute reaches the server, unlike that of a control statement.
-        link.execute_received(true);
+        let reaches_server = true;
+        link.execute_received(reaches_server);
 
         // `is_incomplete`: the server may have statements that the proxy does not know, so the portal could do anything. A
         // global transaction refuses it. In other cases where writes matter, the row counters reveal them.
         if txn.binding.is_bound() && link.statements.is_incomplete() {
             return Err(error::unprotected("a portal whose statement the proxy has not seen").into());
-        } else if txn.captures(link) {
-            // `false` says that this is no `CALL` or `DO`, which could commit.
-            rely_on_counts(link, txn, false);
+        }
+        if txn.captures(link) {
+            // Only a `CALL` or `DO` could commit.
+            let may_commit = false;
+            rely_on_counts(link, txn, may_commit);
         }
 
         // The portal may be a cursor that locks rows, or one whose rows have not been checked. Its reply is then buffered.
         // `Holders` waits for the global locks in the tables in which it has locked rows. `Writers` is the check of
         // `read_committed`. A *late* cursor is one for which a routine reads rows at each FETCH.
-        let locks = link.portals.has_locking_cursor() && txn.checks_local_writes(link);
-        let kind = if locks {
+        let may_have_unchecked_rows = link.portals.has_late_cursor() || link.statements.is_incomplete();
+        let kind = if link.block.has_failed() {
+            None
+        } else if link.portals.has_locking_cursor() && txn.checks_local_writes(link) {
             Some(ReadCheckKind::Holders)
+        } else if reads.is_enabled() && may_have_unchecked_rows {
+            Some(ReadCheckKind::Writers)
         } else {
-            (reads.is_enabled() && (link.portals.has_late_cursor() || link.statements.is_incomplete()))
-                .then_some(ReadCheckKind::Writers)
+            None
         };
-        let read =
-            kind.filter(|_| !link.block.has_failed()).map(|kind| CheckedRead::of_cursor(link, reads, kind));
+        let read = kind.map(|kind| CheckedRead::of_cursor(link, reads, kind));
         link.pipeline.pass(&message.frame, Expected::Execute);
         if let Some(mut read) = read.and_then(|read| read.buffered(link)) {
             // The proxy cannot bind such a portal again, so the check passes it or fails it.

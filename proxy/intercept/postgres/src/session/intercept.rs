@@ -27,12 +27,16 @@ use super::{
 };
 use crate::{
     binding::{join_by_tag, note_refused, release_binding, without_secrets, writes_unchecked},
-    ddl::await_ddl,
+    ddl::{Fences, await_ddl},
     error,
+    isolation::Reads,
     link::{End, Expected, Link, MALFORMED, Stop},
     round_trip::{check_counters, expects_counts, report, send},
     statement::{Scope, Subject},
-    transaction::large_objects::{self, LargeObjectCall},
+    transaction::{
+        Transaction,
+        large_objects::{self, LargeObjectCall},
+    },
 };
 use atone_protocol::Xid;
 use atone_proxy_branch::{ClientError, Retry, xa::PreparedWait};
@@ -72,24 +76,7 @@ impl Session {
                 // lock.
                 fences.lift(link).await;
                 txn.targets.refresh_catalog(&link.resource).await;
-                // A portal of an open block may still write or lock, have buffered rows, or return unchecked ones. The relay
-                // would execute the client's own portal, and bypass the proxy's.
-                let has_portals = link.block.is_explicit()
-                    && (txn.captures(link) && link.portals.need_interception()
-                        || reads.is_enabled() && link.portals.have_unchecked_rows());
-                let is_pending = !link.pipeline.is_empty()
-                    || link.skips()
-                    || link.recovery.has_deferred()
-                    || link.replay.is_pending();
-
-                // The session also stays here in a global transaction (`is_bound`), while its writes await the check at the
-                // commit, and while it has a fence.
-                if !(txn.binding.is_bound()
-                    || txn.writes.may_have_written()
-                    || is_pending
-                    || has_portals
-                    || fences.any())
-                {
+                if !needs_interception(link, txn, fences, reads) {
                     return Ok(());
                 }
             }
@@ -104,10 +91,10 @@ impl Session {
         if !link.reply.bytes.is_empty() && link.client.arrived().is_empty() {
             link.flush_reply().await?;
         }
-        let open = link.block.is_explicit() || txn.writes.branch.is_some();
-        let is_idle = !open && link.pipeline.is_empty() && !link.skips();
+        let is_in_transaction = link.block.is_explicit() || txn.writes.branch.is_some();
+        let is_idle = !is_in_transaction && link.pipeline.is_empty() && !link.skips();
         if link.pipeline.is_empty() && !link.batch.awaits_sync() {
-            txn.binding.show(Phase::idle(open));
+            txn.binding.show(Phase::idle(is_in_transaction));
         }
         let limit = if txn.binding.is_bound() { MESSAGE_LIMIT } else { LIMIT };
         if messages(link.client.arrived()).next().is_some() {
@@ -135,7 +122,7 @@ impl Session {
                 Ok(None)
             }
             () = txn.binding.may_close(stop), if is_idle => Err(End::Stopping),
-            () = txn.binding.rolled_back(), if open && link.block.abort_reason().is_none() => {
+            () = txn.binding.rolled_back(), if is_in_transaction && link.block.abort_reason().is_none() => {
                 abort_for_global_rollback(link, txn).await.map(|()| None)
             }
         }
@@ -146,10 +133,13 @@ impl Session {
         let tag = message.tag;
         let body = message.body();
 
-        // A new batch starts with a new retry state, unless it is the repetition of a failed one. `true` says that it starts out
-        // as repeatable.
-        if !self.link.batch.has_begun() && !self.link.replay.batch_begun(self.link.block.is_explicit()) {
-            self.txn.binding.retry = Retry::new(true);
+        // A new batch starts with a new retry state, unless it is the repetition of a failed one.
+        if !self.link.batch.has_begun() {
+            let is_repetition = self.link.replay.batch_begun(self.link.block.is_explicit());
+            if !is_repetition {
+                let is_repeatable = true;
+                self.txn.binding.retry = Retry::new(is_repeatable);
+            }
         }
         self.link.replay.message_received(message);
         self.txn.binding.show(Phase::Active);
@@ -178,7 +168,7 @@ impl Session {
                 txn.unchecked.sent(None, 0);
             }
         }
-        let ends = matches!(joined, Ok(true));
+        let ends_binding = matches!(joined, Ok(true));
 
         // The server must not see the secret part of a tag's xid, because it would show that in its logs.
         let masked = without_secrets(message, about);
@@ -192,7 +182,7 @@ impl Session {
         }
 
         // If only the local transaction had joined the xid, its binding ends with it.
-        release_binding(&self.link, &mut self.txn, tag, ends);
+        release_binding(&self.link, &mut self.txn, tag, ends_binding);
         self.link.batch.message_handled(tag);
         Ok(())
     }
@@ -246,20 +236,22 @@ impl Session {
         }
         let Self { link, txn, .. } = self;
 
-        // After an error, messages are skipped until the Sync. An error that was deferred is delivered here. `is_known` says
-        // whether the statement of a Bind may exist. If it does not, the Bind may get the server's own error instead.
+        // After an error, messages are skipped until the Sync.
         if link.skips() && !matches!(tag, b'S' | b'X') {
             return Ok(());
         }
-        let is_known =
+
+        // Deliver an error that was deferred. A Bind of a statement that does not exist may get the server's own error instead.
+        let statement_may_exist =
             || link.statements.is_incomplete() || link.statements.get(subject(tag, body)).is_some();
-        if let Some(response) = link.recovery.message_received(tag, is_known) {
+        if let Some(response) = link.recovery.message_received(tag, statement_may_exist) {
             send(link, txn).await?;
             if !link.skips() {
                 link.fail(&response);
             }
             return if matches!(tag, b'Q' | b'F' | b'S') { self.on_sync().await } else { Ok(()) };
-        } else if let Err(stop) = self.admit(message, about).await {
+        }
+        if let Err(stop) = self.admit(message, about).await {
             return self.refuse_message(message, about, stop).await;
         }
         let Self { link, txn, .. } = self;
@@ -291,8 +283,9 @@ impl Session {
             (b'E', _) => self.on_execute(message).await?,
             (b'H', _) => {
                 // The client gets results before the Sync that commits them. So a global commit must wait for this local
-                // transaction, if it has written. `false` says that no further write is about to run.
-                txn.announce_branch(&mut link.client, false);
+                // transaction, if it has written.
+                let is_about_to_write = false;
+                txn.announce_branch(&mut link.client, is_about_to_write);
                 send(link, txn).await?;
                 link.flush_reply().await?;
             }
@@ -346,14 +339,16 @@ impl Session {
 
         // At `read_committed`, a function that may read tables is refused, since its result cannot be checked. A global
         // transaction refuses such a call anyway.
-        let is_isolated = large_object_call.is_none()
+        let may_return_undecided_rows = large_object_call.is_none()
             && !txn.binding.is_bound()
             && reads.may_leak_by_call(link, txn, message).await?;
-        if let Some(call) = large_object_call.filter(|_| link.block.is_explicit()) {
+        if let Some(call) = large_object_call
+            && link.block.is_explicit()
+        {
             return self.on_large_object_call(message, call).await;
         }
         let failure = match txn.scope(link) {
-            _ if is_isolated => error::unchecked_read("a fast-path function call"),
+            _ if may_return_undecided_rows => error::unchecked_read("a fast-path function call"),
             Scope::Unchecked => return self.relay(message, &Subject::Nothing).await,
             // After a write in a pipeline it would commit that.
             Scope::Local if link.block.is_explicit() || !txn.writes.may_have_written() => {
@@ -363,9 +358,7 @@ impl Session {
         };
         self.refuse_message(message, &Subject::Nothing, failure.into()).await
     }
-}
 
-impl Session {
     /// Relays a driver's call of a function for large objects, inside `BEGIN … COMMIT`.
     async fn on_large_object_call(&mut self, message: &Message, call: LargeObjectCall) -> Result<(), End> {
         let Self { link, txn, .. } = self;
@@ -386,14 +379,30 @@ impl Session {
                 txn.writes.counters.forget_within();
             }
 
-            // Make a global commit wait for this local transaction. `true` says that it is about to write.
-            txn.announce_branch(&mut link.client, true);
+            // Make a global commit wait for this local transaction.
+            let is_about_to_write = true;
+            txn.announce_branch(&mut link.client, is_about_to_write);
         }
 
         // Record what the call does to large objects.
         call.note_in(&mut txn.writes.large_objects);
         self.relay(message, &Subject::Nothing).await
     }
+}
+
+/// Whether the session must go on intercepting after a batch, and cannot return to the relay.
+fn needs_interception(link: &Link, txn: &Transaction, fences: &Fences, reads: &Reads) -> bool {
+    // A portal of an open block may still write or lock, have buffered rows, or return unchecked ones. The relay would execute
+    // the client's own portal, and bypass the proxy's.
+    let has_captured_portals = || txn.captures(link) && link.portals.need_interception();
+    let has_unchecked_portals = || reads.is_enabled() && link.portals.have_unchecked_rows();
+    let has_portals = link.block.is_explicit() && (has_captured_portals() || has_unchecked_portals());
+
+    let has_pending_work =
+        !link.pipeline.is_empty() || link.skips() || link.recovery.has_deferred() || link.replay.is_pending();
+    let is_in_global_transaction = txn.binding.is_bound();
+    let awaits_commit_check = txn.writes.may_have_written();
+    is_in_global_transaction || awaits_commit_check || has_pending_work || has_portals || fences.any()
 }
 
 /// The client's message that has been read. If there is none, the session ends, with an error for the client where one is due.

@@ -78,9 +78,9 @@ impl Session {
             let Self { link, txn, .. } = self;
 
             // From PostgreSQL 18 on, a Query that follows an Execute outside a block does not end the implicit transaction.
-            let is_plain =
+            let is_one_ordinary_statement =
                 matches!(&query.statements[..], [one] if !is_control(one) && !one.controls_block());
-            if is_plain && link.batch.survives_query() && !link.block.is_explicit() {
+            if is_one_ordinary_statement && link.batch.survives_query() && !link.block.is_explicit() {
                 send(link, txn).await?;
                 if !link.skips() {
                     // The implicit transaction stays open, and the client is told so.
@@ -146,11 +146,12 @@ impl Session {
     async fn relays_unreadable(&mut self, query: &Query) -> Result<bool, Stop> {
         let Self { link, txn, reads, .. } = self;
         let scope = txn.scope(link);
-        match scope {
-            _ if std::str::from_utf8(query.raw()).is_ok() => {}
-            Scope::Unchecked if !reads.is_enabled() => return Ok(true),
-            Scope::Unchecked | Scope::Local => {}
-            Scope::Global => return Err(error::unprotected("a statement that is not UTF-8").into()),
+        if std::str::from_utf8(query.raw()).is_err() {
+            match scope {
+                Scope::Unchecked if !reads.is_enabled() => return Ok(true),
+                Scope::Unchecked | Scope::Local => {}
+                Scope::Global => return Err(error::unprotected("a statement that is not UTF-8").into()),
+            }
         }
         let Some(error) = query.split_error(|name| link.settings.get(name).unwrap_or_default()) else {
             return Ok(false);
@@ -169,12 +170,12 @@ impl Session {
                 what
             }
         };
-        Err(if scope == Scope::Global {
+        let refusal = if scope == Scope::Global {
             ClientError::unsupported(what)
         } else {
             error::unchecked_write(what)
-        }
-        .into())
+        };
+        Err(refusal.into())
     }
 
     /// Whether the server will reject these statements because their block has failed. The client then gets the server's own
@@ -207,8 +208,9 @@ impl Session {
         let written = self.txn.writes.may_have_written();
         if written && !link.block.is_explicit() {
             // A Query commits the implicit transaction of its pipeline, except for a read that continues it.
-            return !(matches!(statements, [one] if *one.class() == Class::Read)
-                && link.batch.survives_query());
+            let is_one_read = matches!(statements, [one] if *one.class() == Class::Read);
+            let continues_transaction = is_one_read && link.batch.survives_query();
+            return !continues_transaction;
         }
         let needs_it = |one: &Arc<Statement>| match one.class() {
             // An EXECUTE needs the check unless its prepared statement is known to be a read.
@@ -216,14 +218,17 @@ impl Session {
             Class::Write(_) | Class::Locking(_) | Class::Counted(_) => true,
             // A read may lock rows through a view, a function or a cursor.
             Class::Read => self.situation(one).locks_opaquely(one),
-            // DDL, or a statement that the proxy cannot parse. It needs the check if it may write rows (`is_counted`), may
-            // truncate, drop or alter tables, adds a foreign key within a block, or prepares or divides a transaction that has
-            // written.
+            // DDL, or a statement that the proxy cannot parse.
             Class::Unsupported(_) => {
-                one.plan.traits.is_counted
-                    || one.plan.definition.takes_tables
-                    || link.block.is_explicit() && one.plan.definition.adds_reference
-                    || written && one.starts_with(&["PREPARE", "SAVEPOINT"])
+                let may_write_rows = one.plan.traits.is_counted;
+                let may_truncate_drop_or_alter = one.plan.definition.takes_tables;
+                let adds_foreign_key_in_block =
+                    link.block.is_explicit() && one.plan.definition.adds_reference;
+                let prepares_or_divides_writes = written && one.starts_with(&["PREPARE", "SAVEPOINT"]);
+                may_write_rows
+                    || may_truncate_drop_or_alter
+                    || adds_foreign_key_in_block
+                    || prepares_or_divides_writes
             }
             Class::Empty | Class::Session | Class::Begin | Class::Control(_) => false,
             // These end or divide a transaction, which matters only if it has written.
@@ -263,9 +268,10 @@ impl Session {
             // means that `next_step` has handled the statement itself. `Step::Prepare` is a PREPARE TRANSACTION that ends the
             // implicit block.
             let continues = at > 0 && !statements[at - 1].controls_block() && !statement.controls_block();
-            let step = match statements.len() == 1 || continues {
-                true => Step::Run,
-                false => blocks.next_step(&mut self.link, &mut self.txn, &statements[at..]).await?,
+            let step = if statements.len() == 1 || continues {
+                Step::Run
+            } else {
+                blocks.next_step(&mut self.link, &mut self.txn, &statements[at..]).await?
             };
             if step != Step::Done {
                 self.run_statement(&Execution::simple(statement.clone())).await?;

@@ -7,7 +7,7 @@
 //!   releases what has arrived of the current message, and returns true at its end.
 //! * `want(n)` says that the scan needs `n` buffered bytes to go on.
 //! * `relay.pending` has the relayed messages that await a reply.
-//! * A message's `Subject`, here called `about`, is its lexed statements.
+//! * A message's `Subject` is its lexed statements.
 //! * `link.block` is the state of the transaction block, and `link.batch` that of the client's messages since the last Sync.
 //! * `txn.targets` caches which table each name means, which DDL and `search_path` may change.
 //!
@@ -68,31 +68,23 @@ impl Session {
             let Some(head) = header(arrived) else { break };
             let (tag, length) = head.map_err(invalid)?;
 
-            // After an error the server skips this message, so it has no effect to follow. The last argument of `client_sent`
-            // says whether a message opens a block.
+            // After an error the server skips this message, so it has no effect to follow.
             if relay.pending.skipping() && !matches!(tag, b'S' | b'X') {
-                relay.client_sent(tag, length, false);
+                let opens_block = false;
+                relay.client_sent(tag, length, opens_block);
                 continue;
             }
 
-            // Some messages are intercepted by their type or size alone: a FunctionCall, a large statement, and a Query that
-            // would continue an implicit transaction whose writes the proxy must follow. From PostgreSQL 18 on, such a
-            // transaction stays open after a Query (`survives_query`). The proxy follows writes if local ones are checked for
-            // global locks (`checks_writes`), or if only the open local transaction has joined a global one, as by an xid tag
-            // (`is_local`).
-            let has_sql = matches!(tag, b'Q' | b'P' | b'B');
-            let is_followed = link.settings.checks_writes || txn.binding.is_local();
-            if tag == b'F'
-                || is_followed && tag == b'Q' && link.batch.survives_query()
-                || has_sql && length > SCAN_LIMIT
-            {
+            if is_intercepted_unread(link, txn, tag, length) {
                 return Ok(true);
             }
 
             // Wait for the whole message if the proxy must read it.
             let body = arrived.get(HEADER..length).filter(|_| length <= SCAN_LIMIT);
+            let has_sql = has_sql(tag);
             let names_statement = matches!(tag, b'C' | b'D') && length <= SCAN_LIMIT;
-            if body.is_none() && (has_sql || names_statement) {
+            let must_read = has_sql || names_statement;
+            if body.is_none() && must_read {
                 link.client.want(relay.client.free() + length);
                 break;
             }
@@ -101,33 +93,27 @@ impl Session {
             // which the scan has stopped, so that its text is lexed only once.
             let body = body.unwrap_or_default();
             let known = link.left_by_relay.take();
-            let about = link.subject_of(tag, body, link.syntax_in_pipeline(), known);
+            let subject = link.subject_of(tag, body, link.syntax_in_pipeline(), known);
 
             // `needs_translation`: the server does not have the message's statement under the client's name.
-            let is_for_proxy = (has_sql || names_statement) && needs_translation(link, &about, body)
-                || has_sql
-                    && !admit_to_relay(
-                        link,
-                        txn,
-                        relay,
-                        reads,
-                        &about,
-                        Arrival { tag, body, rest: &arrived[length..] },
-                    );
+            let arrival = Arrival { tag, body, rest: &arrived[length..] };
+            let is_for_proxy = (must_read && needs_translation(link, &subject, body))
+                || (has_sql && !admit_to_relay(link, txn, relay, reads, &subject, arrival));
             if is_for_proxy {
-                link.left_by_relay = Some(about);
+                link.left_by_relay = Some(subject);
                 return Ok(true);
-            } else if has_sql {
-                follow_relayed(&mut link.block, &mut link.statements, txn, tag, &about);
-                follow_names(link, txn, &about, tag, body);
+            }
+            if has_sql {
+                follow_relayed(&mut link.block, &mut link.statements, txn, tag, &subject);
+                follow_names(link, txn, &subject, tag, body);
 
                 // Note the moment if this message may take the block's snapshot. A Parse may take it too.
                 if tag != b'P' {
-                    txn.note_snapshot(link, about.block_role());
+                    txn.note_snapshot(link, subject.block_role());
                 } else if link.block.parse_received() {
                     txn.snapshot_begins(&link.resource);
                 }
-                follow_read_settings(txn, &about, tag, body);
+                follow_read_settings(txn, &subject, tag, body);
             } else if tag == b'X' {
                 // This matters if the session stands for an owner of global transactions (`atone_own`).
                 txn.binding.owners.client_quit();
@@ -137,13 +123,13 @@ impl Session {
                 link.statements.close_sent(body.strip_prefix(b"S").and_then(|name| name.strip_suffix(&[0])));
             }
 
-            // Release it, with the secrets of its xid tags masked. The second argument of `relayed` says that no block is open or
-            // being opened.
-            link.batch.relayed(tag, link.block.is_idle() && !relay.is_opening_block());
+            // Release it, with the secrets of its xid tags masked.
+            let is_outside_block = link.block.is_idle() && !relay.is_opening_block();
+            link.batch.relayed(tag, is_outside_block);
             let opens_block =
-                about.statements().first().is_some_and(|first| first.starts_with(&["BEGIN", "START"]));
+                subject.statements().first().is_some_and(|first| first.starts_with(&["BEGIN", "START"]));
             relay.client_sent(tag, length, tag == b'Q' && opens_block);
-            if let Some((offset, text)) = about.masked_text() {
+            if let Some((offset, text)) = subject.masked_text() {
                 link.client.replace(start + HEADER + offset, text);
             }
         }
@@ -187,13 +173,14 @@ impl Session {
                 _ => {}
             }
 
-            // Release the message. After an error, the server skips the pending Parse and Close messages up to the next Sync, so
-            // the proxy reverts what it has recorded for them. `naming()` counts the pending ones, and its decrease is the number
-            // skipped.
-            let naming = if tag == b'E' { relay.pending.naming() } else { 0 };
+            // Release the message.
+            let pending_parses_and_closes = if tag == b'E' { relay.pending.naming() } else { 0 };
             relay.server_sent(tag, length);
             if tag == b'E' {
-                link.statements.undo_skipped(naming - relay.pending.naming());
+                // The server skips the pending Parse and Close messages up to the next Sync, so the proxy reverts what it has
+                // recorded for them.
+                let skipped = pending_parses_and_closes - relay.pending.naming();
+                link.statements.undo_skipped(skipped);
                 txn.targets.failed();
             } else if tag == b'Z' && link.block.is_idle() {
                 if relay.pending.is_empty() {
@@ -229,11 +216,11 @@ impl Session {
             let Self { link, txn, relay, .. } = self;
 
             // Take the released bytes out of the relay, and send them only after the announcement.
-            let rest = link.server.packets.take(relay.server.free());
-            relay.server.forwarded(rest.len());
+            let rest_of_reply = link.server.packets.take(relay.server.free());
+            relay.server.forwarded(rest_of_reply.len());
             link.block.relay_drained(link.batch.survives_query());
             txn.targets.announce_ddl(&link.resource, link.server.id).await;
-            link.client.write(&rest).await?;
+            link.client.write(&rest_of_reply).await?;
             link.flush_reply().await?;
             self.scan_server()
         })
@@ -253,8 +240,9 @@ impl Session {
             self.pump().await?;
         }
 
-        // An open transaction counts as the client's block from here on, unless the argument says that it is an implicit one.
-        self.link.block.relay_drained(self.link.batch.survives_query());
+        // An open transaction counts as the client's block from here on, unless it is an implicit one.
+        let is_implicit = self.link.batch.survives_query();
+        self.link.block.relay_drained(is_implicit);
 
         // After an error in the relayed messages, the server skips until a Sync. `give_up` returns whether it is doing so.
         if self.relay.pending.give_up() {
@@ -270,7 +258,7 @@ impl Session {
     }
 
     /// Relays one intercepted Query or FunctionCall unchanged, and waits for its reply.
-    pub(super) async fn relay(&mut self, message: &Message, about: &Subject) -> Result<(), End> {
+    pub(super) async fn relay(&mut self, message: &Message, subject: &Subject) -> Result<(), End> {
         let Self { link, txn, .. } = self;
         send(link, txn).await?;
         link.flush_reply().await?;
@@ -279,10 +267,10 @@ impl Session {
         let is_implicit =
             (txn.writes.may_have_written() || link.batch.survives_query()) && !link.block.is_explicit();
         if message.tag == b'Q' {
-            follow_relayed(&mut link.block, &mut link.statements, txn, message.tag, about);
-            follow_names(link, txn, about, message.tag, message.body());
-            txn.note_snapshot(link, about.block_role());
-            follow_read_settings(txn, about, message.tag, message.body());
+            follow_relayed(&mut link.block, &mut link.statements, txn, message.tag, subject);
+            follow_names(link, txn, subject, message.tag, message.body());
+            txn.note_snapshot(link, subject.block_role());
+            follow_read_settings(txn, subject, message.tag, message.body());
         }
         link.server.packets.write(&message.frame).await?;
         self.relay.pending.sent(message.tag);
@@ -310,6 +298,25 @@ impl Session {
     }
 }
 
+/// Whether a client's message of this type is a Query, Parse or Bind.
+fn has_sql(tag: u8) -> bool {
+    matches!(tag, b'Q' | b'P' | b'B')
+}
+
+/// Whether a client's message is intercepted because of its type or size alone, whatever it contains.
+fn is_intercepted_unread(link: &Link, txn: &Transaction, tag: u8, length: usize) -> bool {
+    let is_function_call = tag == b'F';
+    let is_large_statement = has_sql(tag) && length > SCAN_LIMIT;
+
+    // The proxy follows writes if local ones are checked for global locks, or if only the open local transaction has joined a
+    // global one, as by an xid tag.
+    let follows_writes = link.settings.checks_writes || txn.binding.is_local();
+
+    // From PostgreSQL 18 on, an implicit transaction stays open after a Query.
+    let continues_implicit_transaction = tag == b'Q' && link.batch.survives_query();
+    is_function_call || is_large_statement || (follows_writes && continues_implicit_transaction)
+}
+
 /// A client's message in the read buffer.
 struct Arrival<'b> {
     /// The message's type, such as `Q`.
@@ -326,12 +333,12 @@ fn admit_to_relay(
     txn: &mut Transaction,
     relay: &Relay,
     reads: &Reads,
-    about: &Subject,
+    subject: &Subject,
     Arrival { tag, body, rest }: Arrival<'_>,
 ) -> bool {
     // A statement such as `pg_advisory_xact_lock(…)` may have to wait for undecided transactions that took the same lock.
     // `checks_guards` says that this session's advisory locks are compared with those of global transactions.
-    if about.statements().iter().any(|statement| statement.plan.traits.takes_transaction_locks)
+    if subject.statements().iter().any(|statement| statement.plan.traits.takes_transaction_locks)
         && checks_guards(link, txn)
     {
         return false;
@@ -339,48 +346,55 @@ fn admit_to_relay(
     // A read that must be checked for undecided rows is intercepted. A Bind of a statement that the proxy does not know may read
     // any table.
     if reads.is_enabled()
-        && (matches!(about, Subject::Bind(None))
-            || about.statements().iter().any(|statement| may_read_tables(link, statement)))
+        && (matches!(subject, Subject::Bind(None))
+            || subject.statements().iter().any(|statement| may_read_tables(link, statement)))
     {
         return false;
     }
 
     // A tagged read by key is intercepted, so that a statement which stays prepared can run in its place (`crate::stand_in`).
-    if matches!(about, Subject::Parse(parsed) if begins_read_by_key(link, parsed, rest)) {
+    if matches!(subject, Subject::Parse(parsed) if begins_read_by_key(link, parsed, rest)) {
         return false;
     }
 
     // A write passes only if it needs no lock check. `checks_writes`: the session's local writes are checked for global locks.
     // `Passage::Write` admits a write whose tables no global transaction has used lately.
-    let passage = match link.settings.checks_writes {
-        true if link.statements.may_write(about, body) => {
-            passage_of(link, txn, reads, about, tag, body, rest)
-        }
-        true if may_have_side_effects(link, txn, about, body) => Passage::Intercept,
+    let passage = if !link.settings.checks_writes {
         // A tagged write later in the pipeline must know whether a block is open.
-        false if tag != b'Q' && about.moves_block() => Passage::Intercept,
-        true | false => Passage::Pass,
+        if tag != b'Q' && subject.moves_block() { Passage::Intercept } else { Passage::Pass }
+    } else if link.statements.may_write(subject, body) {
+        passage_of(link, txn, reads, subject, tag, body, rest)
+    } else if may_have_side_effects(link, txn, subject, body) {
+        Passage::Intercept
+    } else {
+        Passage::Pass
     };
     let admitted = match passage {
         Passage::Intercept => return false,
-        // The statement's xid tag may still follow later in its batch (`trailing_tag`).
-        _ if matches!(about, Subject::Bind(Some(bound)) if trailing_tag::is_possible(link, txn, bound, rest)) =>
-        {
-            return false;
-        }
         Passage::Pass => None,
         Passage::Write(admitted) => Some(admitted),
     };
 
+    // The statement's xid tag may still follow later in its batch.
+    if let Subject::Bind(Some(bound)) = subject
+        && trailing_tag::is_possible(link, txn, bound, rest)
+    {
+        return false;
+    }
+
     // A statement's xid tag may need the proxy too. If it does not, the tag is recorded for the local transaction. `tag_history`
     // remembers the last tag in the client's texts (`carried`).
-    let Relaying::Pass(xid) = relaying(link, txn, relay, about, body) else { return false };
-    xid.into_iter().for_each(|xid| txn.binding.record_tag(xid));
-    about.carried().into_iter().for_each(|carried| txn.binding.tag_history.text_arrived(carried));
+    let Relaying::Pass(xid) = relaying(link, txn, relay, subject, body) else { return false };
+    if let Some(xid) = xid {
+        txn.binding.record_tag(xid);
+    }
+    if let Some(carried) = subject.carried() {
+        txn.binding.tag_history.text_arrived(carried);
+    }
 
     // A transaction with an unchecked write can no longer join a global one. `readies` is the number of ReadyForQuery messages
     // that precede the write's own.
-    if admitted.is_some() || writes_unchecked(link, txn, relay, about) {
+    if admitted.is_some() || writes_unchecked(link, txn, relay, subject) {
         txn.unchecked.sent(admitted, relay.pending.readies());
     }
     true
@@ -393,23 +407,23 @@ fn follow_relayed(
     statements: &mut Statements,
     txn: &mut Transaction,
     tag: u8,
-    about: &Subject,
+    subject: &Subject,
 ) {
     if tag != b'P' {
-        block.statement_received(about.block_role());
+        block.statement_received(subject.block_role());
     }
     if tag != b'B' {
-        statements.relayed(about);
+        statements.relayed(subject);
     }
-    about.statements().iter().for_each(|statement| txn.targets.note_ddl(statement));
+    subject.statements().iter().for_each(|statement| txn.targets.note_ddl(statement));
 }
 
 /// Follows what a relayed Query or Bind does to the meaning of table names, as by setting `search_path`.
-fn follow_names(link: &Link, txn: &mut Transaction, about: &Subject, tag: u8, body: &[u8]) {
+fn follow_names(link: &Link, txn: &mut Transaction, subject: &Subject, tag: u8, body: &[u8]) {
     if tag == b'P' {
         return;
     }
-    for statement in about.statements() {
+    for statement in subject.statements() {
         let mut parameters = Vec::new();
         if statement.changes_names() {
             txn.targets.forget(statement);
@@ -425,9 +439,12 @@ fn follow_names(link: &Link, txn: &mut Transaction, about: &Subject, tag: u8, bo
 }
 
 /// Follows what a relayed Query or Bind does to the isolation level and the advisory locks.
-fn follow_read_settings(txn: &mut Transaction, about: &Subject, tag: u8, body: &[u8]) {
+fn follow_read_settings(txn: &mut Transaction, subject: &Subject, tag: u8, body: &[u8]) {
+    if tag == b'P' {
+        return;
+    }
     let values = if tag == b'B' { body } else { &[] };
-    for statement in about.statements().iter().filter(|_| tag != b'P') {
+    for statement in subject.statements() {
         txn.reads.statement_sent(statement, values);
     }
 }

@@ -35,7 +35,9 @@ impl Session {
         let Self { link, txn, .. } = self;
 
         // The Sync may have been sent already, together with an earlier round trip.
-        if let Some(status) = link.batch.sync_received().filter(|_| !link.recovery.is_poisoned()) {
+        if let Some(status) = link.batch.sync_received()
+            && !link.recovery.is_poisoned()
+        {
             return self.ready(Some(status)).await;
         }
 
@@ -61,13 +63,9 @@ impl Session {
                 return self.sync().await;
             }
             // The triggers are fired by SET CONSTRAINTS, for which some server versions log a warning outside a block. So local
-            // writes and XA branches send it only if the catalog shows deferred triggers. The last argument is true for all others.
-            fire_deferred(
-                link,
-                txn,
-                !txn.checks_local_writes(link) && link.resource.backend.mode() != Mode::Xa,
-            )
-            .await;
+            // writes and XA branches send it only if the catalog shows deferred triggers.
+            let fires_always = !txn.checks_local_writes(link) && link.resource.backend.mode() != Mode::Xa;
+            fire_deferred(link, txn, fires_always).await;
             if expects_counts(link, txn) {
                 queue_counts(link, txn);
             }
@@ -107,20 +105,22 @@ impl Session {
         }
         let link = &mut self.link;
         // Notifications and settings may have arrived meanwhile.
-        let during = std::mem::replace(&mut link.reply.bytes, results);
+        let async_messages = std::mem::replace(&mut link.reply.bytes, results);
         match committed {
-            Committed::Yes { reply, .. } => link.reply.bytes.extend([during, reply].concat()),
+            Committed::Yes { reply, .. } => link.reply.bytes.extend([async_messages, reply].concat()),
             // The client gets the error with its next message.
-            Committed::No(_) if link.recovery.has_deferred() => link.reply.bytes.extend(during),
+            Committed::No(_) if link.recovery.has_deferred() => link.reply.bytes.extend(async_messages),
             Committed::No(FailedCommit { response, lost, by_database }) => {
-                let error = [during, response].concat();
+                let error = [async_messages, response].concat();
 
                 // `by_database`: the error is the server's own. `is_bound`: the session is in a global transaction.
                 if by_database && !self.txn.binding.is_bound() {
                     // As on a direct connection, the error replaces a Query's last CommandComplete, and follows an Execute's.
-                    link.reply
-                        .bytes
-                        .truncate(complete.filter(|_| link.batch.is_query()).unwrap_or(usize::MAX));
+                    if link.batch.is_query()
+                        && let Some(complete) = complete
+                    {
+                        link.reply.bytes.truncate(complete);
+                    }
                 } else {
                     retract_results(link, &error);
                 }
@@ -155,13 +155,15 @@ impl Session {
         let mut status = ran.ready;
 
         // After an error the rows are not recorded, and `observe` notes only the session's settings and prepared statements.
-        match link.skips() {
-            true => link.observe(&mut ran),
-            false => drop(record_results(link, txn, ran).await?),
+        if link.skips() {
+            link.observe(&mut ran);
+        } else {
+            record_results(link, txn, ran).await?;
         }
 
-        // A write whose table was mispredicted is queued again. The argument says that a Sync has followed it.
-        if link.block.is_explicit() && self.retry_if_mispredicted(true).await? {
+        // A write whose table was mispredicted is queued again.
+        let is_after_sync = true;
+        if link.block.is_explicit() && self.retry_if_mispredicted(is_after_sync).await? {
             return Box::pin(self.on_sync()).await;
         }
         let link = &mut self.link;
@@ -211,31 +213,27 @@ impl Session {
     async fn replay(&mut self, status: Option<u8>) -> Result<bool, End> {
         let Self { link, txn, .. } = self;
 
-        // `due` has the batch's saved messages. After a lock conflict it also has the keys to wait for, and the time from which
-        // that wait counts.
-        let due = if txn.binding.has_refused_late_write().await {
-            link.replay.batch_refused().map(|messages| (messages, None))
+        // Take the batch's saved messages. A conflict has the keys to wait for, and the time from which that wait counts.
+        let messages;
+        let mut conflict = None;
+        if txn.binding.has_refused_late_write().await {
+            messages = link.replay.batch_refused();
         } else {
-            link.replay.batch_failed().zip(txn.binding.retry.due(link.lock_wait()).map(Some))
-        };
-        let Some((messages, conflict)) = due else { return Ok(false) };
+            messages = link.replay.batch_failed();
+            conflict = txn.binding.retry.due(link.lock_wait());
+            if conflict.is_none() {
+                return Ok(false);
+            }
+        }
+        let Some(messages) = messages else { return Ok(false) };
 
         // Give up the failed attempt's places in the lock queues, and wait for the conflicting keys.
         txn.reservations.release();
         link.pipeline.synchronized();
         if let Some((locks, begun)) = conflict {
-            match Box::pin(await_keys(
-                link,
-                txn,
-                txn.binding.xid(),
-                locks,
-                begun,
-                // The wait may take the session's whole lock wait timeout.
-                |timeout| timeout,
-                Place::Idle,
-            ))
-            .await
-            {
+            let xid = txn.binding.xid();
+            let whole_timeout = |timeout| timeout;
+            match Box::pin(await_keys(link, txn, xid, locks, begun, whole_timeout, Place::Idle)).await {
                 Ok(_) => {}
                 Err(Stop::Skipped | Stop::Refused(_) | Stop::Server(_)) => return Ok(false),
                 Err(Stop::End(end)) => return Err(end),
@@ -253,18 +251,19 @@ impl Session {
 /// messages before the first result stay, because clients remember a ParseComplete.
 fn retract_results(link: &mut Link, error: &[u8]) {
     // These tags are ParseComplete, BindComplete, CloseComplete, the three descriptions, and asynchronous messages.
-    let before = messages(&link.reply.bytes)
+    let before_first_result = messages(&link.reply.bytes)
         .take_while(|(tag, _)| !link.batch.is_query() && b"123tTnNSA".contains(tag));
-    let kept = before.map(|(_, frame)| frame.len()).sum();
-    let parses = |bytes: &[u8]| messages(bytes).filter(|(tag, _)| *tag == b'1').count();
-    let dropped = parses(&link.reply.bytes.split_off(kept));
+    let kept_bytes = before_first_result.map(|(_, frame)| frame.len()).sum();
+    let count_parse_completes = |bytes: &[u8]| messages(bytes).filter(|(tag, _)| *tag == b'1').count();
+    let dropped_parses = count_parse_completes(&link.reply.bytes.split_off(kept_bytes));
+
     // The client does not learn that the statements of the dropped ParseCompletes were prepared, and will prepare them again. So
     // close them. `take_parsed_late` lists the statements that were parsed after an Execute, the latest first. It starts with
     // those whose ParseComplete the `error` still carries. If a name is the last *handle* of a shared statement, the server knows
     // that statement under the name `shared`.
-    for name in
-        link.statements.take_parsed_late().skip(parses(error)).take(dropped).filter(|name| !name.is_empty())
-    {
+    let unconfirmed =
+        link.statements.take_parsed_late().skip(count_parse_completes(error)).take(dropped_parses);
+    for name in unconfirmed.filter(|name| !name.is_empty()) {
         let shared = link.statements.remove_handle(name.as_bytes());
         link.pipeline.close(b'S', shared.as_deref().unwrap_or(&name));
         link.statements.remove(name.as_bytes());
@@ -276,7 +275,7 @@ fn retract_results(link: &mut Link, error: &[u8]) {
 pub(crate) async fn abort_for_global_rollback(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     let Some(error) = txn.binding.acknowledge_rollback() else { return Ok(()) };
     // After a Query the client has had ReadyForQuery, and may send anything.
-    let is_between = link.batch.ends_in_query();
+    let is_between_batches = link.batch.ends_in_query();
     abandon(link, txn).await?;
     if link.block.is_explicit() {
         // The client expects a failed block, as after any error, and will end it. So begin an empty block, and make it fail.
@@ -285,9 +284,10 @@ pub(crate) async fn abort_for_global_rollback(link: &mut Link, txn: &mut Transac
         link.pipeline.sync();
         let status = link.run_internal().await?.ready;
         link.block.aborted(status, error);
-    } else if is_between {
-        // The client gets the error with its next message. With `true`, that holds even for a lone Sync.
-        link.recovery.deferred(error::response(&error), true);
+    } else if is_between_batches {
+        // The client gets the error with its next message.
+        let even_for_lone_sync = true;
+        link.recovery.deferred(error::response(&error), even_for_lone_sync);
     } else {
         // The client's coming Sync must not look like a success.
         link.fail(&error::response(&error));

@@ -91,13 +91,14 @@ impl Query {
         let mut sent = masked(raw, &secret::in_comments(&text, &lexed, &carried.tags));
         let mut statements = Vec::with_capacity(parts.len());
         for part in &parts {
-            let mut padded = vec![b' '; if is_padded { characters(&text[..part.start]) } else { 0 }];
+            let padding = if is_padded { characters(&text[..part.start]) } else { 0 };
+            let mut padded = vec![b' '; padding];
             padded.extend_from_slice(&raw[part.clone()]);
             let statement = Statement::read(&padded, Vec::new(), syntax, plans);
 
             // The statement has masked the xid in its `SET atone.xid`. Copy that into the whole text.
             if !statement.carried().settings.is_empty() {
-                sent[part.clone()].copy_from_slice(&statement.sent()[padded.len() - part.len()..]);
+                sent[part.clone()].copy_from_slice(&statement.sent()[padding..]);
             }
             carried.names_atone |= statement.carried().names_atone;
             carried.settings.extend_from_slice(&statement.carried().settings);

@@ -214,21 +214,25 @@ impl Situation {
     /// Whether a local statement that runs unchanged may lock rows without the proxy learning which. Either it contains a locking
     /// read (`locks_within`), or it returns the rows of one.
     pub(crate) fn locks_opaquely(self, statement: &Statement) -> bool {
-        let locks = self.source_locks || matches!(statement.class(), Class::Locking(_));
+        if self.scope != Scope::Local || self.failed {
+            return false;
+        }
+        let is_locking_read = self.source_locks || matches!(statement.class(), Class::Locking(_));
         // A procedure that commits by itself is protected by a fence instead of the check `Holders`. It could not commit after a
         // query of the proxy.
         let is_fenced =
             self.fenced && !self.in_block && *statement.class() == Class::Counted(Counted::Procedure);
-        self.scope == Scope::Local
-            && !self.failed
-            && (statement.locks_within() && !is_fenced || locks && statement.gives_rows())
+        (statement.locks_within() && !is_fenced) || (is_locking_read && statement.gives_rows())
     }
 
     /// The check that must pass before the client gets the statement's reply, if any.
     fn check_of(self, statement: &Statement) -> Option<ReadCheckKind> {
-        match self.locks_opaquely(statement) {
-            true => Some(ReadCheckKind::Holders),
-            false => self.isolates(statement).then_some(ReadCheckKind::Writers),
+        if self.locks_opaquely(statement) {
+            Some(ReadCheckKind::Holders)
+        } else if self.isolates(statement) {
+            Some(ReadCheckKind::Writers)
+        } else {
+            None
         }
     }
 }

@@ -113,17 +113,18 @@ impl Statement {
         let is_converted = text.as_bytes() != raw;
         let statement = Self::from_lexed(text, lexed, syntax.strings, plans);
 
-        // If `text` differs from the client's bytes, the server must get those bytes. Their secrets are at other offsets, so
-        // masking them takes a further pass of the lexer.
-        let raw = is_converted.then(|| {
-            let lexed = syntax.lex(&legible);
-            let mut secrets = secret::in_comments(&legible, &lexed, &carrier::tags_of(&legible, &lexed).tags);
-            if !statement.carried.settings.is_empty() {
-                secrets.extend(secret::in_settings(&legible, statement.plan.standard_strings()));
-            }
-            masked(raw, &secrets)
-        });
-        Self { raw, types, ..statement }
+        if !is_converted {
+            return Self { types, ..statement };
+        }
+
+        // The server must get the client's own bytes. Their secrets are at other offsets than those of `text`, so masking them
+        // takes a further pass of the lexer.
+        let lexed = syntax.lex(&legible);
+        let mut secrets = secret::in_comments(&legible, &lexed, &carrier::tags_of(&legible, &lexed).tags);
+        if !statement.carried.settings.is_empty() {
+            secrets.extend(secret::in_settings(&legible, statement.plan.standard_strings()));
+        }
+        Self { raw: Some(masked(raw, &secrets)), types, ..statement }
     }
 
     /// Finds the plan of a text in UTF-8 that has been lexed.
@@ -247,18 +248,21 @@ impl Statement {
         let body = &self.lexed.body;
 
         // The comments before the body cannot be blanked if one of them is a planner hint.
-        let is_blocked = self.has_leading_hint() && may_carry_xid(self.text[..body.start].as_bytes());
-        let is_whole = self.lexed.error.is_none() && !body.is_empty() && self.is_utf8();
-        !self.carried.tags.is_empty() && is_whole && !is_blocked && !may_carry_xid(self.body().as_bytes())
+        let has_tag_beside_hint =
+            self.has_leading_hint() && may_carry_xid(self.text[..body.start].as_bytes());
+        let is_well_formed = self.lexed.error.is_none() && !body.is_empty() && self.is_utf8();
+        !self.carried.tags.is_empty()
+            && is_well_formed
+            && !has_tag_beside_hint
+            && !may_carry_xid(self.body().as_bytes())
     }
 
     /// The same statement without the comments at its end. Spaces replace a tag before it, so that error positions stay.
     pub(crate) fn without_tag(&self) -> Self {
         let leading = &self.text[..self.lexed.body.start];
-        let text = match may_carry_xid(leading.as_bytes()) {
-            true => " ".repeat(leading.len()) + self.body(),
-            false => leading.to_owned() + self.body(),
-        };
+        let mut text =
+            if may_carry_xid(leading.as_bytes()) { " ".repeat(leading.len()) } else { leading.to_owned() };
+        text.push_str(self.body());
         let mut lexed = self.lexed.clone();
         lexed.comments.retain(|comment| comment.source.end <= self.lexed.body.end);
         Self {
@@ -327,7 +331,8 @@ impl Statement {
     /// Whether the proxy must treat it as a possible write. That includes a statement that is only a comment, which may be the
     /// tag of an earlier statement.
     pub(crate) fn may_write(&self) -> bool {
-        self.plan.traits.may_write || self.plan.class == Class::Empty && !self.lexed.comments.is_empty()
+        let is_only_comment = self.plan.class == Class::Empty && !self.lexed.comments.is_empty();
+        self.plan.traits.may_write || is_only_comment
     }
 
     /// Whether the statement may change what the session's names mean.

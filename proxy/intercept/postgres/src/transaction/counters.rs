@@ -128,7 +128,9 @@ pub(crate) const PROOF: &str = concat!(
 /// The table named by the error of a failed proof.
 pub(crate) fn disproved(message: &str) -> Option<&str> {
     // The rest of the message, including its quotes, depends on the server's language.
-    Some(message.split_once("changed [")?.1.rsplit_once(']')?.0)
+    let (_, after_bracket) = message.split_once("changed [")?;
+    let (table, _) = after_bracket.rsplit_once(']')?;
+    Some(table)
 }
 
 /// Whether a proof failed because `track_counts` is off.
@@ -234,7 +236,7 @@ pub(crate) struct Counters {
     /// The tables that the baseline covers.
     tables: CountedTables,
     /// The baseline is an assumed zero (`begin_without_baseline`), so the counts may include earlier transactions.
-    old: bool,
+    is_baseline_assumed: bool,
     /// Rows captured since the baseline, by table.
     captured: BTreeMap<u32, Captured>,
     /// An upper bound on the row versions that the transaction has created and removed, by table. It leaves out those in
@@ -245,7 +247,7 @@ pub(crate) struct Counters {
     /// A statement has run whose writes only the counters can reveal.
     relied_on: bool,
     /// The baseline was dropped within a transaction, whose deferred triggers may still fire.
-    within: bool,
+    was_baseline_dropped: bool,
 }
 
 /// A table whose count differs from the number of captured rows.
@@ -301,13 +303,13 @@ impl Counters {
         let versions = self.take_versions();
         self.forget();
         self.versions = versions;
-        self.within = true;
+        self.was_baseline_dropped = true;
     }
 
     /// Whether `forget_within` has dropped the baseline, and no new one has been read. The commit may need one, to see the writes
     /// of deferred triggers.
     pub(crate) fn are_missing(&self) -> bool {
-        self.within && self.baseline.is_none()
+        self.was_baseline_dropped && self.baseline.is_none()
     }
 
     /// Records a statement whose writes only the counters can reveal, such as a `CALL`.
@@ -366,7 +368,10 @@ impl Counters {
             if text(3)? != "on" {
                 return None;
             }
-            counts.insert(text(0)?.parse().ok()?, (text(1)?.to_owned(), Count::parse(text(2)?)?));
+            let oid = text(0)?.parse().ok()?;
+            let table = text(1)?.to_owned();
+            let count = Count::parse(text(2)?)?;
+            counts.insert(oid, (table, count));
         }
         Some(counts)
     }
@@ -377,11 +382,12 @@ impl Counters {
         if text(1)? != "on" {
             return None;
         }
-        let count = |pair: &str| {
-            let (table, rows) = pair.split_once(':')?;
-            Some((table.parse().ok()?, (String::new(), Count::parse(rows)?)))
-        };
-        text(0)?.split(',').filter(|pair| !pair.is_empty()).map(count).collect()
+        let mut counts = Counts::new();
+        for item in text(0)?.split(',').filter(|item| !item.is_empty()) {
+            let (oid, count) = item.split_once(':')?;
+            counts.insert(oid.parse().ok()?, (String::new(), Count::parse(count)?));
+        }
+        Some(counts)
     }
 
     /// Whether the transaction has written, which is when the result of [`COUNTS`] has a
@@ -403,13 +409,13 @@ impl Counters {
     pub(crate) fn begin_without_baseline(&mut self) {
         self.tables = CountedTables::All;
         self.restart_at(Counts::new());
-        self.old = true;
+        self.is_baseline_assumed = true;
     }
 
     /// Makes these counts the baseline of all counted tables.
     pub(crate) fn restart_at(&mut self, counts: Counts) {
         self.baseline = Some(counts);
-        self.old = false;
+        self.is_baseline_assumed = false;
         self.keep_captured_of(&CountedTables::default());
     }
 
@@ -418,7 +424,8 @@ impl Counters {
         let mut uncaptured = Vec::new();
 
         // Without a queried baseline, the counts of a transaction that has not written must all be from earlier ones.
-        if let Some(before) = self.baseline.as_ref().filter(|_| written || !self.old) {
+        let has_only_earlier_counts = self.is_baseline_assumed && !written;
+        if !has_only_earlier_counts && let Some(before) = &self.baseline {
             // A table with captured rows but no count was dropped, or never existed.
             let dropped =
                 self.captured.keys().filter(|oid| self.tables.contains(**oid) && !counts.contains_key(oid));
@@ -434,8 +441,9 @@ impl Counters {
                 let captured = self.captured.remove(&oid).unwrap_or_default().rows;
                 let versions = count.versions();
                 *self.versions.entry(oid).or_default() += versions;
-                if count.rows != captured && (oid >= FIRST_USER_OID || !self.ignores_catalogs) {
-                    let cumulative = self.old && count.rows > 0;
+                let is_expected_catalog_change = self.ignores_catalogs && oid < FIRST_USER_OID;
+                if count.rows != captured && !is_expected_catalog_change {
+                    let cumulative = self.is_baseline_assumed && count.rows > 0;
                     uncaptured.push(UncapturedChange {
                         oid,
                         table,

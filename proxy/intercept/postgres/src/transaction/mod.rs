@@ -56,7 +56,9 @@ use std::time::Duration;
 pub(crate) use targets::{Prediction, SearchPath, Target, Targets, may_be_plain};
 pub(crate) use unchecked::UncheckedWrites;
 pub(crate) use versions::Analysed;
-pub(crate) use write_set::{Confirmation, ConfirmedBy, MissedRows, PendingCheck, Running, WriteSet};
+pub(crate) use write_set::{
+    Confirmation, ConfirmedBy, KeysToReserve, MissedRows, PendingCheck, Running, WriteSet,
+};
 
 /// This text and the next two say why a statement cannot be taken back. The client sees one only if a read with SKIP LOCKED meets
 /// a row with a global lock, and would have to run again to skip it.
@@ -148,11 +150,13 @@ impl Transaction {
         }
     }
 
-    /// Makes a global commit wait for this local transaction, if it has written or has queued a write. `writes` says that it is
-    /// about to write, which counts too. If the announcement fails, the client gets a fatal error.
-    pub(crate) fn announce_branch(&mut self, client: &mut Packets, writes: bool) {
+    /// Makes a global commit wait for this local transaction, if it has written or has queued a write, or is about to
+    /// write. If the announcement fails, the client gets a fatal error.
+    pub(crate) fn announce_branch(&mut self, client: &mut Packets, is_about_to_write: bool) {
         if let Some(xid) = self.binding.xid()
-            && (writes || self.binding.open_branch.has_written || self.writes.may_have_changed_rows())
+            && (is_about_to_write
+                || self.binding.open_branch.has_written
+                || self.writes.may_have_changed_rows())
         {
             self.binding.open_branch.open(xid, client, error::fatal_response);
         }
@@ -216,8 +220,9 @@ impl Transaction {
     /// Sends the queued messages and reads their replies. It does not add the returned rows to the write set.
     pub(crate) async fn run_pipeline(&mut self, link: &mut Link) -> std::io::Result<RunResult> {
         if link.block.is_explicit() {
-            // `false`: no further write is about to run, so only the earlier and the queued writes count.
-            self.announce_branch(&mut link.client, false);
+            // Only the earlier and the queued writes count.
+            let is_about_to_write = false;
+            self.announce_branch(&mut link.client, is_about_to_write);
         }
         link.pipeline.run(&mut link.server, &mut link.client, &mut link.reply.bytes).await
     }
@@ -252,8 +257,10 @@ impl Transaction {
             Err(ADVISORY)
         } else if link.block.is_open() {
             Ok(Rewind::Savepoint(savepoint))
+        } else if self.may_restart(link) {
+            Ok(Rewind::Transaction)
         } else {
-            self.may_restart(link).then_some(Rewind::Transaction).ok_or(BEHIND_OTHERS)
+            Err(BEHIND_OTHERS)
         }
     }
 
@@ -310,8 +317,9 @@ impl Transaction {
         }
 
         // The proxy may have predicted which table a write's name means. A prediction that is still open here was never
-        // confirmed, so `true` makes the session forget what its names mean, as after an error.
-        self.targets.take_prediction(true);
+        // confirmed, so the session forgets what its names mean, as after an error.
+        let forgets_names = true;
+        self.targets.take_prediction(forgets_names);
         self.writes.running.clear();
         self.writes.to_check.clear();
         self.writes.before_queue = None;
@@ -342,11 +350,9 @@ impl Transaction {
             return reservations.release();
         }
 
-        // With `true`, the keys add to those that are still reserved. With `false`, they are all keys of the branch, and replace
-        // the reserved ones. `None` means that there is no branch.
         match self.writes.newly_locked() {
-            Some((locks, true)) => reservations.keep(xid, locks),
-            Some((locks, false)) => reservations.keep_only(xid, locks),
+            Some(KeysToReserve::Added(locks)) => reservations.keep(xid, locks),
+            Some(KeysToReserve::All(locks)) => reservations.keep_only(xid, locks),
             None => reservations.release(),
         }
     }

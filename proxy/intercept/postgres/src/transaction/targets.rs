@@ -82,6 +82,12 @@ pub(crate) enum Target {
     Other,
 }
 
+/// One of a session's own resolutions.
+struct KnownName {
+    target: Target,
+    resolved_at: Instant,
+}
+
 /// A queued write whose table is only predicted.
 pub(crate) struct Prediction {
     pub execution: Execution,
@@ -94,7 +100,7 @@ pub(crate) struct Prediction {
 /// One session's resolved names.
 ///
 /// It has two caches of its own, `known` and `written`. A statement that may change the meaning of names clears them, by `forget`
-/// or `expire`. That change may end with its transaction, as `SET LOCAL search_path` does. So those methods also set `moved` for
+/// or `expire`. That change may end with its transaction, as `SET LOCAL search_path` does. So those methods also set `known_expires` for
 /// `known`, and `written_expires` for `written`. These flags make `reverted` clear the caches again when the transaction ends.
 /// `failed` tells the context that the server may have taken a change back.
 ///
@@ -108,8 +114,8 @@ pub(crate) struct Targets {
     context: NameContext,
     /// A statement that was prepared in SQL may change the context.
     has_prepared_change: bool,
-    /// The session's own resolutions, each with its time.
-    known: Cache<String, (Target, Instant)>,
+    /// The session's own resolutions.
+    known: Cache<String, KnownName>,
     /// The table that each name meant when the session last wrote or locked it in a global transaction.
     pub written: Cache<String, u32>,
     /// The names in `written` may hold only until the transaction ends.
@@ -121,13 +127,13 @@ pub(crate) struct Targets {
     /// The session has set `atone.lock_wait` at some time.
     sets_lock_wait: bool,
     /// Name resolution was changed, perhaps only until the transaction ends.
-    moved: bool,
+    known_expires: bool,
     /// The queued write whose predicted table is not confirmed yet.
     prediction: Option<Prediction>,
     /// Real lookups still due after a misprediction.
     forced_lookups: u8,
     /// The open local transaction may have run DDL.
-    ddl: bool,
+    has_ddl: bool,
     /// A local transaction with DDL has ended, and the proxy has not read the catalog's *side effects* since. Those list the
     /// views and routines that do more than a statement's text shows.
     stale_catalog: bool,
@@ -155,10 +161,10 @@ impl Targets {
             written_expires: false,
             versions: Versions::default(),
             sets_lock_wait: false,
-            moved: false,
+            known_expires: false,
             prediction: None,
             forced_lookups: 0,
-            ddl: false,
+            has_ddl: false,
             stale_catalog: false,
             has_unannounced_ddl: false,
         }
@@ -166,34 +172,38 @@ impl Targets {
 
     /// Whether the name is a plain table. `None` if the session has no fresh resolution of it.
     pub(crate) fn get(&self, name: &str) -> Option<bool> {
-        self.known
-            .get(name)
-            .filter(|(_, at)| at.elapsed() < FRESH)
-            .map(|(target, _)| matches!(target, Target::Plain(_)))
+        let known = self.known.get(name)?;
+        if known.resolved_at.elapsed() >= FRESH {
+            return None;
+        }
+        Some(matches!(known.target, Target::Plain(_)))
     }
 
     /// The OID to which the name was last resolved, if that is a table that is plain apart from any policies.
     pub(crate) fn number(&self, name: &str) -> Option<u32> {
-        match self.known.get(name)?.0 {
+        match self.known.get(name)?.target {
             Target::Plain(oid) | Target::WithPolicies(oid) => Some(oid),
             Target::WithRules | Target::Other => None,
         }
     }
 
     pub(crate) fn has_rules(&self, name: &str) -> bool {
-        self.known.get(name).is_some_and(|(target, _)| *target == Target::WithRules)
+        self.known.get(name).is_some_and(|known| known.target == Target::WithRules)
     }
 
     /// The table that a name probably means; `Some(None)` if it recently meant none.
     pub(crate) fn guess(&self, name: &str) -> Option<Option<u32>> {
         // `written` is not used after a change of the context. In a pipeline, the result of an earlier write may have added a
         // name to it since.
-        let written = self.written.peek(name).filter(|_| !self.written_expires);
+        let written = if self.written_expires { None } else { self.written.peek(name) };
         if let Some(oid) = written.copied().or(self.number(name)) {
             return Some(Some(oid));
         }
-        let (oid, at) = self.shared.guesses.get(&self.key(name))?;
-        (oid.is_some() || at.elapsed() < NO_TABLE_TTL).then_some(oid)
+        match self.shared.guesses.get(&self.key(name))? {
+            (Some(oid), _) => Some(Some(oid)),
+            (None, guessed_at) if guessed_at.elapsed() < NO_TABLE_TTL => Some(None),
+            (None, _) => None,
+        }
     }
 
     /// A number that is equal at two times only if the session resolves names alike at both.
@@ -207,12 +217,12 @@ impl Targets {
 
     /// Whether the open transaction may have changed name resolution.
     pub(crate) fn have_moved(&self) -> bool {
-        self.moved
+        self.known_expires
     }
 
     /// Whether the open transaction may have run DDL, which the service account cannot see yet.
     pub(crate) fn has_ddl(&self) -> bool {
-        self.ddl
+        self.has_ddl
     }
 
     /// A lookup has found the table whose keys to reserve for this name, or none.
@@ -230,21 +240,22 @@ impl Targets {
         self.shared.column_grants.get(&(self.name_context(), oid)).is_some()
     }
 
-    /// A real lookup has returned. `None`: there is no such relation. `waits`: `atone.lock_wait` is set.
-    pub(crate) fn resolved(&mut self, name: &str, target: Option<Target>, waits: bool) {
-        self.learn(name, target.unwrap_or(Target::Other), waits);
+    /// A real lookup has returned. A `target` of `None` means that there is no such relation.
+    pub(crate) fn resolved(&mut self, name: &str, target: Option<Target>, sets_lock_wait: bool) {
+        self.learn(name, target.unwrap_or(Target::Other), sets_lock_wait);
+
         // A missing table, or one with rules, is not cached for other sessions.
-        if target.is_some_and(|target| target != Target::WithRules) {
-            let number = self.number(name);
-            self.forced_lookups = self.forced_lookups.saturating_sub(1);
-            if number.is_some() {
-                self.guessed(name, number);
-            }
-            let number = number.filter(|oid| target == Some(Target::Plain(*oid)));
-            self.shared
-                .resolutions
-                .insert(self.resolution_key(name), Resolution { number, waits, resolved_at: Instant::now() });
+        if matches!(target, None | Some(Target::WithRules)) {
+            return;
         }
+        let oid = self.number(name);
+        self.forced_lookups = self.forced_lookups.saturating_sub(1);
+        if oid.is_some() {
+            self.guessed(name, oid);
+        }
+        let plain_oid = oid.filter(|oid| target == Some(Target::Plain(*oid)));
+        let resolution = Resolution { number: plain_oid, waits: sets_lock_wait, resolved_at: Instant::now() };
+        self.shared.resolutions.insert(self.resolution_key(name), resolution);
     }
 
     /// Predicts the OID of a write's table from the shared cache. `Some(None)`: the name has lately meant no plain table. `None`:
@@ -263,7 +274,8 @@ impl Targets {
         let Some(number) = resolution.number else {
             // "No plain table" is never confirmed, so it is not stored in `known`. A locking read that relied on it would go
             // unchecked.
-            return (resolution.resolved_at.elapsed() < NON_PLAIN_TTL).then_some(None);
+            let is_recent = resolution.resolved_at.elapsed() < NON_PLAIN_TTL;
+            return if is_recent { Some(None) } else { None };
         };
         self.learn(name, Target::Plain(number), resolution.waits);
         self.prediction = Some(Prediction { execution: execution.clone(), rewind, is_wrong: false });
@@ -277,17 +289,18 @@ impl Targets {
     /// One of the proxy's queries has failed before any write. Returns whether a wrong prediction explains that.
     pub(crate) fn confirmation_failed(&mut self) -> bool {
         let Some(prediction) = &mut self.prediction else { return false };
-        (prediction.is_wrong, self.forced_lookups) = (true, LOOKUPS_AFTER_MISS);
+        prediction.is_wrong = true;
+        self.forced_lookups = LOOKUPS_AFTER_MISS;
         true
     }
 
     /// Ends the prediction. After an `error` it may be unconfirmed, so the names are forgotten.
     pub(crate) fn take_prediction(&mut self, error: bool) -> Option<Prediction> {
-        self.prediction.take().inspect(|_| {
-            if error {
-                self.known.clear();
-            }
-        })
+        let prediction = self.prediction.take()?;
+        if error {
+            self.known.clear();
+        }
+        Some(prediction)
     }
 
     /// A statement in a global transaction has written or locked the table with this OID under this name.
@@ -300,7 +313,7 @@ impl Targets {
     /// A statement that may be DDL has been sent.
     pub(crate) fn note_ddl(&mut self, statement: &Statement) {
         let definition = &statement.plan.definition;
-        self.ddl |= definition.may_define;
+        self.has_ddl |= definition.may_define;
         self.has_unannounced_ddl |= definition.may_define && definition.session_object.is_none();
     }
 
@@ -368,10 +381,12 @@ impl Targets {
     pub(crate) fn forget(&mut self, statement: &Statement) {
         let text = statement.text.as_bytes();
         self.known.clear();
-        self.moved = true;
+        self.known_expires = true;
 
         // Client packages set `atone.xid` in each transaction. That alone changes no name, so `written` then stays.
-        if !mentions(text, b"atone.xid") || mentions(text, b"search_path") || mentions(text, b"role") {
+        let only_sets_xid =
+            mentions(text, b"atone.xid") && !mentions(text, b"search_path") && !mentions(text, b"role");
+        if !only_sets_xid {
             self.written.clear();
             self.written_expires = true;
         }
@@ -388,7 +403,8 @@ impl Targets {
     pub(crate) fn expire(&mut self) {
         self.known.clear();
         self.written.clear();
-        (self.moved, self.written_expires) = (true, true);
+        self.known_expires = true;
+        self.written_expires = true;
     }
 
     /// Clears the names that held only under the transaction's local settings. Call it when a ROLLBACK is queued, or the
@@ -397,7 +413,7 @@ impl Targets {
         if std::mem::take(&mut self.written_expires) {
             self.written.clear();
         }
-        if std::mem::take(&mut self.moved) {
+        if std::mem::take(&mut self.known_expires) {
             self.known.clear();
         }
     }
@@ -407,7 +423,7 @@ impl Targets {
     pub(crate) fn ended(&mut self, resource: &Resource) {
         self.reverted();
         self.versions.transaction_ended();
-        if std::mem::take(&mut self.ddl) {
+        if std::mem::take(&mut self.has_ddl) {
             backend_of(resource).forget_tables();
             self.stale_catalog = true;
         }
@@ -415,7 +431,7 @@ impl Targets {
 
     /// Whether a transaction with DDL has ended, and [`Self::announce_ddl`] must precede the client's reply.
     pub(crate) fn must_announce_ddl(&self) -> bool {
-        self.has_unannounced_ddl && !self.ddl
+        self.has_unannounced_ddl && !self.has_ddl
     }
 
     /// Tells all proxies that a name may have a new meaning. Their sessions then drop the statements that the proxy keeps
@@ -444,9 +460,9 @@ impl Targets {
         (self.context.resolution_key(), name.to_owned())
     }
 
-    fn learn(&mut self, name: &str, target: Target, waits: bool) {
-        self.known.insert(name.to_owned(), (target, Instant::now()));
-        self.sets_lock_wait |= waits;
+    fn learn(&mut self, name: &str, target: Target, sets_lock_wait: bool) {
+        self.known.insert(name.to_owned(), KnownName { target, resolved_at: Instant::now() });
+        self.sets_lock_wait |= sets_lock_wait;
     }
 }
 

@@ -135,6 +135,14 @@ pub(crate) struct WriteSet {
     reserved: Option<(BranchId, usize)>,
 }
 
+/// The result of [`WriteSet::newly_locked`].
+pub(crate) enum KeysToReserve {
+    /// The keys that the branch has gained since the last call. Its earlier keys are still reserved.
+    Added(Locks),
+    /// All keys of the branch. They replace any that are reserved.
+    All(Locks),
+}
+
 impl WriteSet {
     /// The branch, created on first use.
     pub(crate) fn open_branch(&mut self) -> &mut Branch {
@@ -203,14 +211,17 @@ impl WriteSet {
         )))
     }
 
-    /// The lock keys that the branch has gained since the last call, which the caller must reserve. The flag says whether its
-    /// earlier keys are still reserved. If they are not, the result has all keys of the branch. `None` if there is no branch.
-    pub(crate) fn newly_locked(&mut self) -> Option<(Locks, bool)> {
-        let known = self.reserved.take();
+    /// The lock keys that the caller must reserve for the branch. `None` if there is no branch.
+    pub(crate) fn newly_locked(&mut self) -> Option<KeysToReserve> {
+        let reserved = self.reserved.take();
         let branch = self.branch.as_ref()?;
-        let covered = known.filter(|(id, _)| *id == branch.id).map(|(_, changes)| changes);
         self.reserved = Some((branch.id, branch.changes.len()));
-        Some((locks_since(branch, covered.unwrap_or(0)), covered.is_some()))
+        Some(match reserved {
+            Some((id, reserved_changes)) if id == branch.id => {
+                KeysToReserve::Added(locks_since(branch, reserved_changes))
+            }
+            Some(_) | None => KeysToReserve::All(locks_since(branch, 0)),
+        })
     }
 
     /// An error or a partial rollback has freed row locks, so the reserved keys are no longer those of the branch.

@@ -95,17 +95,21 @@ pub(crate) async fn check(
         return refuse_after_any_write(link, xid).await;
     }
     txn.targets.note_written(name, oid);
-    let inserted = column(1) == Some("t");
-    let updaters = column(2);
+    let has_prepared_inserts = column(1) == Some("t");
+    let updating_branches = column(2);
+    if !has_prepared_inserts && updating_branches.is_none() {
+        return Ok(());
+    }
 
     // `found_all` is asked again, because the table's OID may have been unknown the first time.
-    if !inserted && updaters.is_none() || found_all(link, Some(oid), statement, count).await? {
+    if found_all(link, Some(oid), statement, count).await? {
         return Ok(());
     }
 
     // If they have only updated rows, the write stands unless its condition may match one of those.
     let unchanged: Vec<&str> = rows.iter().filter_map(|row| text_at(row, 3)).collect();
-    if let Some(branches) = updaters.filter(|_| !inserted)
+    if !has_prepared_inserts
+        && let Some(branches) = updating_branches
         && let Some(Filled { sql: condition, params: used }) =
             statement.plan.comparisons().condition_on(statement.values(), &unchanged)
     {

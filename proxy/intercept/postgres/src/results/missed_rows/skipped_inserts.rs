@@ -78,7 +78,7 @@ pub(crate) async fn check(
     // An insert that has stored all the rows that it lists after VALUES (`full_count`) has skipped none. The others go through
     // the three steps of the module's description.
     for insert in inserts.iter().filter(|insert| count.is_none() || insert.full_count != count) {
-        let (oid, readable) = resolve(link, txn, &insert.table).await?;
+        let ResolvedTable { oid, is_readable } = resolve(link, txn, &insert.table).await?;
         let entry = entry_of(&link.resource, oid).await?;
         let Some(entry) = entry.filter(|entry| !entry.is_unprotected(&link.resource.rules)) else {
             continue;
@@ -90,12 +90,17 @@ pub(crate) async fn check(
             continue;
         }
         // A query that reads the written table gives other rows once the insert has changed that.
-        let selected =
-            selected.filter(|_| inserts.len() == 1 && (count == Some(0) || !reads_its_table(statement)));
+        let selects_same_rows = || count == Some(0) || !reads_its_table(statement);
+        let selected = match selected {
+            Some(rows) if inserts.len() == 1 && selects_same_rows() => Some(rows),
+            _ => None,
+        };
 
         // Step 2 needs a query for the conflicting rows. That needs the table's keys, a client that can read the table, and the
         // proposed rows, either from the statement's text or from `selected`.
-        if let Some(keys) = entry.table_keys().filter(|_| readable && statement.is_utf8())
+        if let Some(keys) = entry.table_keys()
+            && is_readable
+            && statement.is_utf8()
             && let Some(rows) = insert.rows.as_ref().or(selected)
             && let Some(query) = insert.conflict_query(rows, &keys, statement.values())
             && check.by_row(&query.sql, &execution.params(&query.params), mark).await?
@@ -117,16 +122,24 @@ fn reads_its_table(statement: &Statement) -> bool {
     })
 }
 
-/// The table's OID, and whether the client can read its rows in UTF-8.
-async fn resolve(link: &mut Link, txn: &Transaction, name: &str) -> Result<(Option<u32>, bool), Stop> {
-    // `Some(true)`: the session knows that the name means a plain table.
-    if txn.targets.get(name) == Some(true) && !txn.targets.sets_lock_wait() {
-        return Ok((txn.targets.number(name), may_be_plain(link, name)));
+/// What the name of an insert's table means in the session.
+struct ResolvedTable {
+    oid: Option<u32>,
+    /// The client can read the table's rows, in UTF-8.
+    is_readable: bool,
+}
+
+async fn resolve(link: &mut Link, txn: &Transaction, name: &str) -> Result<ResolvedTable, Stop> {
+    let is_known_plain = txn.targets.get(name) == Some(true);
+    if is_known_plain && !txn.targets.sets_lock_wait() {
+        return Ok(ResolvedTable { oid: txn.targets.number(name), is_readable: may_be_plain(link, name) });
     }
     let rows = queries::run(link, RESOLVE, &[Param::text(name)]).await?;
     link.settings.lock_wait_returned(&rows)?;
     let column = |at| text_at(rows.first()?, at);
-    Ok((column(0).and_then(|oid| oid.parse().ok()), column(1) == Some("t") && may_be_plain(link, name)))
+    let oid = column(0).and_then(|oid| oid.parse().ok());
+    let is_plain = column(1) == Some("t");
+    Ok(ResolvedTable { oid, is_readable: is_plain && may_be_plain(link, name) })
 }
 
 #[derive(PartialEq)]
@@ -201,7 +214,8 @@ impl Check<'_> {
                 return Ok(true);
             }
             let TableState::Undone(now) = self.table_state(mark).await? else { return Ok(true) };
-            (mark, checked) = (now, Some(rows));
+            mark = now;
+            checked = Some(rows);
         }
         Ok(false)
     }
@@ -243,9 +257,12 @@ impl Check<'_> {
         let Ok(mut hold) = Hold::begin(&resource.backend).await else { return all };
         let mut holders = BTreeSet::new();
         for (branch, images) in listed.iter().zip(images) {
-            match images.present_keys(self.entry) {
-                Some(keys) if keys.is_empty() || hold.share(self.entry, &keys).await => {}
-                Some(_) | None => drop(holders.insert(branch.xid)),
+            let has_no_locked_row = match images.present_keys(self.entry) {
+                Some(keys) => keys.is_empty() || hold.share(self.entry, &keys).await,
+                None => false,
+            };
+            if !has_no_locked_row {
+                holders.insert(branch.xid);
             }
         }
         hold.end().await;

@@ -107,12 +107,19 @@ fn takes_tables(text: &str) -> bool {
     let is = |at: usize, words: &[&str]| {
         tokens.get(at).is_some_and(|token| words.iter().any(|word| token.is_word(sql, word)))
     };
-    let takes = is(0, &["TRUNCATE"])
-        || is(0, &["ALTER", "DROP"]) && is(1, &["TABLE"])
-        || is(0, &["DROP"]) && is(1, &["SCHEMA", "OWNED", "TYPE", "DOMAIN", "INDEX"])
-        || is(0, &["DROP"]) && !is(1, &["SUBSCRIPTION"]) && (2..tokens.len()).any(|at| is(at, &["CASCADE"]))
-        || is(0, &["CREATE"]) && (is(1, &["RULE"]) || is(2, &["REPLACE"]) && is(3, &["RULE"]))
-        || is(0, &["CREATE"]) && Ddl::read(text).is_some_and(|ddl| ddl.altered.is_some());
+    let takes = if is(0, &["TRUNCATE"]) {
+        true
+    } else if is(0, &["ALTER"]) {
+        is(1, &["TABLE"])
+    } else if is(0, &["DROP"]) {
+        let cascades = !is(1, &["SUBSCRIPTION"]) && (2..tokens.len()).any(|at| is(at, &["CASCADE"]));
+        is(1, &["TABLE", "SCHEMA", "OWNED", "TYPE", "DOMAIN", "INDEX"]) || cascades
+    } else if is(0, &["CREATE"]) {
+        let creates_rule = is(1, &["RULE"]) || (is(2, &["REPLACE"]) && is(3, &["RULE"]));
+        creates_rule || Ddl::read(text).is_some_and(|ddl| ddl.altered.is_some())
+    } else {
+        false
+    };
     takes && !tokens.iter().any(|token| token.is_word(sql, "CONCURRENTLY"))
 }
 

@@ -16,7 +16,7 @@ use atone_proxy_isolation::table_uses::any_table;
 use atone_sql::postgres::{Class, Counted, Hidden, Reached, SideEffects};
 use atone_sql::{
     postgres::{code_of_statement, user_calls},
-    stored_code::{Code, OwnSearches, Reads, Search, Searches},
+    stored_code::{Code, OwnSearches, Reads, Searches},
 };
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, PoisonError, Weak, atomic::Ordering};
@@ -28,8 +28,10 @@ pub(crate) struct Effects {
     catalog: Weak<SideEffects>,
     /// What the views, functions, operators and policies that it names may do.
     pub(crate) reached: Reached,
-    /// The results of [`Plan::searches`]. Index 1 includes the statement's own searches, and index 0 does not.
-    searches: [OnceLock<Arc<FoundSearches>>; 2],
+    /// The result of [`Plan::searches`] that includes the statement's own searches.
+    all_searches: OnceLock<Arc<FoundSearches>>,
+    /// The result of [`Plan::searches`] that has only those of the code which the statement runs.
+    searches_of_code: OnceLock<Arc<FoundSearches>>,
     /// The result of [`Plan::reads`].
     reads: OnceLock<Arc<FoundReads>>,
     /// The snapshot was checked against the database after the statement was first sent. So it contains all code that existed
@@ -54,6 +56,19 @@ pub(crate) struct FoundReads {
     pub names: Vec<String>,
     /// A routine reads some rows, perhaps in a later snapshot than the statement's.
     pub has_later_snapshots: bool,
+}
+
+/// The distinct names of the tables in these searches, apart from the system catalogs.
+fn user_table_names(searches: &Searches) -> Vec<String> {
+    let Searches::Listed(searches) = searches else { return any_table().to_vec() };
+    let mut names = BTreeSet::new();
+    for search in searches {
+        let is_system_catalog = matches!(search.schema.as_deref(), Some("pg_catalog" | "information_schema"));
+        if !is_system_catalog {
+            names.insert(search.name.clone());
+        }
+    }
+    names.into_iter().collect()
 }
 
 impl Effects {
@@ -85,7 +100,8 @@ impl Plan {
         let effects = Arc::new(Effects {
             catalog: Arc::downgrade(catalog),
             reached,
-            searches: Default::default(),
+            all_searches: OnceLock::new(),
+            searches_of_code: OnceLock::new(),
             reads: OnceLock::new(),
             is_confirmed: AtomicBool::new(false),
         });
@@ -127,15 +143,15 @@ impl Plan {
 
             // The first definition with dynamic SQL ends the search, whatever its schema. Others may have gone unseen, so one
             // schema then counts as several.
-            let least = if searches == Searches::Everywhere { 1 } else { 2 };
-            let schemas = schemas.into_inner().len();
-            Arc::new(FoundSearches {
-                searches,
-                spans_schemas: schemas >= least,
-                depends_on_path: schemas > 0,
-            })
+            let schema_count = schemas.into_inner().len();
+            let has_ended_early = searches == Searches::Everywhere;
+            let spans_schemas = schema_count > 1 || (has_ended_early && schema_count == 1);
+            Arc::new(FoundSearches { searches, spans_schemas, depends_on_path: schema_count > 0 })
         };
-        self.effects(&catalog).searches[usize::from(own == OwnSearches::Wanted)].get_or_init(find).clone()
+        let effects = self.effects(&catalog);
+        let cached =
+            if own == OwnSearches::Wanted { &effects.all_searches } else { &effects.searches_of_code };
+        cached.get_or_init(find).clone()
     }
 
     /// Makes sure that the catalog has the code which existed when the statement was first sent. The snapshot may be a second old, and
@@ -174,25 +190,15 @@ impl Plan {
             if reads_unnamed {
                 reads = Reads { searches: Searches::Everywhere, has_later_snapshots: true };
             }
-            let names = match &reads.searches {
-                Searches::Listed(searches) => {
-                    let is_users = |search: &&Search| {
-                        !matches!(search.schema.as_deref(), Some("pg_catalog" | "information_schema"))
-                    };
-                    BTreeSet::from_iter(searches.iter().filter(is_users).map(|search| search.name.clone()))
-                        .into_iter()
-                        .collect()
-                }
-                Searches::Everywhere => any_table().to_vec(),
-            };
-            let schemas = schemas.into_inner().len();
+            let names = user_table_names(&reads.searches);
+            let schema_count = schemas.into_inner().len();
             Arc::new(FoundReads {
                 names,
                 has_later_snapshots: reads.has_later_snapshots,
                 found: FoundSearches {
                     searches: reads.searches,
-                    spans_schemas: schemas > 1,
-                    depends_on_path: schemas > 0 && !reads_unnamed,
+                    spans_schemas: schema_count > 1,
+                    depends_on_path: schema_count > 0 && !reads_unnamed,
                 },
             })
         };
@@ -241,9 +247,13 @@ impl Plan {
 
     /// Whether an ALTER TABLE calls a routine of this snapshot after `DEFAULT` or `USING`, where it may compute a column's values.
     pub(crate) fn fills_column_by_routine(&self, catalog: &SideEffects) -> bool {
-        let Some(all) = self.outline.as_ref().map(|outline| outline.cursor()) else { return false };
-        let Some(keyword) = all.find("DEFAULT USING").filter(|_| all.is(1, "TABLE")) else { return false };
-        user_calls(all.skip(keyword)).into_iter().any(|name| catalog.stored_code.has_routine(&name))
+        let Some(outline) = &self.outline else { return false };
+        let tokens = outline.cursor();
+        if !tokens.is(1, "TABLE") {
+            return false;
+        }
+        let Some(keyword) = tokens.find("DEFAULT USING") else { return false };
+        user_calls(tokens.skip(keyword)).into_iter().any(|name| catalog.stored_code.has_routine(&name))
     }
 
     /// Whether it calls a function that is neither known as built in nor in this snapshot.

@@ -3,7 +3,7 @@
 //! A *fence* keeps global transactions out of whole tables. A statement needs one if a lock check at its commit would come too
 //! late or miss tables, as with a procedure that commits or `DROP SCHEMA … CASCADE`.
 //!
-//! `starts_with(text, "A B")` and `says("A B")` accept any one of the words. The last argument of `split` and `tokens` is
+//! `starts_with(text, "A B")` and `has_any_word("A B")` accept any one of the words. The last argument of `split` and `tokens` is
 //! `standard_conforming_strings`. The session's value is not known here, so they try `true` first, and `false` if that fails.
 
 use crate::statement::first_word::starts_with;
@@ -32,9 +32,11 @@ pub(crate) enum Need {
 
 /// What each statement of a query needs. A CALL or DO gets `Fence(Writes)` here, but is later fenced only if it commits.
 pub(crate) fn fences_needed(text: &[u8]) -> Vec<Need> {
-    if !starts_with(text, "CALL DO CREATE")
-        && ![&b"ALTER"[..], b"DROP", b"DECLARE"].iter().any(|word| mentions(text, word))
-    {
+    let may_need_fence = starts_with(text, "CALL DO CREATE")
+        || mentions(text, b"ALTER")
+        || mentions(text, b"DROP")
+        || mentions(text, b"DECLARE");
+    if !may_need_fence {
         return Vec::new();
     }
     let parts = split(text, true).or_else(|_| split(text, false)).unwrap_or_default();
@@ -53,30 +55,35 @@ fn within_block(sql: &[u8]) -> Vec<Need> {
     }
 
     // A statement ends at the next semicolon. The quotes of the block's body are blanked, so that the rest can be lexed.
-    let altering = |at: usize| {
+    let need_at = |at: usize| {
         let statement = sql[at..].iter().take_while(|byte| **byte != b';');
-        need(&statement.map(|byte| if b"'$".contains(byte) { b' ' } else { *byte }).collect::<Vec<_>>())
+        let unquoted: Vec<u8> =
+            statement.map(|byte| if b"'$".contains(byte) { b' ' } else { *byte }).collect();
+        need(&unquoted)
     };
-    places(sql, b"ALTER").filter_map(altering).collect()
+    places(sql, b"ALTER").filter_map(need_at).collect()
 }
 
 /// What one statement needs, by its first words. DDL on a schema, index, type or domain affects tables that it does not name.
 fn need(sql: &[u8]) -> Option<Need> {
     let all = tokens(sql, true).or_else(|_| tokens(sql, false)).ok()?;
     let word = |at: usize| all.get(at).map(|token| token.text(sql).to_ascii_uppercase()).unwrap_or_default();
-    let says = |words: &str| words.split(' ').any(|word| all.iter().any(|token| token.is_word(sql, word)));
+    let has_any_word =
+        |words: &str| words.split(' ').any(|word| all.iter().any(|token| token.is_word(sql, word)));
     Some(match (word(0).as_slice(), word(1).as_slice()) {
         (b"CALL" | b"DO", _) => Need::Fence(Follow::Writes),
         (b"DECLARE", _) if (1..all.len()).any(|at| word(at - 1) == b"WITH" && word(at) == b"HOLD") => {
             Need::Cursor
         }
-        (b"ALTER", b"SCHEMA") if says("RENAME") => Need::Fence(Follow::Schemas),
-        (b"ALTER", b"INDEX" | b"TYPE") if says("RENAME SCHEMA ATTRIBUTE") => Need::Fence(Follow::Parts),
-        (b"ALTER", b"DOMAIN") if says("RENAME SCHEMA ADD NULL") => Need::Fence(Follow::Parts),
-        (b"DROP", b"SCHEMA") if says("CASCADE") => Need::Fence(Follow::Schemas),
-        (b"DROP", b"TYPE" | b"DOMAIN") if says("CASCADE") => Need::Fence(Follow::Parts),
+        (b"ALTER", b"SCHEMA") if has_any_word("RENAME") => Need::Fence(Follow::Schemas),
+        (b"ALTER", b"INDEX" | b"TYPE") if has_any_word("RENAME SCHEMA ATTRIBUTE") => {
+            Need::Fence(Follow::Parts)
+        }
+        (b"ALTER", b"DOMAIN") if has_any_word("RENAME SCHEMA ADD NULL") => Need::Fence(Follow::Parts),
+        (b"DROP", b"SCHEMA") if has_any_word("CASCADE") => Need::Fence(Follow::Schemas),
+        (b"DROP", b"TYPE" | b"DOMAIN") if has_any_word("CASCADE") => Need::Fence(Follow::Parts),
         (b"ALTER", b"TABLE") | (b"CREATE", b"UNIQUE" | b"INDEX") | (b"DROP", b"INDEX")
-            if says("CONCURRENTLY") =>
+            if has_any_word("CONCURRENTLY") =>
         {
             Need::Turn
         }
@@ -88,10 +95,9 @@ fn need(sql: &[u8]) -> Option<Need> {
 /// and are left out: `CALL note('rollback')` becomes `CALL note ( )`. A text with a backslash stays whole, because the end of its
 /// strings depends on the session's settings.
 pub(crate) fn naming(text: &[u8]) -> String {
-    let calls = starts_with(text, "CALL") && !text.contains(&b'\\');
-    let Some(all) = tokens(text, true).ok().filter(|_| calls) else {
-        return String::from_utf8_lossy(text).into_owned();
-    };
+    let can_drop_strings = starts_with(text, "CALL") && !text.contains(&b'\\');
+    let lexed = if can_drop_strings { tokens(text, true).ok() } else { None };
+    let Some(all) = lexed else { return String::from_utf8_lossy(text).into_owned() };
     let names: Vec<&[u8]> =
         all.iter().filter(|token| token.kind != Kind::String).map(|token| token.text(text)).collect();
     String::from_utf8_lossy(&names.join(&b' ')).into_owned()

@@ -277,21 +277,18 @@ impl Plan {
                 Class::Locking(Some(locking)) => locking.tables.first().map(|(_, reference)| reference),
                 _ => None,
             };
-            let (Some(reference), [table], Some(outline)) = (reference, &self.tables[..], self.outline())
-            else {
-                return false;
-            };
-            let all = outline.cursor();
+            let Some(reference) = reference else { return false };
+            let [table] = &self.tables[..] else { return false };
+            let Some(outline) = self.outline() else { return false };
+            let table_alias = self.sql[reference.clone()].as_bytes();
+            let tokens = outline.cursor();
 
             // A qualified name is plain only if it starts with the table's alias or `EXCLUDED`. Any other may start with a
             // schema.
-            let names_row =
-                |at| all.spelling(at) == self.sql[reference.clone()].as_bytes() || all.is(at, "EXCLUDED");
-            let is_plain = |at| {
-                all.spelling(at).len() <= LONGEST_POSTGRES_NAME
-                    && (!all.is_punct(at + 1, b'.') || names_row(at))
-            };
-            !table.contains('.') && all.indexes().all(is_plain)
+            let names_row = |at| tokens.spelling(at) == table_alias || tokens.is(at, "EXCLUDED");
+            let may_be_schema = |at| tokens.is_punct(at + 1, b'.') && !names_row(at);
+            let is_overlong = |at| tokens.spelling(at).len() > LONGEST_POSTGRES_NAME;
+            !table.contains('.') && !tokens.indexes().any(|at| is_overlong(at) || may_be_schema(at))
         })
     }
 

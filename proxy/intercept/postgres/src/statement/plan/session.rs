@@ -75,7 +75,7 @@ impl Assigned {
     /// Whether a setting that has `value` before the statement still has it afterwards. That is common: a dump starts with
     /// assignments such as `SET standard_conforming_strings = on`, which usually change nothing.
     pub(crate) fn keeps(&self, value: &str) -> bool {
-        self.0.iter().all(|assigned| !assigned.is_empty() && *assigned == plain(value.as_bytes()))
+        self.0.iter().all(|assigned| !assigned.is_empty() && *assigned == normalized(value.as_bytes()))
     }
 }
 
@@ -85,7 +85,7 @@ impl SessionChanges {
         const MAY_CHANGE_NAMES: &str = "SET RESET DISCARD CREATE ALTER DROP GRANT REVOKE ROLLBACK CALL DO";
         let says = |word: &str| mentions(text, word.as_bytes());
         let mentions_strings = says(STRINGS);
-        let mentions_encoding = says(ENCODING) || starts_with(text, "SET") && says("NAMES");
+        let mentions_encoding = says(ENCODING) || (starts_with(text, "SET") && says("NAMES"));
         let discards = says("DISCARD");
         let deallocates = says("DEALLOCATE");
 
@@ -104,7 +104,7 @@ impl SessionChanges {
             changes_names: starts_with(text, MAY_CHANGE_NAMES) && !keeps_names(text),
             calls_set_config: says("set_config"),
             may_deallocate: discards || deallocates,
-            may_deallocate_all: discards || deallocates && says(" ALL"),
+            may_deallocate_all: discards || (deallocates && says(" ALL")),
             prepares,
             named_statements: if deallocates || says("EXECUTE") {
                 named_statements(text)
@@ -117,7 +117,7 @@ impl SessionChanges {
     /// Whether a statement with this plan may change what names mean. The plan's template does not show the arguments of
     /// `set_config`, so `text` is the statement's own, with its values.
     pub(crate) fn changes_names(&self, text: &[u8]) -> bool {
-        self.changes_names || self.calls_set_config && configures(text)
+        self.changes_names || (self.calls_set_config && configures_server_setting(text))
     }
 }
 
@@ -129,7 +129,7 @@ pub(crate) fn names_followed_setting(string: &[u8]) -> bool {
 }
 
 /// The text's letters and digits, in lower case.
-fn plain(text: &[u8]) -> Vec<u8> {
+fn normalized(text: &[u8]) -> Vec<u8> {
     text.iter().filter(|byte| byte.is_ascii_alphanumeric()).map(u8::to_ascii_lowercase).collect()
 }
 
@@ -142,31 +142,31 @@ fn assigned(text: &[u8], setting: &str) -> Assigned {
         // The server does not run it.
         Err(_) => return Assigned::default(),
     };
-    let says = |at: Option<usize>, word: &str| {
-        at.and_then(|at| all.get(at)).is_some_and(|token| token.is_word(text, word))
-    };
-    let sign = |at: usize, sign: u8| all.get(at).is_some_and(|token| token.is_punct(text, sign));
-    let value = |at: usize| all.get(at).map(|token| plain(token.text(text))).unwrap_or_default();
+    let is_word = |at: usize, word: &str| all.get(at).is_some_and(|token| token.is_word(text, word));
+    let follows = |at: usize, word: &str| at > 0 && is_word(at - 1, word);
+    let is_punct = |at: usize, sign: u8| all.get(at).is_some_and(|token| token.is_punct(text, sign));
+    let value_at = |at: usize| all.get(at).map(|token| normalized(token.text(text))).unwrap_or_default();
 
-    // The forms are `RESET name`, `SET name = value`, `set_config('name', value, …)` and `SET NAMES value`.
     let mut values = Vec::new();
     for at in 0..all.len() {
-        let before = at.checked_sub(1);
-        if says(Some(at), setting) {
-            if says(before, "RESET") {
+        if is_word(at, setting) {
+            if follows(at, "RESET") {
+                // `RESET name` gives a value that is not known.
                 values.push(Vec::new());
-            } else if ["SET", "LOCAL", "SESSION"].iter().any(|word| says(before, word)) {
-                values.push(value(at + 2));
+            } else if follows(at, "SET") || follows(at, "LOCAL") || follows(at, "SESSION") {
+                // `SET name = value`
+                values.push(value_at(at + 2));
             }
-        } else if says(Some(at), "set_config")
-            && sign(at + 1, b'(')
-            && value(at + 2) == plain(setting.as_bytes())
+        } else if is_word(at, "set_config")
+            && is_punct(at + 1, b'(')
+            && value_at(at + 2) == normalized(setting.as_bytes())
         {
-            values.push(value(at + 4));
-        } else if setting == ENCODING && says(Some(at), "NAMES") && says(before, "SET") {
-            // `SET names = …` assigns a column in an UPDATE.
-            if !sign(at + 1, b'=') {
-                values.push(value(at + 1));
+            // `set_config('name', value, …)`
+            values.push(value_at(at + 4));
+        } else if setting == ENCODING && is_word(at, "NAMES") && follows(at, "SET") {
+            // `SET NAMES value`. But `SET names = …` assigns a column in an UPDATE.
+            if !is_punct(at + 1, b'=') {
+                values.push(value_at(at + 1));
             }
         }
     }
@@ -179,10 +179,10 @@ fn named_statements(text: &[u8]) -> Vec<NamedStatement> {
     let all = stream(text, true).map_while(Result::ok).filter(|token| !token.is_word(text, "PREPARE"));
     let all = Vec::from_iter(all);
     let mut named = Vec::new();
-    for two in all.windows(2) {
-        let is_executed = two[0].is_word(text, "EXECUTE");
-        if is_executed || two[0].is_word(text, "DEALLOCATE") {
-            let written = two[1].text(text);
+    for (verb, name) in all.iter().zip(all.iter().skip(1)) {
+        let is_executed = verb.is_word(text, "EXECUTE");
+        if is_executed || verb.is_word(text, "DEALLOCATE") {
+            let written = name.text(text);
             let quoted = written.strip_prefix(b"\"").and_then(|name| name.strip_suffix(b"\""));
             let name = quoted.map_or_else(|| written.to_ascii_lowercase(), <[u8]>::to_vec);
             named.push(NamedStatement { name, is_executed });
@@ -195,62 +195,80 @@ fn named_statements(text: &[u8]) -> Vec<NamedStatement> {
 /// result.
 fn assigned_lock_wait(text: &[u8]) -> Option<Result<Option<Duration>, String>> {
     let all = tokens(text, true).ok()?;
-    let word = |at: usize, word: &str| all.get(at).is_some_and(|t| t.is_word(text, word));
+    let is_word = |at: usize, word: &str| all.get(at).is_some_and(|token| token.is_word(text, word));
 
-    // From `at` on, the tokens are `atone`, `.`, the setting, `=` or `TO`, and the value.
-    let at = 1 + usize::from(word(1, "LOCAL") || word(1, "SESSION"));
-    if !(word(0, "SET") || word(0, "RESET")) || !word(at, "atone") {
+    // The form is `SET [LOCAL | SESSION] atone . name = value`, with `=` or `TO`. A RESET has no value.
+    let atone_at = if is_word(1, "LOCAL") || is_word(1, "SESSION") { 2 } else { 1 };
+    let name_at = atone_at + 2;
+    let value_at = atone_at + 4;
+    let sets_or_resets = is_word(0, "SET") || is_word(0, "RESET");
+    if !sets_or_resets || !is_word(atone_at, "atone") {
         return None;
     }
-    let value = all.get(at + 4).filter(|_| !word(at + 4, "DEFAULT"));
-    let value =
-        value.and_then(|t| std::str::from_utf8(t.text(text)).ok()).map(|value| value.trim_matches('\''));
-    if word(at + 2, "lock_wait") {
+    let value = match all.get(value_at) {
+        Some(token) if !token.is_word(text, "DEFAULT") => std::str::from_utf8(token.text(text)).ok(),
+        _ => None,
+    };
+    let value = value.map(|value| value.trim_matches('\''));
+    if is_word(name_at, "lock_wait") {
         return Some(lock_wait::read(LOCK_WAIT, value));
     }
 
     // For `atone.isolation`, only an invalid value gives a result.
-    word(at + 2, "isolation").then(|| Isolation::parse(ISOLATION, value).err()).flatten().map(Err)
+    if is_word(name_at, "isolation")
+        && let Err(message) = Isolation::parse(ISOLATION, value)
+    {
+        return Some(Err(message));
+    }
+    None
 }
 
 /// Whether the statement is a SET or RESET that cannot affect name resolution.
 fn keeps_names(text: &[u8]) -> bool {
-    let says = |word: &str| mentions(text, word.as_bytes());
-
-    // The text must be one statement.
-    let one = !text.trim_ascii_end().strip_suffix(b";").unwrap_or(text).contains(&b';');
-
     // These parts occur in the settings that affect names or rights, such as `search_path` and `ROLE`, in `RESET ALL`, or in a
-    // text that could hide one. An application's custom setting is harmless whatever its value.
-    let names = ["path", "role", "auth", "schema", "security", "atone", "all", "(", "\"", "\\"];
+    // text that could hide one.
+    const SUSPECT_PARTS: [&str; 10] =
+        ["path", "role", "auth", "schema", "security", "atone", "all", "(", "\"", "\\"];
 
-    // `own` says that the setting is the application's. Its name is the first word after SET or RESET, and after any LOCAL or
-    // SESSION.
-    let leading =
+    let is_one_statement = !text.trim_ascii_end().strip_suffix(b";").unwrap_or(text).contains(&b';');
+    if !is_one_statement || !starts_with(text, "SET RESET") {
+        return false;
+    }
+
+    // The setting's name is the first word after SET or RESET, and after any LOCAL or SESSION.
+    let words =
         skip_comments(text).split(|b| b.is_ascii_whitespace() || *b == b'=').filter(|word| !word.is_empty());
-    let range = |word: &&[u8]| ["LOCAL", "SESSION"].iter().any(|w| word.eq_ignore_ascii_case(w.as_bytes()));
-    let own = leading.skip(1).find(|word| !range(word)).is_some_and(is_own);
-    one && starts_with(text, "SET RESET") && (own || !names.iter().any(|name| says(name)))
+    let is_scope = |word: &[u8]| word.eq_ignore_ascii_case(b"LOCAL") || word.eq_ignore_ascii_case(b"SESSION");
+    let name = words.skip(1).find(|word| !is_scope(word));
+
+    // An application's custom setting is harmless whatever its value.
+    name.is_some_and(is_application_setting)
+        || !SUSPECT_PARTS.iter().any(|part| mentions(text, part.as_bytes()))
 }
 
 /// Whether the name is an application's own custom setting, such as `app.user`, which has no effect on the server. Of the proxy's
 /// settings only `atone.xid` counts as such, because it changes no name.
-fn is_own(name: &[u8]) -> bool {
-    let plain = |b: &u8| b.is_ascii_alphanumeric() || b"._".contains(b);
+fn is_application_setting(name: &[u8]) -> bool {
+    let is_name_byte = |b: &u8| b.is_ascii_alphanumeric() || b"._".contains(b);
     let is_setting_of_proxy = mentions_atone(name) && !name.eq_ignore_ascii_case(b"atone.xid");
-    name.contains(&b'.') && name.iter().all(plain) && !is_setting_of_proxy
+    name.contains(&b'.') && name.iter().all(is_name_byte) && !is_setting_of_proxy
 }
 
-/// Whether `set_config` is called for anything but an application's own setting (`is_own`). A first argument that is no plain
+/// Whether `set_config` is called for anything but an application's own setting (`is_application_setting`). A first argument that is no plain
 /// string literal may be any setting.
-fn configures(body: &[u8]) -> bool {
+fn configures_server_setting(text: &[u8]) -> bool {
     const CALL: &[u8] = b"set_config";
-    places(body, CALL).any(|at| {
-        let name =
-            body[at + CALL.len()..].trim_ascii_start().strip_prefix(b"(").map(<[u8]>::trim_ascii_start);
-        let name = name.and_then(|name| name.strip_prefix(b"'")).unwrap_or_default();
-        !name.split(|b| *b == b'\'').next().is_some_and(is_own)
+    places(text, CALL).any(|at| {
+        let setting = first_string_argument(&text[at + CALL.len()..]);
+        !setting.is_some_and(is_application_setting)
     })
+}
+
+/// The content of the string literal with which an argument list begins: `a.b` for `('a.b', 1)`.
+fn first_string_argument(arguments: &[u8]) -> Option<&[u8]> {
+    let inside = arguments.trim_ascii_start().strip_prefix(b"(")?;
+    let literal = inside.trim_ascii_start().strip_prefix(b"'")?;
+    literal.split(|b| *b == b'\'').next()
 }
 
 #[cfg(test)]

@@ -104,7 +104,7 @@ impl TablePlan<'_> {
             // returns no values at all, which is `KeyParts::default()`. `key_rewrite` uses `None` there, and so gets the whole
             // row.
             let keys = self.entries().iter().map(|entry| match entry {
-                Some(entry) => Some(key_parts(entry, false)),
+                Some(entry) => Some(key_parts(entry, KeysOf::ReadRows)),
                 None => Some(KeyParts::default()),
             });
             self.plan.expected_rows()?.query(&self.plan.sql, &Vec::from_iter(keys))
@@ -160,23 +160,39 @@ impl TablePlan<'_> {
     /// return the old version of a row, as release 18 can.
     pub(crate) fn key_rewrite(&self, old_rows: bool) -> Option<&Arc<Rewrite>> {
         let make = || {
-            let is_write = matches!(self.plan.class, Class::Write(_));
-            let keys = self.entries().iter().map(|entry| Some(key_parts(entry.as_deref()?, is_write)));
+            let rows = if matches!(self.plan.class, Class::Write(_)) {
+                KeysOf::WrittenRows
+            } else {
+                KeysOf::ReadRows
+            };
+            let keys =
+                self.entries().iter().map(|entry| entry.as_deref().map(|entry| key_parts(entry, rows)));
             self.plan.make_rewrite(Columns { old_rows, stamp: false }, &Vec::from_iter(keys))
         };
         self.parts.key_rewrites[usize::from(old_rows)].get_or_init(make).as_ref()
     }
 }
 
+/// The rows whose keys a statement returns.
+#[derive(Clone, Copy)]
+enum KeysOf {
+    /// Rows that are only read or locked, so that none of their unique values changes.
+    ReadRows,
+    /// The rows of a write's RETURNING. Their new unique values must be checked for global locks, including those of
+    /// expressions such as `lower(email)`.
+    WrittenRows,
+}
+
 /// The expressions that return a table's keys. There are none if the table cannot be captured.
-///
-/// `index_values` are the expressions of its unique indexes, such as `lower(email)`. They are included only for the `written`
-/// rows of a write's RETURNING, whose new unique values must be checked for global locks. A locking read changes no such value.
-fn key_parts(entry: &Entry, written: bool) -> KeyParts<'_> {
+fn key_parts(entry: &Entry, rows: KeysOf) -> KeyParts<'_> {
     let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
         return KeyParts::default();
     };
-    layout.key_parts(table, written.then_some(&entry.as_postgres().index_values))
+    let index_values = match rows {
+        KeysOf::ReadRows => None,
+        KeysOf::WrittenRows => Some(&entry.as_postgres().index_values),
+    };
+    layout.key_parts(table, index_values)
 }
 
 /// Whether RETURNING shows all that this write changes: its table has no triggers or cascades, no key changes, and each name in

@@ -16,8 +16,7 @@
 //! A statement is *unparsed* here if its class is `Counted` or `Unsupported`, so that its tables are not known. The *relay* is
 //! the mode in which a session forwards messages as bytes, without intercepting them.
 //!
-//! `says("A B")`, `starts_with(text, "A B")` and `is(token, "A B")` accept any one of the words. `says` searches for bytes, so
-//! it also finds a part of a word: `ANALY` matches both `ANALYZE` and `ANALYSE`.
+//! `starts_with(text, "A B")` accepts any one of the words.
 
 use super::reads::returns_table_rows;
 use crate::statement::first_word::{moves_block, skip_comments, starts_with};
@@ -117,7 +116,8 @@ impl Traits {
     /// `names_atone`: the word `atone` occurs outside its comments.
     pub(super) fn of(sql: &str, outline: Option<&Outline<'_>>, class: &Class, names_atone: bool) -> Self {
         let text = sql.as_bytes();
-        let says = |words: &str| words.split(' ').any(|word| mentions(text, word.as_bytes()));
+        // This searches for bytes, so it also finds a part of a word.
+        let mentions_any = |words: &str| words.split(' ').any(|word| mentions(text, word.as_bytes()));
         let is_several = has_inner_semicolon(text);
         let may_lock = may_lock(text);
         let is_write = matches!(class, Class::Write(_));
@@ -154,37 +154,35 @@ impl Traits {
             _ => text.contains(&b'('),
         };
 
-        // For a write, `write` has the outline and the `Block` of the INSERT, UPDATE or DELETE itself. That is the parsed query
-        // block with its clauses, and has nothing to do with a transaction block.
-        let write =
-            outline.filter(|_| is_write).and_then(|outline| Some((outline, outline.main_block().ok()??)));
+        let write = if is_write { outline.and_then(with_main_block) } else { None };
         let plain_target = write.filter(|_| !calls).and_then(|(outline, block)| target(outline, block));
 
         // What the statement reads. A plain read is a query without a locking clause that may name a table, and whose rows go
         // to the client or to a cursor. It may call functions, which is why `Counted::Plain` counts as a query.
         let returns_table_rows = !is_write && returns_table_rows(text, outline);
         let is_query = matches!(class, Class::Read | Class::Counted(Counted::Plain));
-        let names_table = says("FROM TABLE") || starts_with(text, "COPY");
+        let names_table = mentions_any("FROM TABLE") || starts_with(text, "COPY");
         let is_plain_read = is_query && (returns_table_rows || starts_with(text, "DECLARE")) && names_table;
-        let is_only_planned = starts_with(text, "EXPLAIN") && !says("ANALY");
 
-        // `runs`: the statement may execute a query or write. `is_counted` leaves out two such forms: `TABLE t`, and a COPY of
-        // a query, as in `COPY (SELECT …) TO STDOUT`.
+        // `is_counted` leaves out two forms that execute a query: `TABLE t`, and `COPY (SELECT …) TO STDOUT`.
         let is_counted = is_counted(sql);
-        let runs =
-            is_counted || starts_with(text, "TABLE") || starts_with(text, "COPY") && says("SELECT RETURNING");
+        let copies_query = starts_with(text, "COPY") && mentions_any("SELECT RETURNING");
+        let has_query_or_write = is_counted || starts_with(text, "TABLE") || copies_query;
+        let executes = has_query_or_write && !is_only_planned(text);
 
         // `has_second_table`: the statement may use another table than a write's own, as in a subquery, `DELETE … USING`,
         // `INSERT … TABLE` or `UPDATE … FROM`. `FROM` alone does not show that, since every DELETE has it.
-        let has_second_table = says("SELECT USING TABLE") || says("UPDATE") && says("FROM");
+        let has_second_table =
+            mentions_any("SELECT USING TABLE") || (mentions_any("UPDATE") && mentions_any("FROM"));
         Self {
             is_plain_read,
-            may_run_query: runs && !is_only_planned && has_second_table,
+            may_run_query: executes && has_second_table,
             // An UPDATE, an upsert and a MERGE all assign with the word `UPDATE`. The test of the class excludes `SELECT … FOR
             // UPDATE`.
-            may_assign: (is_write || is_unparsed) && runs && !is_only_planned && says("UPDATE"),
+            may_assign: (is_write || is_unparsed) && executes && mentions_any("UPDATE"),
             // A write that stands alone can set the level only through `set_config`. Its word `isolation` is a name or a value.
-            may_set_level: says("set_config") || says("isolation") && (is_several || !is_write),
+            may_set_level: mentions_any("set_config")
+                || (mentions_any("isolation") && (is_several || !is_write)),
             may_write,
             may_lock,
             moves_block: moves_block(text),
@@ -199,19 +197,33 @@ impl Traits {
             has_second_parenthesis: places(text, b"(").nth(1).is_some(),
             is_counted,
             may_change_existing_rows: !is_write && may_change_existing_rows(sql),
-            names_write: says("INSERT UPDATE DELETE MERGE"),
-            locks_beside_write: (is_write || is_unparsed) && says_lock(sql),
+            names_write: mentions_any("INSERT UPDATE DELETE MERGE"),
+            locks_beside_write: (is_write || is_unparsed) && locks_other_table(sql),
             is_nowait: outline.is_some_and(Outline::is_nowait),
-            takes_advisory_locks: says("advisory"),
+            takes_advisory_locks: mentions_any("advisory"),
             may_need_read_access: write.is_none_or(|(outline, block)| may_read_target(outline, block)),
-            takes_transaction_locks: says("advisory_xact_lock"),
-            reaches_other_server: says("dblink"),
-            changes_session_state: says("nextval setval set_config"),
+            takes_transaction_locks: mentions_any("advisory_xact_lock"),
+            reaches_other_server: mentions_any("dblink"),
+            changes_session_state: mentions_any("nextval setval set_config"),
             inserts_undo_row: names_atone && inserts_undo_row(text),
             returned_column: write.and_then(|(outline, block)| returned_column(outline, block)),
             plain_target,
         }
     }
+}
+
+/// The outline of a write, and the parsed query block of the INSERT, UPDATE or DELETE itself. That `Block` has nothing to do
+/// with a transaction block.
+fn with_main_block<'o, 't>(outline: &'o Outline<'t>) -> Option<(&'o Outline<'t>, &'o Block)> {
+    match outline.main_block() {
+        Ok(Some(block)) => Some((outline, block)),
+        Ok(None) | Err(_) => None,
+    }
+}
+
+/// Whether the statement is an `EXPLAIN` without `ANALYZE` or `ANALYSE`, which runs nothing.
+fn is_only_planned(text: &[u8]) -> bool {
+    starts_with(text, "EXPLAIN") && !mentions(text, b"ANALY")
 }
 
 /// Whether a semicolon is followed by anything but whitespace and more semicolons.
@@ -235,16 +247,15 @@ fn may_read_target(outline: &Outline<'_>, write: &Block) -> bool {
 /// The column in RETURNING, if that has only one.
 fn returned_column(outline: &Outline<'_>, write: &Block) -> Option<String> {
     let [result] = &write.results[..] else { return None };
-    Some(outline.part(result)).filter(|result| result.is_dotted_name())?.last_name()
+    let result = outline.part(result);
+    if result.is_dotted_name() { result.last_name() } else { None }
 }
 
 /// Whether a write contains a SELECT with a locking clause that does not name the written table. An `EXPLAIN` without `ANALYZE`
 /// does not count, because it runs nothing.
-fn says_lock(text: &str) -> bool {
-    let says = |word: &[u8]| mentions(text.as_bytes(), word);
-    // ANALYZE or ANALYSE.
-    let only_planned = starts_with(text.as_bytes(), "EXPLAIN") && !says(b"ANALY");
-    !only_planned && says(b"FOR") && says(b"SELECT") && locks_beside_write(text)
+fn locks_other_table(sql: &str) -> bool {
+    let text = sql.as_bytes();
+    !is_only_planned(text) && mentions(text, b"FOR") && mentions(text, b"SELECT") && locks_beside_write(sql)
 }
 
 /// Whether the text has a word by which it may update or delete rows, itself or through code.
@@ -272,7 +283,7 @@ fn is_counted(text: &str) -> bool {
     while let Some(inside) = rest.strip_prefix(b"(") {
         rest = skip_comments(inside);
     }
-    starts_with(rest, WRITES) || starts_with(rest, "CREATE") && fills_table(rest)
+    starts_with(rest, WRITES) || (starts_with(rest, "CREATE") && fills_table(rest))
 }
 
 /// Whether the statement is CREATE TABLE or MATERIALIZED VIEW … AS, whose query may write, or creates a partition whose bounds
@@ -280,30 +291,36 @@ fn is_counted(text: &str) -> bool {
 fn fills_table(sql: &[u8]) -> bool {
     // The text is lexed with `standard_conforming_strings` on, or else off. A text that is only too large to analyse may do
     // anything. The server does not run a malformed one.
-    let all = match tokens(sql, true).or_else(|_| tokens(sql, false)) {
-        Ok(all) => all,
+    let tokens = match tokens(sql, true).or_else(|_| tokens(sql, false)) {
+        Ok(tokens) => tokens,
         Err(error) => return error.is_limit(),
     };
-    let is = |token: &Token, words: &str| words.split(' ').any(|word| token.is_word(sql, word));
+    let is_any_of = |token: &Token, words: &str| words.split(' ').any(|word| token.is_word(sql, word));
 
-    // A query starts with one of these words, except in a partition's `FOR VALUES`.
-    let runs = |two: &[Token]| is(&two[1], "SELECT RETURNING EXECUTE TABLE VALUES") && !is(&two[0], "FOR");
-
-    // `made` is the index of the word `TABLE` or `MATERIALIZED`, which is among the first four, as in `CREATE GLOBAL TEMPORARY
-    // TABLE`. It is `None` if the statement creates another kind of object.
-    let made = all.iter().take(4).position(|token| is(token, "TABLE MATERIALIZED"));
-
-    // `bounds` are the tokens of a partition's bounds: from `VALUES` up to any `PARTITION BY`.
-    let bounds =
-        all.iter().skip_while(|token| !is(token, "VALUES")).take_while(|token| !is(token, "PARTITION"));
-
-    // A name before `(` is a call, as in `FOR VALUES IN (f())`. The keywords of the bounds stand before `(` too, and are not.
-    let calls = |(name, next): (&Token, &Token)| {
-        name.kind != Kind::Punct && next.is_punct(sql, b'(') && !is(name, "FROM TO IN WITH")
+    // The kind of object is among the first four words, as in `CREATE GLOBAL TEMPORARY TABLE`.
+    let Some(kind_at) = tokens.iter().take(4).position(|token| is_any_of(token, "TABLE MATERIALIZED")) else {
+        return false;
     };
 
-    // Both tests look at each pair of neighbouring tokens: for the start of a query, and for a call within the bounds.
-    made.is_some_and(|at| all[at..].windows(2).any(runs) || bounds.clone().zip(bounds.skip(1)).any(calls))
+    // A query starts with one of these words, except in a partition's `FOR VALUES`.
+    let has_query = tokens[kind_at..].windows(2).any(|pair| {
+        let follows_for = is_any_of(&pair[0], "FOR");
+        is_any_of(&pair[1], "SELECT RETURNING EXECUTE TABLE VALUES") && !follows_for
+    });
+    if has_query {
+        return true;
+    }
+
+    // A partition's bounds reach from `VALUES` up to any `PARTITION BY`. In them, a name before `(` is a call, as in
+    // `FOR VALUES IN (f())`, unless it is one of their keywords.
+    let bounds = tokens
+        .iter()
+        .skip_while(|token| !is_any_of(token, "VALUES"))
+        .take_while(|token| !is_any_of(token, "PARTITION"));
+    let is_call = |(name, next): (&Token, &Token)| {
+        name.kind != Kind::Punct && next.is_punct(sql, b'(') && !is_any_of(name, "FROM TO IN WITH")
+    };
+    bounds.clone().zip(bounds.skip(1)).any(is_call)
 }
 
 /// Whether the statement contains `INTO atone.undo_log`.
