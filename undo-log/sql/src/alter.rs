@@ -126,20 +126,24 @@ impl Redefinition {
         // The new type must be of the same family, and at least as large. `Conversion::between` must also know how to turn a
         // value in an undo record into one of the new type. On PostgreSQL it does so for `varchar` to `text`, but not the other
         // way.
-        let is_wider = Capacity::of(&old).zip(Capacity::of(&new)).is_some_and(|(old, new)| {
-            (old.family == new.family && old.size <= new.size)
-                && Conversion::between(&old.kind(is_postgres), &new.kind(is_postgres), Storage::Plain)
-                    .is_some()
-        });
+        let Some(old_type) = Capacity::of(&old) else { return false };
+        let Some(new_type) = Capacity::of(&new) else { return false };
+        if old_type.family != new_type.family || old_type.size > new_type.size {
+            return false;
+        }
+        if Conversion::between(&old_type.kind(is_postgres), &new_type.kind(is_postgres), Storage::Plain)
+            .is_none()
+        {
+            return false;
+        }
 
         // The new definition must also add no constraint and no conversion, keep the sign, and still allow NULL if the old one
         // did. The old one must not have a character set of its own, or be zero-filled, generated or an array.
-        is_wider
-            && !has_any(&new, CONSTRAINING)
-            && !has_any(&new, CONVERTING)
-            && !has_any(&old, "SET ZEROFILL AS [")
-            && has_any(&old, "UNSIGNED") == has_any(&new, "UNSIGNED")
-            && (is_not_null(&old) || !is_not_null(&new))
+        let adds_rule = has_any(&new, CONSTRAINING) || has_any(&new, CONVERTING);
+        let changes_sign = has_any(&old, "UNSIGNED") != has_any(&new, "UNSIGNED");
+        let forbids_null = is_not_null(&new) && !is_not_null(&old);
+        let was_special = has_any(&old, "SET ZEROFILL AS [");
+        !(adds_rule || changes_sign || forbids_null || was_special)
     }
 }
 
@@ -208,14 +212,16 @@ fn may_be_omitted(definition: Cursor<'_>) -> bool {
             .filter(is_evaluated)
             .all(|at| !default.is_name(at) || default.spells(at, IN_DEFAULTS))
     };
-    let default =
-        definition.indexes().find(|at| definition.is(*at, "DEFAULT")).map(|at| definition.skip(at + 1));
 
-    // The column must have no constraint, and no partitioning clause may follow it. With a default, that must be constant.
-    // Without one, the column must allow NULL.
-    !definition.indexes().any(|at| definition.spells(at, CONSTRAINING))
-        && !definition.has("PARTITION PARTITIONING")
-        && default.map_or(!definition.has_phrase("NOT NULL"), is_constant)
+    // The column must have no constraint, and no partitioning clause may follow it.
+    let is_constrained = definition.indexes().any(|at| definition.spells(at, CONSTRAINING));
+    if is_constrained || definition.has("PARTITION PARTITIONING") {
+        return false;
+    }
+    match definition.indexes().find(|at| definition.is(*at, "DEFAULT")) {
+        Some(at) => is_constant(definition.skip(at + 1)),
+        None => !definition.has_phrase("NOT NULL"),
+    }
 }
 
 /// Whether an index has only columns and their prefixes. An expression or a condition may fail on a before image.

@@ -217,7 +217,10 @@ fn push_xids(name: &[u8], value: &[u8], xids: &mut impl Extend<String>) {
 
 /// Reads the tags in the gaps between the tokens, where only whitespace and comments can lie.
 fn in_comments(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>) -> Carried {
-    let (mut carried, mut end) = (Carried::default(), 0);
+    let mut carried = Carried::default();
+
+    // The end of the previous token.
+    let mut end = 0;
 
     // No token after the last `atone` in the text needs to be searched for that word.
     let last = places(sql, b"atone").last().unwrap_or_default();
@@ -231,8 +234,9 @@ fn in_comments(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>
         if token.start > end + 1 {
             read_pairs(&sql[end..token.start], &mut carried);
         }
-        carried.names_atone =
-            carried.names_atone || token.start <= last && find(token.text(sql), b"atone").is_some();
+        if !carried.names_atone && token.start <= last {
+            carried.names_atone = find(token.text(sql), b"atone").is_some();
+        }
         end = token.end;
     }
     read_pairs(&sql[end..], &mut carried);
@@ -266,32 +270,32 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
         };
         let quoted = assigned.and_then(quoted);
 
-        // `found` is the value to search for xids. `named` says that the text is meant to carry one.
+        // `found` is the value to search for xids.
         let names_xid = is_explicit(key);
-        let (found, named) = if names_xid {
+        let mut found = None;
+        let mut is_meant_to_carry_xid = false;
+        if names_xid {
+            found = assigned.map(value);
+
             // `atone_xid()` is the SQL function.
-            (assigned.map(value), !rest.starts_with(b"("))
+            is_meant_to_carry_xid = !rest.starts_with(b"(");
         } else if let Some((_, member)) = LISTS.iter().find(|(list, _)| key.eq_ignore_ascii_case(list)) {
-            // The key is `tracestate` or `baggage`. Its list is in quotes, or else ends at whitespace or at the `*` that closes
-            // the comment. It is meant to carry an xid only if it seems to have Atone's member.
-            let text = assigned.unwrap_or(rest).trim_ascii_start();
-            let bare = text[..text.len().min(MAX_BARE_LIST)]
-                .split(|byte| *byte == b'*' || byte.is_ascii_whitespace())
-                .next();
-            let list = quoted.or(bare).unwrap_or_default();
-            (assigned.and(Some(list)), names_member(list, member))
-        } else {
-            (None, false)
-        };
+            // The key is `tracestate` or `baggage`.
+            let list = quoted.unwrap_or_else(|| bare_list(assigned.unwrap_or(rest)));
+            if assigned.is_some() {
+                found = Some(list);
+            }
+            is_meant_to_carry_xid = names_member(list, member);
+        }
 
         // Record the xids, or the key itself if none could be read.
         let earlier_tags = carried.tags.len();
-        if let Some(text) = found.filter(|_| separated) {
+        if separated && let Some(text) = found {
             push_xids(key, &percent_decoded(text), &mut carried.tags);
         }
         if carried.tags.len() > earlier_tags {
             carried.explicit |= names_xid;
-        } else if named {
+        } else if is_meant_to_carry_xid {
             carried.tags.push(lossy_text(key).into_owned());
         }
 
@@ -300,6 +304,13 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
             at = comments.len() - assigned.len() + quoted.len() + 2;
         }
     }
+}
+
+/// The list at the start of `text`, if it has no quotes. It ends at whitespace, or at the `*` that closes the comment.
+fn bare_list(text: &[u8]) -> &[u8] {
+    let text = text.trim_ascii_start();
+    let text = &text[..text.len().min(MAX_BARE_LIST)];
+    text.split(|byte| *byte == b'*' || byte.is_ascii_whitespace()).next().unwrap_or_default()
 }
 
 /// Whether a byte can be a part of a key.

@@ -101,12 +101,13 @@ impl Conditions {
         let blocks = outline.blocks().ok().filter(|blocks| choice::is_described(&outline, blocks))?;
 
         // An *upsert* is an INSERT that may change existing rows: a REPLACE, or one with assignments for the case of a conflict.
-        let upsert = |(index, block): (usize, &Block)| {
-            let insert = block.insert.as_ref()?;
-            (block.verb == Verb::Replace || !block.assignments.is_empty())
-                .then(|| (index, Source::of_insert(insert)))
-        };
-        let upserts = blocks.iter().enumerate().filter_map(upsert).collect();
+        let mut upserts = Vec::new();
+        for (index, block) in blocks.iter().enumerate() {
+            let may_change_rows = block.verb == Verb::Replace || !block.assignments.is_empty();
+            if may_change_rows && let Some(insert) = &block.insert {
+                upserts.push((index, Source::of_insert(insert)));
+            }
+        }
         Some(Self { outline, upserts })
     }
 
@@ -133,7 +134,10 @@ impl Conditions {
     pub fn has_sources(&self) -> bool {
         // The table of a locking subquery counts as a source, because the write waits for its rows in the same way as for those
         // of any other source. Only a table that is locked with SKIP LOCKED is exempt.
-        let is_source = |one: TableUse<'_>| !(one.is_target() || one.is_locked() && one.skips_locked());
+        let is_source = |one: TableUse<'_>| {
+            let is_claimed = one.is_locked() && one.skips_locked();
+            !one.is_target() && !is_claimed
+        };
         self.blocks().iter().any(|block| block.verb.writes()) && self.uses().any(is_source)
     }
 
@@ -185,7 +189,8 @@ impl Conditions {
         let all = self.outline.cursor();
         let is_generated =
             |name: String| table.insert_order.iter().any(|one| all.dialect().is_same_name(&name, one));
-        all.is(at, "NATURAL") || self.column(at, table).is_none() && all.name(at).is_some_and(is_generated)
+        let is_stored = self.column(at, table).is_some();
+        all.is(at, "NATURAL") || (!is_stored && all.name(at).is_some_and(is_generated))
     }
 
     /// The distinct stored columns that the tokens with these indexes name. `None` if they may use any.
@@ -221,28 +226,30 @@ impl<'a> TableUse<'a> {
     /// Usually that is the first table of the block. A MySQL join may change any of its tables, so there it is the first one that
     /// a qualified assignment (`SET b.n = 1`) or the target list of a DELETE (`DELETE b FROM a JOIN b`) names.
     pub fn is_target(&self) -> bool {
-        let outline = &self.conditions.outline;
-        let name = |at: usize| outline.cursor().lower_name(at);
-        // A qualified target ends in the three tokens `table . column`. Take the first of them.
-        let assigned =
-            self.block.assignments.iter().filter(|one| one.target.len() > 2).map(|one| one.target.end - 3);
-
-        // `deleted` has the index of each name in the target list of a DELETE. A source's `reference` is its alias, or else its
-        // name.
-        let is_named = |source: &&Source| {
-            self.block
-                .deleted
-                .iter()
-                .copied()
-                .chain(assigned.clone())
-                .any(|at| name(at) == source.reference().and_then(name))
-        };
+        if !self.block.verb.writes() {
+            return false;
+        }
         let mut tables = self.block.sources.iter().filter(|source| source.table().is_some());
-        let is_join = outline.may_assign_joined_tables() && tables.clone().count() > 1;
-        let target = if is_join { tables.find(is_named) } else { tables.next() };
-        // There are two cases without a `target`. In a block without tables, this use is the target of an upsert, which is not
-        // among the block's sources. In a join that names no table, the target is unknown, so the answer is false.
-        self.block.verb.writes() && target.map_or(!is_join, |target| std::ptr::eq(self.source, target))
+        let is_this = |target: &Source| std::ptr::eq(self.source, target);
+        let is_mysql_join = self.conditions.outline.may_assign_joined_tables() && tables.clone().count() > 1;
+        if is_mysql_join {
+            // If the statement names no table, the target is unknown.
+            return tables.find(|table| self.is_named_as_target(table)).is_some_and(is_this);
+        }
+
+        // In a block without tables, this use is the target of an upsert, which is not among the block's sources.
+        tables.next().is_none_or(is_this)
+    }
+
+    /// Whether a qualified assignment of this block, or the target list of its DELETE, has the alias or name of `source`.
+    fn is_named_as_target(&self, source: &Source) -> bool {
+        let name = |at: usize| self.conditions.outline.cursor().lower_name(at);
+
+        // A qualified target ends in the three tokens `table . column`. Take the first of them.
+        let qualified = self.block.assignments.iter().filter(|one| one.target.len() > 2);
+        let assigned_tables = qualified.map(|one| one.target.end - 3);
+        let deleted_tables = self.block.deleted.iter().copied();
+        deleted_tables.chain(assigned_tables).any(|at| name(at) == source.reference().and_then(name))
     }
 
     /// Whether its query block has SKIP LOCKED.
@@ -254,7 +261,8 @@ impl<'a> TableUse<'a> {
     /// which writes the rows that it selects: `UPDATE jobs SET … WHERE id IN (SELECT id FROM jobs … FOR UPDATE SKIP LOCKED)`.
     pub fn is_only_read(&self) -> bool {
         let is_written = |other: TableUse<'_>| other.is_target() && other.path() == self.path();
-        !(self.is_target() || self.skips_locked() && self.conditions.uses().any(is_written))
+        let is_claim = self.skips_locked() && self.conditions.uses().any(is_written);
+        !self.is_target() && !is_claim
     }
 
     /// Whether the statement has a common table expression of this name, so that the name may not mean a table at all.
@@ -318,7 +326,8 @@ impl<'a> TableUse<'a> {
         // `count(*)` and in a product, it stands for no column.
         let is_star = |at: usize| {
             let is_item = self.block.results.contains(&(at..at + 1));
-            all.is_punct(at, b'*') && (is_item || all.follows_punct(at, b'.') && !has_other_qualifier(at))
+            let has_own_qualifier = || all.follows_punct(at, b'.') && !has_other_qualifier(at);
+            all.is_punct(at, b'*') && (is_item || has_own_qualifier())
         };
 
         // In PostgreSQL a table's own name stands for its whole row, as in `to_json(t)`. That is not so if a column has that

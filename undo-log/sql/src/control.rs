@@ -33,11 +33,16 @@ impl Control {
     ) -> Result<Self, Unsupported> {
         let wrong = || function.misplaced(tokens.dialect());
 
-        // Read the arguments. An empty list has one empty item, which is skipped.
-        let list = tokens.inside(at + 1).filter(|_| at == 1 && tokens.is(0, "SELECT")).ok_or_else(wrong)?;
+        if at != 1 || !tokens.is(0, "SELECT") {
+            return Err(wrong());
+        }
+
+        // Read the arguments. An empty list would give one empty item.
+        let list = tokens.inside(at + 1).ok_or_else(wrong)?;
+        let items = if list.is_empty() { Vec::new() } else { list.items() };
         let mut arguments = Vec::new();
-        for item in list.items().into_iter().filter(|_| !list.is_empty()) {
-            arguments.push(argument(item, function.takes_bytes(arguments.len())).ok_or_else(wrong)?);
+        for (position, item) in items.into_iter().enumerate() {
+            arguments.push(argument(item, function.takes_bytes(position)).ok_or_else(wrong)?);
         }
         if !function.accepts(arguments.len()) {
             let what = format!("{}() with {} arguments", function.name(), arguments.len());
@@ -49,9 +54,15 @@ impl Control {
         if tokens.dialect() == Dialect::MySql && alias.is_phrase(0, "FROM DUAL") {
             alias = alias.skip(2);
         }
-        alias = alias.skip(usize::from(alias.len() == 2 && alias.is(0, "AS")));
-        let column = (!alias.is_empty()).then(|| name(alias).filter(|_| alias.len() == 1).ok_or_else(wrong));
-        Ok(Self { function, arguments, column: column.transpose()? })
+        if alias.len() == 2 && alias.is(0, "AS") {
+            alias = alias.skip(1);
+        }
+        let column = match alias.len() {
+            0 => None,
+            1 => Some(name(alias).ok_or_else(wrong)?),
+            _ => return Err(wrong()),
+        };
+        Ok(Self { function, arguments, column })
     }
 
     /// The name of the result column.

@@ -193,12 +193,15 @@ impl<'a> Outline<'a> {
 
         // `clause.tables` is the list after `OF`. Without one, the clause locks all sources. A source's `reference` is its alias,
         // or else the last part of its table's name.
+        if clause.tables.is_empty() {
+            return Some(block.sources.iter().collect());
+        }
         let named = clause.tables.iter().map(|name| {
             let name = all.name(name.start).filter(|_| name.len() == 1)?;
             let is_same = |reference: String| all.dialect().is_same_name(&reference, &name);
             block.sources.iter().find(|one| one.reference().and_then(|at| all.name(at)).is_some_and(is_same))
         });
-        if clause.tables.is_empty() { Some(block.sources.iter().collect()) } else { named.collect() }
+        named.collect()
     }
 
     /// The value of `column = value`, or those of `column IN (values)`.

@@ -6,7 +6,8 @@ use crate::token::{Kind, LexError, Token};
 /// lexed.
 pub fn redact(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>, limit: usize) -> String {
     // `end` is where the previous token ends. Whitespace and comments after it become one space.
-    let (mut text, mut end) = (Vec::with_capacity(sql.len().min(limit)), 0);
+    let mut text = Vec::with_capacity(sql.len().min(limit));
+    let mut end = 0;
     for token in tokens {
         let Some(token) = token.ok().filter(|_| text.len() <= limit) else {
             text.extend_from_slice("…".as_bytes());

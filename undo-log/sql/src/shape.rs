@@ -52,8 +52,13 @@ impl Shape {
         let is_verb =
             |at: &usize| all.is(*at, VERBS) && !all.is_call(*at) && !all.follows(*at, "FOR KEY ON OR");
         // Only WITH has a write further on.
-        let verb = (0..if all.is(0, "WITH") { all.len() } else { 1 }).find(is_verb);
-        let table = verb.or(all.is(0, "COPY").then_some(0)).and_then(|verb| written_table(all.skip(verb)));
+        let searched = if all.is(0, "WITH") { all.len() } else { 1 };
+        let verb = (0..searched).find(is_verb);
+        let table = match verb {
+            Some(verb) => written_table(all.skip(verb)),
+            None if all.is(0, "COPY") => written_table(all),
+            None => None,
+        };
         let is_control_call = (1..all.len()).any(|at| {
             let prefix = all.spelling(at).get(..CONTROL_PREFIX.len());
             all.is_call(at) && prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case(CONTROL_PREFIX))
@@ -61,13 +66,13 @@ impl Shape {
 
         // This finds each locking clause, such as `FOR NO KEY UPDATE` or `LOCK IN SHARE MODE`.
         let locks = all.has_phrase("FOR|LOCK UPDATE|SHARE|NO|KEY|IN");
+        let is_query = all.is(0, "SELECT WITH") || all.is_punct(0, b'(');
         Self {
             id: crc32fast::hash(text.as_bytes()),
             text,
             table: table.unwrap_or_default(),
             writes: verb.is_some() || all.is(0, "CALL DO EXECUTE COPY") || locks,
-            reads: all.is(0, "FETCH TABLE")
-                || (all.is(0, "SELECT WITH") || all.is_punct(0, b'(')) && !is_control_call,
+            reads: all.is(0, "FETCH TABLE") || (is_query && !is_control_call),
             is_nowait: (locks || all.is(0, "LOCK")) && all.has("NOWAIT"),
         }
     }

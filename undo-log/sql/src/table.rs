@@ -303,7 +303,8 @@ impl Table {
 
     /// Whether a key of any kind uses this column.
     pub fn is_in_a_key(&self, column: &str) -> bool {
-        let (at, names) = (self.column(column), [column.to_owned()]);
+        let at = self.column(column);
+        let names = [column.to_owned()];
         self.keys().flat_map(|key| &key.parts).any(|part| Some(part.column) == at)
             || self.derived.iter().any(|key| key.follows(&names))
     }

@@ -52,15 +52,18 @@ impl ComparisonReader<'_> {
 
     /// Reads tokens without AND and OR at their top level.
     fn comparison(&self, tokens: Cursor<'_>) -> Option<Predicate> {
-        let no = || Operand::constant("FALSE");
+        let false_value = || Operand::constant("FALSE");
 
         // A column alone means `column <> FALSE`, and `NOT column` means `column = FALSE`.
         let Some(at) = first_loose_operator(tokens) else {
-            return Some(Predicate::Column(self.column(tokens)?, Test::Compare(Comparator::NotEqual, no())));
+            return Some(Predicate::Column(
+                self.column(tokens)?,
+                Test::Compare(Comparator::NotEqual, false_value()),
+            ));
         };
         if at == 0 {
             let column = self.column(tokens.skip(1)).filter(|_| tokens.is(0, "NOT"))?;
-            return Some(Predicate::Column(column, Test::In(vec![no()])));
+            return Some(Predicate::Column(column, Test::In(vec![false_value()])));
         }
 
         // Otherwise the operator has a row of columns, one column or a constant on its left.
@@ -76,9 +79,9 @@ impl ComparisonReader<'_> {
         } else if is("IS NOT NULL") {
             Test::IsNotNull
         } else if is("IS TRUE") {
-            Test::Compare(Comparator::NotEqual, no())
+            Test::Compare(Comparator::NotEqual, false_value())
         } else if is("IS FALSE") {
-            Test::In(vec![no()])
+            Test::In(vec![false_value()])
         } else if rest.is(0, "BETWEEN") {
             let and = rest.find("AND")?;
             Test::Between(self.value(rest.part(1..and))?, self.value(rest.skip(and + 1))?)
@@ -88,7 +91,7 @@ impl ComparisonReader<'_> {
             self.array(rest.skip(2).enclosed()?)?
         } else {
             let (sign, right) = split_sign(rest);
-            self.signed(&sign, right)?
+            self.operator_test(&sign, right)?
         };
         Some(Predicate::Column(column, test))
     }
@@ -103,11 +106,11 @@ impl ComparisonReader<'_> {
             b">=" => b"<=",
             symmetric => symmetric,
         };
-        Some(Predicate::Column(self.column(right)?, self.signed(mirrored, left)?))
+        Some(Predicate::Column(self.column(right)?, self.operator_test(mirrored, left)?))
     }
 
     /// The test for a comparison operator, such as `<=`, and its right side. `sign` is the operator.
-    fn signed(&self, sign: &[u8], value: Cursor<'_>) -> Option<Test> {
+    fn operator_test(&self, sign: &[u8], value: Cursor<'_>) -> Option<Test> {
         let comparator = match sign {
             b"=" => return Some(Test::In((self.values)(value)?)),
             b"<" => Comparator::Less,
@@ -175,7 +178,7 @@ impl ComparisonReader<'_> {
         let name = name.unwrapped();
         // These words look like names, but are values.
         let is_value = name.is(0, "NULL TRUE FALSE USER CURRENT_USER CURRENT_DATE");
-        (name.is_dotted_name() && !is_value).then(|| (self.column)(name))?
+        if name.is_dotted_name() && !is_value { (self.column)(name) } else { None }
     }
 
     /// The one constant that these tokens are, if they are.

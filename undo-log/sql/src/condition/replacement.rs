@@ -13,7 +13,7 @@
 
 use super::{TableUse, mentions::SYSTEM_COLUMNS, named_item};
 use crate::{
-    outline::{ClauseKind, Outline, Verb},
+    outline::{Block, ClauseKind, Outline, Verb},
     table::Table,
     token::{Cursor, Span},
 };
@@ -46,15 +46,16 @@ impl<'a> TableUse<'a> {
         let all = self.conditions.outline.cursor();
         // Find a name that is no stored column, and may still depend on this table's row.
         let is_unknown_column = |at: usize| {
-            let Some(name) = all.lower_name(at).filter(|_| self.conditions.column(at, table).is_none())
-            else {
+            let Some(name) = all.lower_name(at) else { return false };
+            if self.conditions.column(at, table).is_some() {
                 return false;
-            };
+            }
+
             // On PostgreSQL, `bill.total` may call `total(bill)`. `is_qualifier` says that the name before the dot may mean this
             // table.
             let is_qualified = at > 1 && all.follows_punct(at, b'.') && self.is_qualifier(at - 2);
-            is_qualified && !self.name().span().contains(&at)
-                || generated.iter().chain(&SYSTEM_COLUMNS).any(|other| other.to_lowercase() == name)
+            let may_be_call = is_qualified && !self.name().span().contains(&at);
+            may_be_call || generated.iter().chain(&SYSTEM_COLUMNS).any(|other| other.to_lowercase() == name)
         };
         let is_unreadable = |at: usize| all.is_name(at) && all.name(at).is_none();
 
@@ -97,20 +98,26 @@ impl<'a> TableUse<'a> {
         // In `FROM a.t, b.t` both tables are referred to as `t`. The replacement has no schema that could tell the two apart.
         let is_namesake =
             |other: TableUse<'_>| other.reference() == self.reference() && other.path() != self.path();
-        self.conditions
-            .blocks()
-            .iter()
-            .all(|block| matches!(block.verb, Verb::Select | Verb::Values) && block.locking.is_empty())
-            && all.is(all.indexes().find(|at| !all.is_punct(*at, b'(')).unwrap_or(0), "SELECT WITH")
-            && !all.has("INTO MATCH")
-            // `FROM ONLY t` needs a table. `FETCH FIRST 10 ROWS ONLY` does not.
-            && !all.indexes().any(|at| all.is(at, "ONLY") && !all.follows(at, "ROW ROWS"))
-            && !self.source.renames_columns
-            && !self.source.is_partial
-            // The name must mean a real table, and none that a WITH clause defines.
-            && !self.may_be_common_table()
-            && !all.indexes().any(is_system_column)
-            && !self.conditions.uses().any(is_namesake)
+
+        // The statement must be a plain read.
+        let only_reads =
+            |block: &Block| matches!(block.verb, Verb::Select | Verb::Values) && block.locking.is_empty();
+        let first_word = all.indexes().find(|at| !all.is_punct(*at, b'(')).unwrap_or(0);
+        if !self.conditions.blocks().iter().all(only_reads) || !all.is(first_word, "SELECT WITH") {
+            return false;
+        }
+
+        // `FROM ONLY t` needs a table. `FETCH FIRST 10 ROWS ONLY` does not.
+        let has_only = all.indexes().any(|at| all.is(at, "ONLY") && !all.follows(at, "ROW ROWS"));
+        if has_only || all.has("INTO MATCH") || all.indexes().any(is_system_column) {
+            return false;
+        }
+        if self.source.renames_columns || self.source.is_partial {
+            return false;
+        }
+
+        // The name must mean one real table, and none that a WITH clause defines.
+        !self.may_be_common_table() && !self.conditions.uses().any(is_namesake)
     }
 
     /// MySQL's index hints, as written.
@@ -167,8 +174,10 @@ impl<'a> TableUse<'a> {
 
     /// The expression in the select list that a position such as the one in `GROUP BY 1` stands for.
     fn result_at(&self, position: Cursor<'_>) -> Option<Cursor<'a>> {
-        let item = self.block.results.get(position.text().parse::<usize>().ok()?.checked_sub(1)?)?;
-        Some(named_item(self.conditions.outline.part(item)).0)
+        let number: usize = position.text().parse().ok()?;
+        let item = self.block.results.get(number.checked_sub(1)?)?;
+        let (expression, _) = named_item(self.conditions.outline.part(item));
+        Some(expression)
     }
 
     /// What the statement does with this column. A column of another table with the same name counts too.
@@ -177,17 +186,11 @@ impl<'a> TableUse<'a> {
         let all = outline.cursor();
         let block = self.block;
         let is_main = matches!(outline.main_block(), Ok(Some(main)) if std::ptr::eq(main, block));
-        let sorted = block
-            .clause(ClauseKind::OrderBy)
-            .map(|clause| outline.part(&clause.body).items())
-            .unwrap_or_default();
-        let sorted = Vec::from_iter(
-            sorted.into_iter().map(|item| item.before(item.find("ASC DESC").unwrap_or(item.len()))),
-        );
-        let grouped = block
-            .clause(ClauseKind::GroupBy)
-            .map(|clause| outline.part(&clause.body).items())
-            .unwrap_or_default();
+        let items_of =
+            |kind| block.clause(kind).map(|clause| outline.part(&clause.body).items()).unwrap_or_default();
+        let without_direction = |item: Cursor<'a>| item.before(item.find("ASC DESC").unwrap_or(item.len()));
+        let sorted = Vec::from_iter(items_of(ClauseKind::OrderBy).into_iter().map(without_direction));
+        let grouped = items_of(ClauseKind::GroupBy);
 
         // A number in ORDER BY or GROUP BY stands for an item of the select list. A parameter may be such a number.
         let has_position = sorted.iter().chain(&grouped).any(|item| item.unwrapped().is_value(0));

@@ -94,21 +94,22 @@ impl SourceUse<'_> {
 
         // Read WHERE. On the optional side of an outer join, `IS NULL` restricts nothing: in
         // `a LEFT JOIN b … WHERE b.id IS NULL`, a row of `b` fails the test and still removes a row from the result. The other
-        // tests reject a row of NULLs, so they count. A block is *irregular* if any of its tables may be on an optional side.
+        // tests reject a row of NULLs, so they count. With a RIGHT or FULL join, or with nested joins of which one is outer, any
+        // table may be on an optional side.
         let has_optional_left_side =
             block.sources.iter().any(|one| matches!(one.join, Join::Right | Join::Full));
         let has_outer_join = block.sources.iter().any(|one| one.join != Join::Inner);
-        let is_irregular = has_optional_left_side || block.has_nested_joins && has_outer_join;
+        let any_may_be_optional = has_optional_left_side || (block.has_nested_joins && has_outer_join);
         let mut parts =
             Vec::from_iter(block.clause(ClauseKind::Where).map(|clause| self.read(&clause.body, names)));
 
         // This table may be on an optional side, so turn each `IS NULL` into `Unknown`.
-        if is_irregular || source.join == Join::Left {
+        if any_may_be_optional || source.join == Join::Left {
             parts = parts.iter().map(|part| part.keep(|_, test| *test != Test::IsNull)).collect();
         }
 
         // Add the table's own ON clause, and those of the inner joins that follow it.
-        if !is_irregular && !block.has_nested_joins {
+        if !any_may_be_optional && !block.has_nested_joins {
             parts.extend(on(source, names));
             // In `FROM t, a JOIN b ON …`, that ON cannot see `t`. So in a later join, only qualified names count as this table's.
             let later = block.sources.iter().skip_while(|one| !std::ptr::eq(*one, source)).skip(1);
@@ -118,7 +119,9 @@ impl SourceUse<'_> {
         // A join, a limit, PARTITION or TABLESAMPLE may leave out rows that meet the predicate. With `AND Unknown`, the predicate
         // can still be false for a row, but never certainly true.
         let leaves_rows_out = block.sources.len() > 1 || block.has_limit() || source.is_partial;
-        parts.extend(leaves_rows_out.then_some(Predicate::Unknown));
+        if leaves_rows_out {
+            parts.push(Predicate::Unknown);
+        }
         Predicate::all(parts)
     }
 
@@ -129,7 +132,7 @@ impl SourceUse<'_> {
                 1 => names == Names::Any,
                 _ => self.is_qualified_by_it(name),
             };
-            (is_own && !self.scope.is_variable(name)).then(|| name.last_name())?
+            if is_own && !self.scope.is_variable(name) { name.last_name() } else { None }
         };
 
         // The other side of a comparison is one constant or variable, or a column of a derived table that lists constants.
@@ -192,14 +195,18 @@ impl SourceUse<'_> {
         };
         let value = |row: &Vec<Cursor<'_>>| {
             // An item that ends in a star, such as `(row).*`, has several columns, so the positions in its row cannot be trusted.
-            let item = *row
-                .get(position)
-                .filter(|_| !row.iter().any(|item| item.follows_punct(item.len(), b'*')))?;
+            if row.iter().any(|item| item.follows_punct(item.len(), b'*')) {
+                return None;
+            }
+            let item = *row.get(position)?;
             self.scope.operand(if has_alias(item) { item.before(item.len() - 2) } else { item })
         };
 
         // The token list may omit the elements of a list after its first `LISTED`, so a list this long may lack rows.
-        (rows.len() < LISTED).then(|| rows.iter().map(value).collect())?
+        if rows.len() >= LISTED {
+            return None;
+        }
+        rows.iter().map(value).collect()
     }
 
     /// The names in these parts of the statement. `None` if it may depend on any column.
@@ -224,11 +231,13 @@ impl SourceUse<'_> {
         let mut possible = BTreeSet::new();
         let mut qualified = BTreeSet::new();
         for at in parts.into_iter().flatten() {
-            // `None` means that no dot comes before the token. `Some(None)` means that the dot follows something other than a
-            // name.
-            let qualifier = (at > 1 && all.follows_punct(at, b'.')).then(|| all.lower_name(at - 2));
-            // A row in parentheses has no name, and may be this table's.
-            let may_be_own = qualifier.as_ref().is_none_or(|name| name.is_none() || *name == reference);
+            // Does this table's qualifier come before the token? A row in parentheses, as in `(t).c`, has no name, and may be this
+            // table's.
+            let is_qualified = at > 1 && all.follows_punct(at, b'.');
+            let may_have_own_qualifier = is_qualified && {
+                let qualifier = all.lower_name(at - 2);
+                qualifier.is_none() || qualifier == reference
+            };
             if all.is_punct(at, b'*') {
                 // In `count(*)` and in a product, a star stands for no column. Neither does it in `EXISTS (SELECT * …)`.
                 // `is_item` tests whether the star is a whole item of any other select list or RETURNING clause.
@@ -236,7 +245,7 @@ impl SourceUse<'_> {
                     block.results.contains(&(at..at + 1))
                         && !all.follows(block.span.start.saturating_sub(1), "EXISTS")
                 };
-                if qualifier.is_some() && may_be_own || blocks.iter().any(is_item) {
+                if may_have_own_qualifier || blocks.iter().any(is_item) {
                     return None;
                 }
             } else if all.is(at, "NATURAL TABLE") || all.is_phrase(at, "CURRENT OF") {
@@ -244,7 +253,7 @@ impl SourceUse<'_> {
             } else if all.is_name(at) && !all.is_punct(at + 1, b'.') && !names_table(at) {
                 let name = all.lower_name(at)?;
                 let is_whole_row = all.dialect().has_row_values() && Some(&name) == reference.as_ref();
-                if is_whole_row || qualifier.is_some() && may_be_own {
+                if is_whole_row || may_have_own_qualifier {
                     qualified.insert(name.clone());
                 }
                 // After another qualifier, it may be this table's column seen through a derived table.
@@ -263,7 +272,9 @@ impl SourceUse<'_> {
         // In a MERGE, the WHEN clauses choose rows too, so all of it counts.
         if block.verb == Verb::Merge {
             return vec![block.span.clone()];
-        } else if !(block.verb.writes() || is_main || blocks.len() == 1) {
+        }
+        let is_subquery = !block.verb.writes() && !is_main && blocks.len() != 1;
+        if is_subquery {
             // An enclosing query may choose among the block's results.
             return vec![self.scope.outline.cursor().span()];
         }
@@ -274,11 +285,9 @@ impl SourceUse<'_> {
             block.clauses.iter().filter(|clause| chooses(clause.kind)).map(|clause| clause.body.clone());
         // ORDER BY, GROUP BY and HAVING may refer to the select list by a name or a position. A modifier may be DISTINCT, which
         // compares the whole list.
-        let uses_results = block.verb == Verb::Select
-            && (block
-                .first_clause(&[ClauseKind::OrderBy, ClauseKind::GroupBy, ClauseKind::Having])
-                .is_some()
-                || !block.modifiers.is_empty());
+        let sorts_or_groups =
+            block.first_clause(&[ClauseKind::OrderBy, ClauseKind::GroupBy, ClauseKind::Having]).is_some();
+        let uses_results = block.verb == Verb::Select && (sorts_or_groups || !block.modifiers.is_empty());
         let results = block.results.iter().filter(|_| uses_results).cloned();
         let verb = block.span.start..block.modifiers.end;
         [verb, block.tables.clone()].into_iter().chain(clauses).chain(results).collect()

@@ -105,13 +105,14 @@ fn split(tokens: Cursor<'_>, first: usize, grammar: &[&[ClauseKind]]) -> Result<
 
         // INTO may stand anywhere in a query, which is a block whose grammar has `LAST_CLAUSES`. In a routine it also follows
         // RETURNING.
-        let is_free = kind == K::Into && (grammar.contains(&LAST_CLAUSES) || current == Some(K::Returning));
+        let is_allowed_into =
+            kind == K::Into && (grammar.contains(&LAST_CLAUSES) || current == Some(K::Returning));
 
         // Only a locking clause may occur twice. Every clause but INTO must be in the current group or a later one.
         let is_repeated = kind != K::Locking && clauses.iter().any(|clause| clause.kind == kind);
         match grammar[group..].iter().position(|kinds| kinds.contains(&kind)) {
             Some(later) if !is_repeated => group += later,
-            None if is_free && !is_repeated => {}
+            None if is_allowed_into && !is_repeated => {}
             Some(_) | None => return Err(Unknown::at(tokens.skip(at), "a clause in an unexpected place")),
         }
 
@@ -276,11 +277,16 @@ pub(super) fn is_list_of_rows(list: Cursor<'_>) -> bool {
 fn delete_targets(list: Cursor<'_>) -> Result<Vec<usize>, Unknown> {
     let target = |item: Cursor<'_>| {
         let has_star = item.follows_punct(item.len(), b'*') && item.follows_punct(item.len() - 1, b'.');
-        let name = item.before(item.len() - 2 * usize::from(has_star));
-        let malformed = || Unknown::at(item, "a malformed target of a DELETE");
-        name.is_dotted_name().then(|| name.span().end - 1).ok_or_else(malformed)
+        let name = if has_star { item.before(item.len() - 2) } else { item };
+        if !name.is_dotted_name() {
+            return Err(Unknown::at(item, "a malformed target of a DELETE"));
+        }
+        Ok(name.span().end - 1)
     };
-    list.items().into_iter().filter(|_| !list.is_empty()).map(target).collect()
+    if list.is_empty() {
+        return Ok(Vec::new());
+    }
+    list.items().into_iter().map(target).collect()
 }
 
 /// Reads `column = value, …`.
@@ -293,7 +299,8 @@ pub(super) fn assignments<'a>(
         // MySQL assigns one column, perhaps with `:=` and a table's name. PostgreSQL may assign a list, `(a, b) = …`, or a part
         // of a column, as in `c.field` and `c[1]`. The column is the first token there.
         let sign = item.top_level().find(|at| item.is_punct(*at, b'='))?;
-        let target = item.before(sign - usize::from(item.follows_punct(sign, b':')));
+        let target_end = if item.follows_punct(sign, b':') { sign - 1 } else { sign };
+        let target = item.before(target_end);
         let columns = match (item.dialect(), target.tuple()) {
             (Dialect::MySql, _) if target.is_dotted_name() => vec![target.skip(target.len() - 1)],
             (Dialect::MySql, _) => return None,
@@ -323,11 +330,11 @@ fn lock_clause(tokens: Cursor<'_>) -> Result<LockClause, Unknown> {
 
     // The first table follows OF, and each further one a comma.
     let mut tables = Vec::new();
-    while (if tables.is_empty() { tokens.is(at, "OF") } else { tokens.is_punct(at, b',') })
-        && tokens.is_name(at + 1)
-    {
+    let mut has_next = tokens.is(at, "OF");
+    while has_next && tokens.is_name(at + 1) {
         tables.push(tokens.dotted_name(at + 1).span());
         at = tokens.end_of_name(at + 1) + 1;
+        has_next = tokens.is_punct(at, b',');
     }
     let option = tokens.skip(at);
     let wait = match option.len() {

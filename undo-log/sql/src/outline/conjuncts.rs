@@ -58,7 +58,8 @@ fn and_operators(condition: Cursor<'_>) -> Option<Vec<usize>> {
     for at in condition.outside_cases() {
         // On MySQL, `||` may mean OR.
         let is_loose_sign = condition.is_operator(at, b"||") || condition.is_operator(at, b":=");
-        if condition.is(at, "OR UNION") || is_mysql && (condition.is(at, "XOR") || is_loose_sign) {
+        let is_looser_on_mysql = is_mysql && (condition.is(at, "XOR") || is_loose_sign);
+        if condition.is(at, "OR UNION") || is_looser_on_mysql {
             return None;
         } else if condition.is(at, "BETWEEN") {
             // The next AND belongs to this BETWEEN.
@@ -97,7 +98,10 @@ fn comparison(conjunct: Cursor<'_>) -> Option<Comparison> {
     }
     // Try `value = column`. That is no equality if the `=` is the end of another operator, as in `a := b`.
     let is_reversible = operator == Operator::Equal && !left.is_any_punct(left.len() - 1, b":~@#&^?*/%+-");
-    Some(Comparison { columns: column_names(right).filter(|_| is_reversible)?, operator, value: left.span() })
+    if !is_reversible {
+        return None;
+    }
+    Some(Comparison { columns: column_names(right)?, operator, value: left.span() })
 }
 
 /// The first operator at the top level that may bind as loosely as `=`, or more so.

@@ -33,7 +33,9 @@ pub(super) fn block<'a>(
 
     // `[INTO] table [AS alias] [PARTITION (…)] [(columns)] [OVERRIDING … VALUE]`
     let has_into = tokens.is(at, "INTO");
-    at += usize::from(has_into);
+    if has_into {
+        at += 1;
+    }
     if !tokens.is_name(at) || is_postgres && !has_into {
         return Err(Unknown::at(tokens.skip(at), "something other than a table"));
     }
@@ -58,8 +60,11 @@ pub(super) fn block<'a>(
         columns = Some(list.span());
         at += list.len();
     }
-    let overriding = tokens.is(at, "OVERRIDING").then(|| tokens.part(at..at + 3).span());
-    at += if overriding.is_some() { 3 } else { 0 };
+    let mut overriding = None;
+    if tokens.is(at, "OVERRIDING") {
+        overriding = Some(tokens.part(at..at + 3).span());
+        at += 3;
+    }
 
     // The rest is the rows, what happens on a conflict, and RETURNING.
     let rest = tokens.skip(at);
@@ -75,8 +80,8 @@ pub(super) fn block<'a>(
         rows = rows.before(word);
     }
     let rows = inserted_rows(reader, rows)?;
-    let clause = Some(rest.skip(conflict)).filter(|clause| !clause.is_empty());
-    let on_conflict = clause.map(|clause| on_conflict(reader, clause, &mut block)).transpose()?;
+    let clause = rest.skip(conflict);
+    let on_conflict = if clause.is_empty() { None } else { Some(on_conflict(reader, clause, &mut block)?) };
     clauses::last_clauses(reader, tokens.skip(at + returning), &mut block)?;
     let table = table.span();
     block.insert =

@@ -13,7 +13,7 @@ use super::{
     Block, ClauseKind, LockClause, Statement, StatementKind, Unknown, Verb,
     clauses::{self, is_locking_clause},
     insert,
-    statement::{QUERIES, WRITES, runs_everywhere, with_clause},
+    statement::{QUERIES, WRITES, WithClause, runs_everywhere, with_clause},
 };
 use crate::token::{Cursor, Dialect, TokenList};
 
@@ -127,9 +127,10 @@ impl<'a> BlockReader<'a> {
         // `REPLACE(…)` are string functions.
         let begins = |at: &usize| {
             let is_function = tokens.is(*at, "INSERT REPLACE") && tokens.is_punct(at + 1, b'(');
-            (tokens.is(*at, QUERIES) || tokens.is(*at, WRITES) || tokens.is(*at, "PERFORM")) && !is_function
-                || tokens.is(*at, "WITH") && with_clause(tokens.skip(*at)).is_some()
-                || tokens.is_punct(*at, b'(') && continues_query(tokens.skip(tokens.next(*at)))
+            let is_verb = tokens.is(*at, QUERIES) || tokens.is(*at, WRITES) || tokens.is(*at, "PERFORM");
+            let is_with = tokens.is(*at, "WITH") && with_clause(tokens.skip(*at)).is_some();
+            let is_operand = tokens.is_punct(*at, b'(') && continues_query(tokens.skip(tokens.next(*at)));
+            (is_verb && !is_function) || is_with || is_operand
         };
         let start = tokens.top_level().find(begins).unwrap_or(tokens.len());
         if start < tokens.len() {
@@ -158,7 +159,7 @@ impl<'a> BlockReader<'a> {
     fn query(&mut self, mut tokens: Cursor<'a>, mut locking: Vec<LockClause>) -> Result<(), Unknown> {
         if tokens.is(0, "WITH") {
             let malformed = || Unknown::at(tokens.skip(1), "a malformed WITH clause");
-            let (tables, rest) = with_clause(tokens).ok_or_else(malformed)?;
+            let WithClause { tables, rest } = with_clause(tokens).ok_or_else(malformed)?;
             for (name, statement) in tables {
                 self.common_tables.push(name);
                 self.add_query(statement);
@@ -177,7 +178,8 @@ impl<'a> BlockReader<'a> {
                 operand = operand.skip(1);
             }
             let locking = if index == last { std::mem::take(&mut locking) } else { Vec::new() };
-            self.operand(operand, last > 0, locking)?;
+            let is_operand = last > 0;
+            self.operand(operand, is_operand, locking)?;
         }
         Ok(())
     }
@@ -251,12 +253,16 @@ fn continues_query(rest: Cursor<'_>) -> bool {
 
 /// Whether the inside of a parenthesis in an expression must be read as a query.
 pub(crate) fn is_subquery(inner: Cursor<'_>) -> bool {
-    // MySQL also has a function VALUES, so that word begins a query here only with a set operator. A query may begin with a
-    // parenthesis, as `(SELECT 1) ORDER BY 1` does. `string_agg((a) ORDER BY b)` continues in the same way, so the first word
-    // must be that of a query too.
+    if inner.is(0, "VALUES") {
+        // MySQL also has a function VALUES, so that word begins a query here only with a set operator.
+        return inner.find(SET_OPERATORS).is_some();
+    }
+    if inner.is_punct(0, b'(') {
+        // A query may begin with a parenthesis, as `(SELECT 1) ORDER BY 1` does. `string_agg((a) ORDER BY b)` continues in the
+        // same way, so the first word must be that of a query too.
+        return continues_query(inner.skip(inner.next(0))) && begins_with_query(inner);
+    }
     inner.is(0, "SELECT WITH TABLE")
-        || inner.is(0, "VALUES") && inner.find(SET_OPERATORS).is_some()
-        || inner.is_punct(0, b'(') && continues_query(inner.skip(inner.next(0))) && begins_with_query(inner)
 }
 
 /// Whether the inside of a parenthesis in a list of tables is a query, and not a join.

@@ -17,7 +17,7 @@ use super::{
     conjuncts::conjuncts,
     queries::{BlockReader, is_derived_table},
 };
-use crate::token::{Cursor, Dialect};
+use crate::token::{Cursor, Dialect, Span};
 
 /// A join operator.
 struct JoinOperator {
@@ -63,7 +63,9 @@ pub(super) fn read<'a>(
         block.sources.push(Source { joined_end: index + 1, ..source(reader, list, &operator, &mut at)? });
 
         // A natural join gets no condition.
-        open_joins.extend((!operator.is_natural).then_some(index));
+        if !operator.is_natural {
+            open_joins.push(index);
+        }
 
         // Read the conditions that follow it. A second one, or one after a parenthesis, belongs to an enclosing join.
         loop {
@@ -143,7 +145,9 @@ fn source<'a>(
 ) -> Result<Source, Unknown> {
     let is_postgres = list.dialect() == Dialect::Postgres;
     let is_lateral = list.is(*at, "LATERAL") && (is_postgres || list.is_punct(*at + 1, b'('));
-    *at += usize::from(is_lateral);
+    if is_lateral {
+        *at += 1;
+    }
     let kind = kind(reader, list, at)?;
 
     // Read `[PARTITION (…)] [[AS] alias [(columns)]] [TABLESAMPLE …] [index hints]`. With PARTITION or TABLESAMPLE the source is
@@ -153,14 +157,20 @@ fn source<'a>(
         *at = list.next(*at + 1);
     }
     let has_as = list.is(*at, "AS");
-    *at += usize::from(has_as);
+    if has_as {
+        *at += 1;
+    }
 
     // Without AS, a name is an alias unless it begins what may follow a table.
     let is_keyword = list.is(*at, "ON USING FOR WITH ORDER GROUP")
         || list.is(*at, if is_postgres { "TABLESAMPLE" } else { "USE FORCE IGNORE" });
-    let is_alias = list.is_name(*at) && (has_as || !is_keyword && join_operator(list, *at).is_none());
-    let alias = is_alias.then(|| list.span().start + *at);
-    *at += usize::from(is_alias);
+    let begins_other_syntax = is_keyword || join_operator(list, *at).is_some();
+    let is_alias = list.is_name(*at) && (has_as || !begins_other_syntax);
+    let mut alias = None;
+    if is_alias {
+        alias = Some(list.span().start + *at);
+        *at += 1;
+    }
     let renames_columns = (is_alias || has_as) && list.is_punct(*at, b'(');
     if renames_columns {
         reader.expression(list.part(*at..list.next(*at)))?;
@@ -174,14 +184,7 @@ fn source<'a>(
         *at = list.next(open);
         is_partial = true;
     }
-    let first_hint = *at;
-    while list.is(*at, "USE FORCE IGNORE") && list.is(*at + 1, "INDEX KEY") {
-        // Skip `FOR JOIN`, `FOR ORDER BY` or `FOR GROUP BY`, up to the list of indexes.
-        let open = (*at + 2..).find(|word| !list.is(*word, "FOR JOIN ORDER GROUP BY")).unwrap_or_default();
-        list.inside(open).ok_or_else(|| Unknown::at(list.skip(*at), "a malformed index hint"))?;
-        *at = list.next(open);
-    }
-    let hints = list.part(first_hint..*at).span();
+    let hints = index_hints(list, at)?;
     let condition = if operator.is_natural { JoinCondition::Natural } else { JoinCondition::None };
     Ok(Source {
         kind,
@@ -194,6 +197,23 @@ fn source<'a>(
         condition,
         joined_end: 0,
     })
+}
+
+/// Reads MySQL's index hints, such as `FORCE INDEX (a)`, and moves `at` behind them.
+fn index_hints(list: Cursor<'_>, at: &mut usize) -> Result<Span, Unknown> {
+    let first = *at;
+    while list.is(*at, "USE FORCE IGNORE") && list.is(*at + 1, "INDEX KEY") {
+        // Skip `FOR JOIN`, `FOR ORDER BY` or `FOR GROUP BY`, up to the list of indexes.
+        let mut open = *at + 2;
+        while list.is(open, "FOR JOIN ORDER GROUP BY") {
+            open += 1;
+        }
+        if list.inside(open).is_none() {
+            return Err(Unknown::at(list.skip(*at), "a malformed index hint"));
+        }
+        *at = list.next(open);
+    }
+    Ok(list.part(first..*at).span())
 }
 
 /// Reads a table's name, a query in parentheses or a call, and moves `at` behind it.
@@ -225,6 +245,8 @@ fn kind<'a>(reader: &mut BlockReader<'a>, list: Cursor<'a>, at: &mut usize) -> R
     }
     let name = list.part(first..*at);
     // PostgreSQL's `t *` includes the inheriting tables, which is the default anyway.
-    *at += usize::from(is_postgres && list.is_punct(*at, b'*'));
+    if is_postgres && list.is_punct(*at, b'*') {
+        *at += 1;
+    }
     Ok(SourceKind::Table(name.span()))
 }

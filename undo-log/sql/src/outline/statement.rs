@@ -42,7 +42,10 @@ pub enum StatementKind {
 
 pub(super) fn statements(all: Cursor<'_>) -> Vec<Statement> {
     let all = all.without_semicolons();
-    all.statements().into_iter().filter(|_| !all.is_empty()).map(statement).collect()
+    if all.is_empty() {
+        return Vec::new();
+    }
+    all.statements().into_iter().map(statement).collect()
 }
 
 /// Finds the verb of one statement, behind its parentheses and its WITH clause.
@@ -53,8 +56,11 @@ fn statement(mut tokens: Cursor<'_>) -> Statement {
     // `rest` becomes `None` if a WITH clause cannot be read. The statement then counts as a query without a verb.
     let mut rest = Some(tokens);
     while let Some(wrapped) = rest.filter(|rest| rest.is_punct(0, b'(') || rest.is(0, "WITH")) {
-        let after_with = || Some(with_clause(wrapped)?.1);
-        rest = if wrapped.is(0, "WITH") { after_with() } else { Some(wrapped.skip(1)) };
+        rest = if wrapped.is(0, "WITH") {
+            with_clause(wrapped).map(|clause| clause.rest)
+        } else {
+            Some(wrapped.skip(1))
+        };
     }
     let kind = match rest {
         Some(rest) if rest.is(0, WRITES) => StatementKind::Write,
@@ -97,9 +103,16 @@ pub fn statement_options(sql: &[u8], tokens: impl Iterator<Item = Token>) -> Opt
     (first.is_punct(sql, b'(') || verbs.any(|verb| first.is_word(sql, verb))).then_some(count)
 }
 
-/// Reads `WITH [RECURSIVE] name [(columns)] AS [[NOT] MATERIALIZED] (statement) [SEARCH …] [CYCLE …], …`. Returns two things:
-/// each common table expression, as the index of its name in the whole text with its statement, and the tokens after the clause.
-pub(super) fn with_clause(tokens: Cursor<'_>) -> Option<(Vec<(usize, Cursor<'_>)>, Cursor<'_>)> {
+/// A WITH clause.
+pub(super) struct WithClause<'a> {
+    /// Each common table expression: the index of its name in the whole text, and its statement.
+    pub tables: Vec<(usize, Cursor<'a>)>,
+    /// The tokens after the clause.
+    pub rest: Cursor<'a>,
+}
+
+/// Reads `WITH [RECURSIVE] name [(columns)] AS [[NOT] MATERIALIZED] (statement) [SEARCH …] [CYCLE …], …`.
+pub(super) fn with_clause(tokens: Cursor<'_>) -> Option<WithClause<'_>> {
     // If `name [(columns)] AS` begins at this index, this returns the index after the AS.
     let after_head = |name: usize| {
         let after = if tokens.is_punct(name + 1, b'(') { tokens.next(name + 1) } else { name + 1 };
@@ -107,7 +120,8 @@ pub(super) fn with_clause(tokens: Cursor<'_>) -> Option<(Vec<(usize, Cursor<'_>)
     };
     let mut tables = Vec::new();
     // A common table expression may itself be named `recursive`.
-    let mut name = 1 + usize::from(tokens.is(1, "RECURSIVE") && after_head(1).is_none());
+    let is_recursive = tokens.is(1, "RECURSIVE") && after_head(1).is_none();
+    let mut name = if is_recursive { 2 } else { 1 };
     loop {
         let mut at = after_head(name)?;
         while tokens.is(at, "NOT MATERIALIZED") {
@@ -126,7 +140,7 @@ pub(super) fn with_clause(tokens: Cursor<'_>) -> Option<(Vec<(usize, Cursor<'_>)
             at = (at..tokens.len()).find(ends)?;
         }
         if !tokens.is_punct(at, b',') {
-            return Some((tables, tokens.skip(at)));
+            return Some(WithClause { tables, rest: tokens.skip(at) });
         }
         name = at + 1;
     }

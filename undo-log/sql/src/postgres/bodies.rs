@@ -67,7 +67,7 @@ pub fn may_choose_names(body: &str) -> bool {
 
 /// How a body uses locking reads. Strings count, because the routine may execute them. Comments do not.
 pub(super) fn locks(body: &str) -> Locks {
-    locks_by(body, true)
+    locks_by(body, Strings::AreCode)
 }
 
 /// The tables that a statement or routine reads with SKIP LOCKED, as written. If a statement with SKIP LOCKED cannot be parsed,
@@ -93,7 +93,7 @@ pub fn skipped_tables(sql: &str, standard: bool) -> Vec<String> {
 
 /// Whether a write contains a locking read that does not name the written table.
 pub fn locks_beside_write(sql: &str) -> bool {
-    locks_by(sql, false) != Locks::Nothing
+    locks_by(sql, Strings::AreData) != Locks::Nothing
 }
 
 /// A statement's text for these scans, without its strings and comments, and with `_` in place of the tokens in the byte range
@@ -109,44 +109,61 @@ pub fn code_without(sql: &str, standard: bool, target: Range<usize>) -> String {
 
 /// Whether SQL may search a table: it names it other than as the target of an INSERT, or runs dynamic SQL.
 pub fn may_search(sql: &str, table: &str) -> bool {
-    let (sql, table) = (sql.to_lowercase().replace('"', ""), table.to_lowercase().replace('"', ""));
+    let sql = sql.to_lowercase().replace('"', "");
+    let table = table.to_lowercase().replace('"', "");
     let paths = sql.split(|c| !in_name(c) && c != '.').filter(|path| !path.is_empty());
     let names: Vec<&str> = paths.filter_map(|path| path.rsplit('.').next()).collect();
     let is_searched = |at: usize| names[at] == table && !names[..at].ends_with(&["insert", "into"]);
-    names.contains(&"execute")
-        || (0..names.len()).any(is_searched)
-        // A name with other characters would have been split, so look for it as a substring.
-        || !table.chars().all(in_name) && sql.contains(&table)
+
+    // A name with other characters would have been split, so look for it as a substring.
+    let has_unusual_name = !table.chars().all(in_name) && sql.contains(&table);
+    names.contains(&"execute") || (0..names.len()).any(is_searched) || has_unusual_name
 }
 
-/// How some code uses locking reads. `strings` says whether the contents of strings count.
-fn locks_by(body: &str, strings: bool) -> Locks {
-    // Rebuild the text without comments, quotes and case. A text that is too large to lex counts as `ToRead`, the worst case. A
-    // body that does not lex for another reason may be in another language, and is scanned as it is. `true` assumes
-    // `standard_conforming_strings`.
+/// Whether a scan looks into strings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Strings {
+    /// A routine may execute them.
+    AreCode,
+    AreData,
+}
+
+/// How some code uses locking reads.
+fn locks_by(body: &str, strings: Strings) -> Locks {
+    // Rebuild the text without comments, quotes and case.
     let mut text = String::new();
-    match tokens(body.as_bytes(), true) {
-        Ok(all) => all
-            .iter()
-            .filter(|token| strings || token.kind != Kind::String)
-            .for_each(|token| text.extend([body.get(token.span()).unwrap_or_default(), " "])),
+    let standard = true;
+    match tokens(body.as_bytes(), standard) {
+        Ok(all) => {
+            for token in all.iter().filter(|token| strings == Strings::AreCode || token.kind != Kind::String)
+            {
+                text.push_str(body.get(token.span()).unwrap_or_default());
+                text.push(' ');
+            }
+        }
+        // The text is too large to lex, so assume the worst.
         Err(error) if error.is_limit() => return Locks::ToRead,
-        Err(_) if strings => text.push_str(body),
+        // A body may be in another language, and is then scanned as it is.
+        Err(_) if strings == Strings::AreCode => text.push_str(body),
+        // The server does not run a statement that cannot be lexed.
         Err(_) => {}
     }
     let text = text.to_ascii_lowercase().replace('"', "").replace(" . ", ".");
 
     // A locking read is harmless if its own statement writes one of its tables. The worst statement decides.
     let statements: Vec<Statement<'_>> = text.split(';').map(Statement::read).collect();
-    let of = |locking: &Statement<'_>| {
-        let writes = |other: &Statement<'_>| other.written.iter().any(|table| locking.read.contains(table));
-        match () {
-            () if !locking.locks || writes(locking) => Locks::Nothing,
-            () if statements.iter().any(writes) => Locks::ToWrite,
-            () => Locks::ToRead,
+    let grade = |reader: &Statement<'_>| {
+        let writes_its_table =
+            |writer: &Statement<'_>| writer.written.iter().any(|table| reader.read.contains(table));
+        if !reader.locks || writes_its_table(reader) {
+            Locks::Nothing
+        } else if statements.iter().any(writes_its_table) {
+            Locks::ToWrite
+        } else {
+            Locks::ToRead
         }
     };
-    statements.iter().map(of).max().unwrap_or(Locks::Nothing)
+    statements.iter().map(grade).max().unwrap_or(Locks::Nothing)
 }
 
 /// The text between two semicolons, with its possible table names.
@@ -165,7 +182,8 @@ impl<'t> Statement<'t> {
         let names = text.split(|c| !in_name(c) && c != '.').filter_map(|name| name.rsplit('.').next());
         // Dropping these words turns `FOR NO KEY UPDATE` into `for update`, and `FROM ONLY t` into `from t`.
         let all: Vec<&str> = names.filter(|name| !matches!(*name, "" | "only" | "no" | "key")).collect();
-        let (mut found, executes) = (Self::default(), all.contains(&"execute"));
+        let executes = all.contains(&"execute");
+        let mut found = Self::default();
         for at in 0..all.len() {
             match all[..=at] {
                 // Without a table before it, `FOR UPDATE` locks nothing, unless dynamic SQL supplies the table.

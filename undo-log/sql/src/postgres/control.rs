@@ -36,10 +36,11 @@ fn set_or_call(tokens: Cursor<'_>) -> Option<Result<Control, Unsupported>> {
     {
         // These are no control statements. The server stores `lock_wait` and `isolation`, and the proxy reads them when needed.
         // `SET LOCAL atone.xid` is a tag, which binds only the local transaction.
-        let is_kept = |name: String| {
-            name == "lock_wait" || name == "isolation" || name == "xid" && tokens.is(1, "LOCAL")
+        return match tokens.name(at + 2).as_deref() {
+            Some("lock_wait" | "isolation") => None,
+            Some("xid") if tokens.is(1, "LOCAL") => None,
+            _ => Some(set(tokens, at)),
         };
-        return (!tokens.name(at + 2).is_some_and(is_kept)).then(|| set(tokens, at));
     }
     let function_at = |at: usize| {
         // Unquoted names are already folded. A quoted name with a capital letter is another function.

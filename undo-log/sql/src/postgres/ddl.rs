@@ -47,31 +47,14 @@ impl<'s> Ddl<'s> {
         let parents = all.indexes().filter(|at| all.is(*at, "REFERENCES"));
         let parents = parents.filter_map(|at| Some(&text[name_at(all, at + 1)?.bytes()]));
 
-        // Find the token at which the first relation is named, and whether further ones may follow it after commas.
-        let (mut at, is_list) = match () {
-            () if all.is(0, "TRUNCATE") => (1, true),
-            () if all.is_phrase(0, "DROP TABLE|INDEX") => (2, true),
-            () if all.is_phrase(0, "ALTER TABLE") => (2, false),
-            () if !all.is(0, "CREATE") => return None,
-            // `CREATE [UNLOGGED|TEMP] TABLE` concerns only the parents of its foreign keys, and the table of which it is a
-            // partition. A new partition may be additive, unless it has a foreign key.
-            () if all.part(1..3).has("TABLE") => {
-                let mut ddl = Self { relations: parents.collect(), ..Self::default() };
-                if let Some(at) = all.top_level().find(|at| all.is_phrase(*at, "PARTITION OF")) {
-                    let parent = name_at(all, at + 2)?;
-                    ddl.altered = parent.name(parent.len() - 1);
-                    ddl.extension = ddl
-                        .relations
-                        .is_empty()
-                        .then(|| Extension { adds_partition: true, ..Extension::default() });
-                    ddl.relations.insert(0, &text[parent.bytes()]);
-                }
-                return (!ddl.relations.is_empty()).then_some(ddl);
-            }
-            // The table follows ON in `CREATE [OR REPLACE] [CONSTRAINT] TRIGGER` and `CREATE [UNIQUE] INDEX`.
-            () if all.part(1..5).has("TRIGGER") || all.is(1, "INDEX UNIQUE") => (1 + all.find("ON")?, false),
-            () => return None,
-        };
+        // `CREATE [UNLOGGED|TEMP] TABLE` names other relations than its own.
+        if all.is(0, "CREATE") && all.part(1..3).has("TABLE") {
+            return Self::of_create_table(text, all, parents.collect());
+        }
+
+        // Find the token at which the first relation is named. Further ones may follow it after commas in TRUNCATE and DROP.
+        let mut at = first_relation(all)?;
+        let is_list = all.is(0, "TRUNCATE DROP");
 
         // Read the relations.
         let mut relations = Vec::new();
@@ -92,23 +75,61 @@ impl<'s> Ddl<'s> {
 
         // `at` is just after the only relation's name. The tokens from there on decide whether the statement may be additive.
         let altered = (!is_list).then(|| all.name(at - 1).unwrap_or_default());
-        let extension = match () {
-            () if all.is(0, "ALTER") => additive(all.sql(), all.skip(at).tokens()),
-            () if all.is_phrase(0, "CREATE INDEX") => additive_index(all.sql(), all.skip(at).tokens()),
-            () => None,
+        let extension = if all.is(0, "ALTER") {
+            additive(all.sql(), all.skip(at).tokens())
+        } else if all.is_phrase(0, "CREATE INDEX") {
+            additive_index(all.sql(), all.skip(at).tokens())
+        } else {
+            None
         };
+
         // `DROP DEFAULT` and `DROP NOT NULL` only change a column.
         let drops = |at: usize| all.is(at, "DROP") && !all.is(at + 1, "DEFAULT NOT");
-        let reaches_further = all.indexes().any(drops) || all.is(0, "TRUNCATE") && all.has("CASCADE");
+        let reaches_further = all.indexes().any(drops) || (all.is(0, "TRUNCATE") && all.has("CASCADE"));
         Some(Self { relations, altered, extension, reaches_further })
     }
+
+    /// A CREATE TABLE concerns only the tables that its foreign keys reference, and the table of which it is a partition.
+    fn of_create_table(text: &'s str, all: Cursor<'_>, referenced: Vec<&'s str>) -> Option<Self> {
+        let has_foreign_keys = !referenced.is_empty();
+        let mut ddl = Self { relations: referenced, ..Self::default() };
+        if let Some(at) = all.top_level().find(|at| all.is_phrase(*at, "PARTITION OF")) {
+            let partitioned = name_at(all, at + 2)?;
+            ddl.altered = partitioned.name(partitioned.len() - 1);
+            ddl.relations.insert(0, &text[partitioned.bytes()]);
+
+            // A new partition may be additive, unless it has a foreign key.
+            if !has_foreign_keys {
+                ddl.extension = Some(Extension { adds_partition: true, ..Extension::default() });
+            }
+        }
+        if ddl.relations.is_empty() { None } else { Some(ddl) }
+    }
+}
+
+/// The index of the token after the keywords that begin a statement of `Ddl`, other than CREATE TABLE.
+fn first_relation(all: Cursor<'_>) -> Option<usize> {
+    if all.is(0, "TRUNCATE") {
+        return Some(1);
+    }
+    if all.is_phrase(0, "DROP TABLE|INDEX") || all.is_phrase(0, "ALTER TABLE") {
+        return Some(2);
+    }
+
+    // The table follows ON in `CREATE [OR REPLACE] [CONSTRAINT] TRIGGER` and `CREATE [UNIQUE] INDEX`.
+    let is_trigger_or_index = all.part(1..5).has("TRIGGER") || all.is(1, "INDEX UNIQUE");
+    if all.is(0, "CREATE") && is_trigger_or_index {
+        return Some(all.find("ON")? + 1);
+    }
+    None
 }
 
 impl NestedDdl {
     /// Searches the body of a routine or DO block for the statements that `Ddl` lists. `None` if it has none. Text inside strings
     /// counts too, because the body may execute it.
     pub fn of(body: &str) -> Option<Self> {
-        let (lower, mut found) = (body.to_ascii_lowercase(), None::<Self>);
+        let lower = body.to_ascii_lowercase();
+        let mut found: Option<Self> = None;
         let in_name = |c: char| c.is_alphanumeric() || c == '_';
         // The names that such a body computes are usually those of its temporary tables.
         let has_temporary = lower.split(|c| !in_name(c)).any(|word| word == "temp" || word == "temporary");
@@ -124,9 +145,10 @@ impl NestedDdl {
             let statement = statement.replace(['\'', '$', '%', '|'], " ");
 
             // A computed statement is ignored in a body that has temporary tables.
-            let Some(ddl) = Ddl::read(&statement).filter(|_| !(is_computed && has_temporary)) else {
+            if is_computed && has_temporary {
                 continue;
-            };
+            }
+            let Some(ddl) = Ddl::read(&statement) else { continue };
             let found = found.get_or_insert_default();
 
             // A name counts only if it stands before the computed part.

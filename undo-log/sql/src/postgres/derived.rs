@@ -48,7 +48,8 @@ pub(super) fn derived(
     let mut stars = Vec::new();
     for result in outer.results.iter().map(|result| outline.part(result)) {
         let is_bare = is_bare_star(result);
-        if !(is_bare || is_qualified_star(result) && result.name(0) == alias.name(0)) {
+        let is_its_own = is_qualified_star(result) && result.name(0) == alias.name(0);
+        if !is_bare && !is_its_own {
             continue;
         }
         // After USING or NATURAL, a `*` shows a common column only once, so it is not the same as each table's `t.*`.
@@ -58,7 +59,7 @@ pub(super) fn derived(
 
         // `j.*` becomes the columns of `j`. A bare `*` also covers the other sources, which keep a star each.
         let (own, whole_row) = columns(outline, inner, alias.text())?;
-        let of = |other: &Source| {
+        let columns_of = |other: &Source| {
             Some(if other == source {
                 own.clone()
             } else {
@@ -66,11 +67,15 @@ pub(super) fn derived(
             })
         };
         let covered = outer.sources.iter().filter(|other| is_bare || *other == source);
-        let list = covered.map(of).collect::<Option<Vec<_>>>()?.join(", ");
+        let list = covered.map(columns_of).collect::<Option<Vec<_>>>()?.join(", ");
         edits.push((result.bytes(), format!(" {list} ")));
 
         // The whole-row column is added only once, at the first star.
-        edits.extend(whole_row.filter(|_| stars.is_empty()).map(|column| (from..from, column)));
+        if stars.is_empty()
+            && let Some(column) = whole_row
+        {
+            edits.push((from..from, column));
+        }
         stars.push(result.span().start);
     }
 
@@ -112,9 +117,13 @@ fn columns(outline: &Outline<'_>, query: &Block, alias: &str) -> Option<(String,
     let mut columns = Vec::new();
     for column in list {
         let last = column.len().checked_sub(1)?;
-        let has_name =
-            column.follows(last, "AS") || column.is_dotted_name() && !column.is(last, "TRUE FALSE NULL");
-        names.push(column.name(last).filter(|name| has_name && !names.contains(name))?);
+        let is_plain_column = column.is_dotted_name() && !column.is(last, "TRUE FALSE NULL");
+        let has_name = is_plain_column || column.follows(last, "AS");
+        let name = column.name(last)?;
+        if !has_name || names.contains(&name) {
+            return None;
+        }
+        names.push(name);
         columns.push(format!("{alias}.{}", column.one(last).text()));
     }
     Some((columns.join(", "), None))

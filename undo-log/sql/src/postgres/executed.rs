@@ -27,19 +27,20 @@ pub fn executed_text<'a>(
     let types = prepared.inside(2).map(Cursor::items).unwrap_or_default();
     let executed = token_list(execute, standard).ok()?;
     let arguments = executed.cursor().inside(2).map(Cursor::items).unwrap_or_default();
-    let value = |argument: Cursor<'_>| {
-        let text = argument.text();
-        let string = text
-            .strip_prefix('\'')
-            .and_then(|rest| rest.strip_suffix('\''))
-            .filter(|rest| !rest.contains(['\'', '\\']));
-        let plain = if argument.kind(0) == Some(Kind::String) {
-            string
-        } else {
-            text.parse::<i64>().ok().map(|_| text)
-        };
-        plain.map(|plain| Some(plain.as_bytes().to_vec()))
-    };
     let has_plain_types = types.iter().all(|name| name.len() == 1 && name.is(0, PLAIN_TYPES));
-    Some((text, arguments.into_iter().map(value).collect::<Option<_>>().filter(|_| has_plain_types)))
+    if !has_plain_types {
+        return Some((text, None));
+    }
+    let parameter = |argument| plain_value(argument).map(|value| Some(value.as_bytes().to_vec()));
+    Some((text, arguments.into_iter().map(parameter).collect()))
+}
+
+/// The value of an argument that is an integer, or a string without quotes and backslashes inside.
+fn plain_value(argument: Cursor<'_>) -> Option<&str> {
+    let text = argument.text();
+    if argument.kind(0) != Some(Kind::String) {
+        return text.parse::<i64>().is_ok().then_some(text);
+    }
+    let content = text.strip_prefix('\'')?.strip_suffix('\'')?;
+    if content.contains(['\'', '\\']) { None } else { Some(content) }
 }

@@ -46,10 +46,13 @@ pub(super) fn is_unknown_call(tokens: Cursor<'_>, at: usize) -> bool {
     let Some(name) = tokens.name(at) else { return quoted };
     let qualified = tokens.follows_punct(at, b'.');
     // A function in any schema but `pg_catalog` is a user's. A quoted or qualified name is never a keyword.
-    let own = qualified && tokens.before(at + 1).qualifier().is_none_or(|schema| schema != "pg_catalog");
-    if quoted || qualified {
-        return own || !KNOWN.contains(&*name);
+    if qualified && tokens.before(at + 1).qualifier().is_none_or(|schema| schema != "pg_catalog") {
+        return true;
     }
+    if quoted || qualified {
+        return !KNOWN.contains(&*name);
+    }
+
     // A name after AS, WITH or RECURSIVE is no call: it may be an alias or a common table expression with a column list. Neither
     // is a name after a query in parentheses, as in `(VALUES (1)) v (k)`.
     let follows_query =

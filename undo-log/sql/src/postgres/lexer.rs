@@ -11,7 +11,7 @@ use crate::{
 use std::borrow::Cow;
 
 /// The error of the lexer's steps: the name of an unterminated construct, such as "string".
-type Open = &'static str;
+type Unterminated = &'static str;
 
 /// The tokens of one statement. A list in the SQL with over [`crate::token::LISTED`] elements, as in a bulk INSERT, is abridged:
 /// it may lack elements that differ from earlier ones only in their literals.
@@ -75,7 +75,8 @@ impl Iterator for Lexer<'_> {
 impl Lexer<'_> {
     /// Reads the next token by the full rules. `None` at the end of the text.
     fn advance(&mut self) -> Option<Result<Token, LexError>> {
-        let next = self.skip_blank().and_then(|more| more.then(|| self.token()).transpose());
+        let next =
+            self.skip_blank().and_then(|has_more| if has_more { self.token().map(Some) } else { Ok(None) });
         if next.is_err() {
             // Nothing follows an error.
             self.at = self.sql.len();
@@ -90,7 +91,7 @@ impl Lexer<'_> {
 
     /// Skips whitespace and comments. False at the end of the text.
     #[inline]
-    fn skip_blank(&mut self) -> Result<bool, Open> {
+    fn skip_blank(&mut self) -> Result<bool, Unterminated> {
         while self.at < self.sql.len() {
             self.start = self.at;
             match (self.peek(0), self.peek(1)) {
@@ -108,7 +109,7 @@ impl Lexer<'_> {
     }
 
     /// Skips a block comment, with those nested in it.
-    fn skip_comment(&mut self) -> Result<(), Open> {
+    fn skip_comment(&mut self) -> Result<(), Unterminated> {
         let mut depth = 0_usize;
         while self.skip_to(b'/', b'*') {
             match (self.peek(0), self.peek(1)) {
@@ -130,7 +131,7 @@ impl Lexer<'_> {
     }
 
     /// Reads the token that begins at the current byte.
-    fn token(&mut self) -> Result<Token, Open> {
+    fn token(&mut self) -> Result<Token, Unterminated> {
         self.begun = true;
 
         // A string's prefix decides whether a backslash escapes the next byte, which is the argument of `string`. It always does
@@ -211,7 +212,7 @@ impl Lexer<'_> {
     }
 
     /// Reads a string from its opening quote on. With `escapes`, a backslash escapes the next byte.
-    fn string(&mut self, escapes: bool) -> Result<Kind, Open> {
+    fn string(&mut self, escapes: bool) -> Result<Kind, Unterminated> {
         self.at += 1;
         while self.skip_to(b'\'', b'\\') {
             match self.peek(0) {
@@ -236,22 +237,26 @@ impl Lexer<'_> {
     /// The offset of the quote at which the string that has just ended continues. PostgreSQL joins two quoted parts if only
     /// whitespace with a newline stands between them, and reads the second with the escape rules of the first.
     fn next_line_of_string(&self) -> Option<usize> {
-        let (mut at, mut line) = (self.at, false);
+        let mut at = self.at;
+        let mut has_newline = false;
         loop {
             match self.sql.get(at)? {
-                b'\n' | b'\r' => (at, line) = (at + 1, true),
+                b'\n' | b'\r' => {
+                    at += 1;
+                    has_newline = true;
+                }
                 b' ' | b'\t' | 0x0b | 0x0c => at += 1,
                 b'-' if self.sql.get(at + 1) == Some(&b'-') => {
                     at += self.sql[at..].iter().position(|b| matches!(b, b'\n' | b'\r'))?;
                 }
-                b'\'' if line => return Some(at),
+                b'\'' if has_newline => return Some(at),
                 _ => return None,
             }
         }
     }
 
     /// Reads a name in double quotes, from its opening quote on.
-    fn quoted(&mut self) -> Result<Kind, Open> {
+    fn quoted(&mut self) -> Result<Kind, Unterminated> {
         self.at += 1;
         while self.at < self.sql.len() {
             match self.peek(0) {
@@ -267,7 +272,7 @@ impl Lexer<'_> {
     }
 
     /// `$tag$ … $tag$`, or a lone dollar sign.
-    fn dollar(&mut self) -> Result<Kind, Open> {
+    fn dollar(&mut self) -> Result<Kind, Unterminated> {
         let rest = &self.sql[self.at + 1..];
         let length = rest.iter().take_while(|b| word_bytes(**b) && **b != b'$').count();
         if rest.get(length) != Some(&b'$') {

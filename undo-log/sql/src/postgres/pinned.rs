@@ -47,8 +47,9 @@ impl Comparisons {
             }
 
             // Only `=` and IN list their values. Any other comparison pins nothing.
-            let count = outline.listed_values(comparison).map(|list| list.len() as u64);
-            found.pinned.extend(count.map(|count| (column.clone(), count)));
+            if let Some(values) = outline.listed_values(comparison) {
+                found.pinned.insert(column.clone(), values.len() as u64);
+            }
 
             // Keep its text for another query, unless an earlier use of one of its parameters decides that parameter's type.
             let is_reused = |at: usize| {
@@ -103,12 +104,14 @@ pub fn own_comparisons<'b>(
 ) -> Vec<(String, &'b Comparison)> {
     // The lexer may drop the elements of a list after its first `LISTED`. A statement this long may thus lack some values, so no
     // comparison is returned.
-    let is_complete = outline.cursor().len() < LISTED;
+    if outline.cursor().len() >= LISTED {
+        return Vec::new();
+    }
     let reference = outline.cursor().name(reference);
     let own = |comparison: &'b Comparison| {
         let column = outline.part(comparison.column()?);
         let may_be_own = column.len() == 1 || column.qualifier() == reference;
-        Some((column.last_name().filter(|_| may_be_own && is_complete)?, comparison))
+        if may_be_own { Some((column.last_name()?, comparison)) } else { None }
     };
     block.conjuncts.iter().filter_map(|conjunct| own(conjunct.comparison.as_ref()?)).collect()
 }

@@ -46,6 +46,14 @@ impl Object {
     fn body(&self) -> Option<&str> {
         if let Role::Routine { body, .. } = &self.role { Some(body) } else { None }
     }
+
+    /// Whether it is a routine that may read a table.
+    fn may_read_tables(&self) -> bool {
+        let Role::Routine { body, only_computes: false, .. } = &self.role else { return false };
+
+        // A body in SQL's standard form has no text here.
+        body.is_empty() || words(body).any(|word| matches!(&*word, "from" | "table" | "execute"))
+    }
 }
 
 /// The kind of an [`Object`].
@@ -132,8 +140,8 @@ pub struct SideEffects {
     pub stored_code: StoredCode,
     /// Routines that may change what the session's names mean.
     renaming: Routes,
-    /// For each routine with DDL on tables: its OID, the routes to it, and the tables that its DDL names.
-    altering: Vec<(u32, Routes, NestedDdl)>,
+    /// The routines with DDL on tables.
+    altering: Vec<Altering>,
     /// The routes to any routine in `altering`, as a quick first test.
     any_altering: Routes,
     /// The names whose functions all only compute a value.
@@ -155,86 +163,63 @@ struct Routes {
     everywhere: bool,
 }
 
-/// Routines by the words in their bodies.
-type ByWord<'o> = HashMap<String, Vec<&'o Object>>;
+/// A routine with DDL on tables.
+#[derive(Debug)]
+struct Altering {
+    oid: u32,
+    routes: Routes,
+    /// The tables that its DDL names.
+    ddl: NestedDdl,
+}
 
 impl SideEffects {
     /// Finds them among all user-defined objects.
     pub fn among(objects: &[Object]) -> Self {
-        // Index the routines by the words in their bodies (`saying`) and by the names that they call (`calling`). Note which
-        // objects lock rows, each with its grade (`super::bodies`). `Locks::ToWrite` means that a routine locks only tables which
-        // it also writes. `Locks::ToRead` is worse: it also locks rows that it only reads.
-        let (mut saying, mut calling, mut locking) = (ByWord::new(), ByWord::new(), Vec::new());
-        for object in objects {
-            match &object.role {
-                Role::Routine { body, .. } => {
-                    words(body).for_each(|word| saying.entry(word).or_default().push(object));
-                    calls(body).for_each(|word| calling.entry(word).or_default().push(object));
-                    locking.push((locks(body), object));
-                }
-                Role::Relation { locks: true } => locking.push((Locks::ToRead, object)),
-                _ => {}
-            }
-        }
+        let index = Index::of(objects);
 
-        // Find the routes to the objects that write, lock or claim. For a writer, any mention of its name counts as a use, so
-        // `saying` is passed in place of `calling`.
-        let writers = WRITING.split(' ').filter_map(|word| saying.get(word)).flatten().copied();
-        let all_writing = Routes::to(with_users(writers.collect(), objects, &saying, &saying));
+        // A call of a function that is not named like a built-in is assumed to write anyway.
+        let all_writing = index.routes_to_writers();
         let mut writing = all_writing.clone();
-        // Keep only the functions that are named like a built-in. A call of any other is already assumed to write.
         writing.called.retain(|name| passes_for_builtin(name));
 
-        // For the other effects, a routine is used only where it is called. `lockers` takes the objects whose locks have at least
-        // the grade `least`.
-        let routes = |to| Routes::to(with_users(to, objects, &saying, &calling));
-        let lockers = |least| {
-            routes(locking.iter().filter(|(locks, _)| *locks >= least).map(|(_, one)| *one).collect())
-        };
-
-        // A routine counts as a claim if its body has both words, `skip` and `locked`. Its tables are read as with
-        // `standard_conforming_strings = on`, which is the `true`.
-        let skips = |object: &&Object| {
-            saying.get("locked").is_some_and(|all| all.iter().any(|other| other.oid == object.oid))
-        };
-        let claimers: Vec<_> = saying.get("skip").into_iter().flatten().copied().filter(skips).collect();
-        let claimed =
-            claimers.iter().filter_map(|one| one.body()).flat_map(|body| skipped_tables(body, true));
-        let locking_routes = lockers(Locks::ToWrite);
+        // A routine counts as a claim if its body has both words, `skip` and `locked`.
+        let has_locked = |object: &&Object| index.mentioning("locked").any(|other| other.oid == object.oid);
+        let claimers = Vec::from_iter(index.mentioning("skip").filter(has_locked));
+        let standard_strings = true;
+        let claimed = claimers
+            .iter()
+            .filter_map(|claimer| claimer.body())
+            .flat_map(|body| skipped_tables(body, standard_strings));
 
         // Find the operators, casts and domains whose functions may read a table.
-        let may_read = |object: &&Object| match &object.role {
-            // A body in SQL's standard form has no text here.
-            Role::Routine { body, only_computes: false, .. } => {
-                body.is_empty() || words(body).any(|word| matches!(&*word, "from" | "table" | "execute"))
-            }
-            _ => false,
-        };
-        let mut unnamed_readers =
-            with_users(objects.iter().filter(may_read).collect(), objects, &saying, &calling);
+        let readers = objects.iter().filter(|object| object.may_read_tables());
+        let mut unnamed_readers = index.with_users(readers.collect(), Use::Call);
         unnamed_readers
             .retain(|object| matches!(object.role, Role::Operator | Role::Cast { .. } | Role::Domain));
 
         // Find the routines that change what names mean, and those with DDL.
         let renamers = objects.iter().filter(|object| object.body().is_some_and(may_choose_names));
-        let altering =
-            Vec::from_iter(objects.iter().filter_map(|one| Some((one, NestedDdl::of(one.body()?)?))));
+        let mut with_ddl = Vec::new();
+        let mut altering = Vec::new();
+        for object in objects {
+            if let Some(ddl) = object.body().and_then(NestedDdl::of) {
+                with_ddl.push(object);
+                altering.push(Altering { oid: object.oid, routes: index.routes_to(vec![object]), ddl });
+            }
+        }
         Self {
             stored_code: StoredCode::default(),
             computing: computing_names(objects),
-            any_altering: routes(altering.iter().map(|(object, _)| *object).collect()),
-            altering: altering
-                .into_iter()
-                .map(|(object, ddl)| (object.oid, routes(vec![object]), ddl))
-                .collect(),
-            renaming: routes(renamers.collect()),
+            any_altering: index.routes_to(with_ddl),
+            altering,
+            renaming: index.routes_to(renamers.collect()),
             writing,
             all_writing,
             claimed: BTreeSet::from_iter(claimed).into_iter().collect(),
-            claiming: routes(claimers),
-            reading: routes(unnamed_readers),
-            locking: locking_routes,
-            only_locking: lockers(Locks::ToRead),
+            claiming: index.routes_to(claimers),
+            reading: index.routes_to(unnamed_readers),
+            locking: index.routes_to_lockers(Locks::ToWrite),
+            only_locking: index.routes_to_lockers(Locks::ToRead),
         }
     }
 
@@ -243,20 +228,21 @@ impl SideEffects {
         let text = Text { sql, names: OnceCell::new() };
         let writes = self.writing.within(&text);
         let leads_to_claim = self.claiming.within(&text);
-        // In a global transaction (`inside`), locks on rows that the routine writes do not count, because those rows get global
-        // locks anyway. They do not count for a claim outside one either, because the proxy checks a claim's written rows for
-        // global locks before the client gets its reply.
-        let hidden =
-            |inside: bool| Hidden { writes, locks: self.lockers(inside || leads_to_claim).0.within(&text) };
+
+        // In a global transaction, locks on rows that the routine writes do not count, because those rows get global locks anyway.
+        // They do not count for a claim outside one either, because the proxy checks a claim's written rows for global locks
+        // before the client gets its reply.
+        let locks_only_to_read = self.only_locking.within(&text);
+        let locks_locally = if leads_to_claim { locks_only_to_read } else { self.locking.within(&text) };
 
         let mut nested_ddl = Vec::new();
         if self.any_altering.within(&text) {
-            let reached = self.altering.iter().filter(|(_, routes, _)| routes.within(&text));
-            nested_ddl.extend(reached.map(|(oid, _, ddl)| (*oid, ddl.clone())));
+            let reached = self.altering.iter().filter(|routine| routine.routes.within(&text));
+            nested_ddl.extend(reached.map(|routine| (routine.oid, routine.ddl.clone())));
         }
         Reached {
-            local: hidden(false),
-            global: hidden(true),
+            local: Hidden { writes, locks: locks_locally },
+            global: Hidden { writes, locks: locks_only_to_read },
             leads_to_write: self.all_writing.within(&text),
             only_computes: self.only_computes(sql) && !self.all_writing.within(&text),
             reads_unnamed: self.reading.within(&text),
@@ -287,30 +273,28 @@ impl SideEffects {
     }
 
     /// The hidden side effects of a DO, whose body is a string. Only locks are looked for, since a DO counts as a write anyway.
-    /// `inside` says that the statement is in a global transaction.
-    pub fn within_block(&self, sql: &str, inside: bool) -> Hidden {
-        let (ways, least) = self.lockers(inside);
-        let named = words(sql).any(|word| ways.relations.contains(&word) || ways.names.contains(&word));
-        Hidden {
-            writes: false,
-            locks: named || locks(sql) >= least || calls(sql).any(|word| ways.called.contains(&word)),
-        }
-    }
-
-    /// The routes to the row locks that count as a hidden side effect, and the lowest grade of `Locks` that counts. `inside`: the
-    /// statement is in a global transaction.
-    fn lockers(&self, inside: bool) -> (&Routes, Locks) {
-        if inside { (&self.only_locking, Locks::ToRead) } else { (&self.locking, Locks::ToWrite) }
+    pub fn within_block(&self, sql: &str, in_global_transaction: bool) -> Hidden {
+        // In a global transaction, locks on written rows do not count, as in `reached_by`.
+        let routes = if in_global_transaction { &self.only_locking } else { &self.locking };
+        let lowest_grade = if in_global_transaction { Locks::ToRead } else { Locks::ToWrite };
+        let names_locker =
+            words(sql).any(|word| routes.relations.contains(&word) || routes.names.contains(&word));
+        let calls_locker = calls(sql).any(|word| routes.called.contains(&word));
+        Hidden { writes: false, locks: names_locker || calls_locker || locks(sql) >= lowest_grade }
     }
 }
 
 /// The names of which every routine only computes a value.
 fn computing_names(objects: &[Object]) -> HashSet<String> {
-    let names = |wanted: bool| {
-        let is_wanted = move |object: &&Object| matches!(object.role, Role::Routine { only_computes, .. } if only_computes == wanted);
-        HashSet::<String>::from_iter(objects.iter().filter(is_wanted).map(|object| object.name.clone()))
-    };
-    &names(true) - &names(false)
+    let mut computing = HashSet::new();
+    let mut others = HashSet::new();
+    for object in objects {
+        if let Role::Routine { only_computes, .. } = object.role {
+            let names = if only_computes { &mut computing } else { &mut others };
+            names.insert(object.name.clone());
+        }
+    }
+    &computing - &others
 }
 
 impl Routes {
@@ -342,10 +326,8 @@ impl Routes {
             return true;
         }
         // Avoid lexing the text if no name could match.
-        if self.relations.is_empty()
-            && self.names.is_empty()
-            && (self.called.is_empty() || !text.sql.contains(&b'('))
-        {
+        let may_call = !self.called.is_empty() && text.sql.contains(&b'(');
+        if self.relations.is_empty() && self.names.is_empty() && !may_call {
             return false;
         }
         let leads_here = |used: &NameUse| {
@@ -412,32 +394,90 @@ impl Text<'_> {
     }
 }
 
-/// These objects and, transitively, those that depend on one or mention its name (or call it, if it is a
-/// routine).
-///
-/// `open` has the objects to start from, and `among` has all objects. `saying` and `calling` find the routines whose bodies
-/// mention or call a name.
-fn with_users<'o>(
-    mut open: Vec<&'o Object>,
-    among: &'o [Object],
-    saying: &ByWord<'o>,
-    calling: &ByWord<'o>,
-) -> Vec<&'o Object> {
-    let mut users: HashMap<u32, Vec<&Object>> = HashMap::new();
-    for object in among {
-        object.uses.iter().for_each(|used| users.entry(*used).or_default().push(object));
-    }
-    let mut found = HashMap::new();
-    while let Some(object) = open.pop() {
-        if found.insert(object.oid, object).is_none() {
-            // A plain routine is used by the bodies that call it. Any other object is used by those that mention its name.
-            let by =
-                if let Role::Routine { like_column: false, .. } = object.role { calling } else { saying };
-            let naming = words(&object.name).last().and_then(|word| by.get(&word));
-            open.extend(users.get(&object.oid).into_iter().chain(naming).flatten());
+/// Which bodies count as users of a routine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Use {
+    /// Those that call it.
+    Call,
+    /// Those that have its name anywhere.
+    Mention,
+}
+
+/// Finds the user-defined objects by what they use.
+#[derive(Default)]
+struct Index<'o> {
+    /// The routines, by each word in their bodies.
+    by_word: HashMap<String, Vec<&'o Object>>,
+    /// The routines, by each name that they call.
+    by_call: HashMap<String, Vec<&'o Object>>,
+    /// The objects, by the OID of each of their dependencies.
+    by_dependency: HashMap<u32, Vec<&'o Object>>,
+    /// The objects that may lock rows, each with its grade.
+    lockers: Vec<(Locks, &'o Object)>,
+}
+
+impl<'o> Index<'o> {
+    fn of(objects: &'o [Object]) -> Self {
+        let mut index = Self::default();
+        for object in objects {
+            for used in &object.uses {
+                index.by_dependency.entry(*used).or_default().push(object);
+            }
+            match &object.role {
+                Role::Routine { body, .. } => {
+                    words(body).for_each(|word| index.by_word.entry(word).or_default().push(object));
+                    calls(body).for_each(|name| index.by_call.entry(name).or_default().push(object));
+                    index.lockers.push((locks(body), object));
+                }
+                Role::Relation { locks: true } => index.lockers.push((Locks::ToRead, object)),
+                _ => {}
+            }
         }
+        index
     }
-    found.into_values().collect()
+
+    /// The routines whose bodies have this word.
+    fn mentioning(&self, word: &str) -> impl Iterator<Item = &'o Object> {
+        self.by_word.get(word).into_iter().flatten().copied()
+    }
+
+    /// The routes to the routines that may write. To be safe, any mention of such a routine counts as a use.
+    fn routes_to_writers(&self) -> Routes {
+        let writers = WRITING.split(' ').flat_map(|keyword| self.mentioning(keyword));
+        Routes::to(self.with_users(writers.collect(), Use::Mention))
+    }
+
+    /// The routes to the objects whose locks have at least this grade. `Locks::ToWrite` means that a routine locks only tables
+    /// which it also writes. `Locks::ToRead` is higher: it also locks rows that it only reads.
+    fn routes_to_lockers(&self, lowest_grade: Locks) -> Routes {
+        let lockers = self.lockers.iter().filter(|(grade, _)| *grade >= lowest_grade);
+        self.routes_to(lockers.map(|(_, object)| *object).collect())
+    }
+
+    /// The routes to these objects, and to those that use them.
+    fn routes_to(&self, objects: Vec<&'o Object>) -> Routes {
+        Routes::to(self.with_users(objects, Use::Call))
+    }
+
+    /// The `pending` objects and, transitively, those that depend on one or use it by name.
+    fn with_users(&self, mut pending: Vec<&'o Object>, routine_use: Use) -> Vec<&'o Object> {
+        let mut found = HashMap::new();
+        while let Some(object) = pending.pop() {
+            if found.insert(object.oid, object).is_some() {
+                continue;
+            }
+            pending.extend(self.by_dependency.get(&object.oid).into_iter().flatten());
+
+            // Only a plain routine needs a call. Any other object is used by the bodies that mention its name.
+            let is_plain_routine = matches!(object.role, Role::Routine { like_column: false, .. });
+            let bodies =
+                if is_plain_routine && routine_use == Use::Call { &self.by_call } else { &self.by_word };
+            if let Some(name) = words(&object.name).last() {
+                pending.extend(bodies.get(&name).into_iter().flatten());
+            }
+        }
+        found.into_values().collect()
+    }
 }
 
 #[cfg(test)]

@@ -49,16 +49,16 @@ fn object_of(tokens: Cursor<'_>) -> Option<SessionObject> {
         let hold = tokens.find("HOLD").filter(|hold| tokens.is(hold + 1, "FOR"))?;
         return only_reads(tokens.skip(hold + 2)).then_some(SessionObject::HeldCursor);
     }
-    let temporary = 1 + usize::from(tokens.is(1, "LOCAL GLOBAL"));
-    if tokens.is(0, "CREATE") && tokens.is_phrase(temporary, "TEMP|TEMPORARY TABLE") {
+    let after_scope = if tokens.is(1, "LOCAL GLOBAL") { 2 } else { 1 };
+    if tokens.is(0, "CREATE") && tokens.is_phrase(after_scope, "TEMP|TEMPORARY TABLE") {
         // An AS at the top level begins the table's query. In a column's definition, AS stands within parentheses.
         let is_harmless =
             !tokens.has("INHERITS") && tokens.find("AS").is_none_or(|at| only_reads(tokens.skip(at + 1)));
         return is_harmless.then_some(SessionObject::Table);
     }
-    let names_tables = tokens.is(0, "TRUNCATE ANALYZE ANALYSE")
-        || tokens.is_phrase(0, "DROP TABLE")
-        || tokens.is(0, "CREATE") && tokens.is(1 + usize::from(tokens.is(1, "UNIQUE")), "INDEX");
+    let creates_index = tokens.is_phrase(0, "CREATE INDEX") || tokens.is_phrase(0, "CREATE UNIQUE INDEX");
+    let names_tables =
+        creates_index || tokens.is(0, "TRUNCATE ANALYZE ANALYSE") || tokens.is_phrase(0, "DROP TABLE");
     (names_tables && !tokens.has("CONCURRENTLY")).then_some(SessionObject::NamedTables)
 }
 

@@ -15,7 +15,7 @@
 
 use crate::{
     condition::folded_name,
-    outline::{Block, ClauseKind, Operator, Outline, Source, SourceKind},
+    outline::{Block, ClauseKind, JoinCondition, Operator, Outline, Source, SourceKind},
     token::{Cursor, Span},
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,18 +46,41 @@ pub(super) fn is_claimed(outline: &Outline<'_>, blocks: &[Block], block: &Block,
     };
     let mut claims =
         blocks.iter().filter(|claim| claim.skips_locked() && claim.span.contains(&block.span.start));
-    claims.any(|claim| match std::ptr::eq(claim, block) {
-        // The block is the claim itself, and its locking clause must apply to the source.
-        true => is_locked(claim, source),
-        // The block is a subquery in the claim's select list, whose values are returned.
-        false if claim.results.iter().any(|item| item.contains(&block.span.start)) => false,
-        // Any other subquery is covered if it reads a table that the claim locks, or if the claim locks a derived table
-        // (`has_block`), which may contain this very block.
-        false => claim.sources.iter().any(|locked| {
-            let has_block = locked.table().is_none();
-            is_locked(claim, locked) && (has_block || name_of(locked) == name_of(source))
-        }),
+    claims.any(|claim| {
+        if std::ptr::eq(claim, block) {
+            return is_locked(claim, source);
+        }
+
+        // The block is a subquery. One in the claim's select list returns its values.
+        if claim.results.iter().any(|item| item.contains(&block.span.start)) {
+            return false;
+        }
+
+        // Any other is covered if it reads a table that the claim locks. A locked derived table may contain this very block.
+        claim.sources.iter().filter(|locked| is_locked(claim, locked)).any(|locked| {
+            let is_derived = locked.table().is_none();
+            is_derived || name_of(locked) == name_of(source)
+        })
     })
+}
+
+/// The names that receive the rows of a piece.
+fn receiving_names(all: Cursor<'_>) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for at in all.indexes() {
+        // The variables after `INTO [STRICT]`.
+        if all.follows(at, "INTO") && !all.follows(at - 1, "INSERT MERGE") {
+            let variables = all.skip(at).after("STRICT").items();
+            names.extend(variables.into_iter().filter_map(|variable| folded_name(variable.one(0))));
+        }
+
+        // The variable of a loop (`FOR r IN`), and the name of a cursor (`OPEN c FOR`, `c CURSOR`).
+        let is_loop_or_opened = all.follows(at, "FOR OPEN") && all.is(at + 1, "IN FOR");
+        if is_loop_or_opened || all.is(at + 1, "CURSOR") {
+            names.extend(folded_name(all.one(at)));
+        }
+    }
+    names
 }
 
 impl Claims {
@@ -65,19 +88,7 @@ impl Claims {
     pub(super) fn add(&mut self, piece: &Outline<'_>) {
         let all = piece.cursor();
         let blocks = piece.blocks().unwrap_or_default();
-        // Find the names that receive the piece's rows: the variables after `INTO [STRICT]`, the variable of a loop (`FOR r IN`),
-        // and the name of a cursor (`OPEN c FOR`, `c CURSOR`).
-        let into =
-            all.indexes().filter(|at| all.follows(*at, "INTO") && !all.follows(at - 1, "INSERT MERGE"));
-        let lists =
-            into.flat_map(|at| all.skip(at).after("STRICT").items().into_iter().map(|item| item.one(0)));
-        let is_loop_or_cursor =
-            |at: &usize| all.follows(*at, "FOR OPEN") && all.is(at + 1, "IN FOR") || all.is(at + 1, "CURSOR");
-        let targets = BTreeSet::from_iter(
-            lists
-                .chain(all.indexes().filter(is_loop_or_cursor).map(|at| all.one(at)))
-                .filter_map(folded_name),
-        );
+        let targets = receiving_names(all);
 
         // Those variables hold claimed rows of each table that the piece reads with SKIP LOCKED.
         let sources = blocks.iter().filter(|block| block.skips_locked()).flat_map(|block| &block.sources);
@@ -103,7 +114,7 @@ impl Claims {
         // Find the derived tables and common table expressions that contain a claim.
         let has_claim =
             |span: &Span| blocks.iter().any(|one| one.skips_locked() && span.contains(&one.span.start));
-        let is_claim = |source: &crate::outline::Source| match &source.kind {
+        let is_claim = |source: &Source| match &source.kind {
             SourceKind::Derived(query) => has_claim(query),
             SourceKind::Table(name) => piece.common_table(name).is_some_and(|table| has_claim(&table.body)),
             SourceKind::Function => false,
@@ -111,46 +122,49 @@ impl Claims {
         let claims =
             Vec::from_iter(blocks.iter().flat_map(|one| &one.sources).filter(|source| is_claim(source)));
 
-        // A value comes from a claim in four cases. It contains the claim, as a subquery. It is a variable that holds claimed
-        // rows, or a field of one. It has a subquery on one of those `claims`, as in `IN (SELECT id FROM picked)`. Or it is a
-        // column of one, as `picked.id` is.
         let is_claimed = |value: &Span| {
-            let first = folded_name(piece.part(value).unwrapped().one(0));
-            let is_name = piece.part(value).unwrapped().is_dotted_name();
-            has_claim(value)
-                || is_name && first.as_ref().is_some_and(|name| variables.contains(name))
-                || claims
-                    .iter()
-                    .filter_map(|claim| claim.reference())
-                    .any(|at| value.contains(&at) || is_name && folded_name(all.one(at)) == first)
+            // The value contains the claim, as a subquery.
+            if has_claim(value) {
+                return true;
+            }
+
+            // It is a variable that holds claimed rows, or a field of one.
+            let tokens = piece.part(value).unwrapped();
+            let first_name = folded_name(tokens.one(0));
+            if tokens.is_dotted_name() && first_name.as_ref().is_some_and(|name| variables.contains(name)) {
+                return true;
+            }
+
+            // It has a subquery on one of the `claims`, as in `IN (SELECT id FROM picked)`, or is a column such as `picked.id`.
+            claims.iter().filter_map(|claim| claim.reference()).any(|at| {
+                let is_its_column = tokens.is_dotted_name() && folded_name(all.one(at)) == first_name;
+                value.contains(&at) || is_its_column
+            })
         };
 
         // Collect the columns that WHERE and ON equate with such a value.
         let mut columns = Vec::new();
         let joins = block.sources.iter().filter_map(|source| match &source.condition {
-            crate::outline::JoinCondition::On(_, conjuncts) => Some(conjuncts),
+            JoinCondition::On(_, conjuncts) => Some(conjuncts),
             _ => None,
         });
         for comparison in joins.flatten().chain(&block.conjuncts).filter_map(|one| one.comparison.as_ref()) {
+            // Only `=`, IN and `= ANY` count. `Operator::Other` is `<`, `<>` and the like.
+            if comparison.operator == Operator::Other {
+                continue;
+            }
+
             // The claimed value may stand on either side. In `id = v`, the parser puts `id` into `columns` and `v` into `value`.
             // In `v = id`, it takes `v` for the column, so the real column is the `value`.
-            let reversed = comparison.column().is_some_and(is_claimed).then_some(&comparison.value);
-            let names = if is_claimed(&comparison.value) {
-                Vec::from_iter(&comparison.columns)
+            let other_side = if is_claimed(&comparison.value) {
+                &comparison.columns[..]
+            } else if comparison.column().is_some_and(is_claimed) {
+                std::slice::from_ref(&comparison.value)
             } else {
-                Vec::from_iter(reversed)
+                continue;
             };
-            let names = names
-                .into_iter()
-                // Only `=`, IN and `= ANY` count. `Operator::Other` is `<`, `<>` and the like.
-                .filter(|_| comparison.operator != Operator::Other)
-                .map(|name| piece.part(name));
-            columns.extend(
-                names
-                    .filter(|name| name.is_dotted_name())
-                    .filter_map(Cursor::last_name)
-                    .map(|name| name.to_lowercase()),
-            );
+            let names = other_side.iter().map(|name| piece.part(name)).filter(|name| name.is_dotted_name());
+            columns.extend(names.filter_map(Cursor::last_name).map(|name| name.to_lowercase()));
         }
 
         // `WHERE CURRENT OF` a claiming cursor names the row itself, for which `ctid` stands.
@@ -158,7 +172,9 @@ impl Claims {
         let cursor = condition
             .filter(|condition| condition.is_phrase(0, "CURRENT OF"))
             .and_then(|one| folded_name(one.skip(2)));
-        columns.extend(cursor.filter(|cursor| variables.contains(cursor)).map(|_| "ctid".to_owned()));
+        if cursor.is_some_and(|cursor| variables.contains(&cursor)) {
+            columns.push("ctid".to_owned());
+        }
         columns
     }
 }

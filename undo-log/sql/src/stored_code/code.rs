@@ -13,14 +13,11 @@
 //! and a read on `b` with `id = 7`.
 //!
 //! A *block* is one SELECT or write, and a *source* is one of its tables. A `Scope` is a statement's outline with the names that
-//! may be variables in it. An `Operand` is a constant or such a variable. A `Cursor` is a range of tokens, and `at` is an index
-//! into it. `outline.part(span)` gives the tokens of a span. A list of words, as in `is(at, "A B")`, means any one of them.
+//! may be variables in it. A `Cursor` is a range of tokens, and `at` is an index into it. A list of words, as in `is(at, "A B")`,
+//! means any one of them.
 //!
 //! A search starts as `Search::anywhere`: any row of the named table may count. Its `restriction` then narrows that to the rows
 //! which meet the statement's condition. If a table's name cannot be read, there is no search, and the code reaches all tables.
-//!
-//! On MySQL, an UPDATE or DELETE may change any table of its join (`may_assign_joined_tables`). On PostgreSQL it changes only the
-//! first.
 
 use super::{
     RowUse, Search,
@@ -211,11 +208,14 @@ impl Code {
         for at in piece.indexes().filter(|at| piece.is(*at, "EXECUTE")) {
             // The string must be the whole text, and not the start of an expression such as `'…' || name`.
             let is_whole = at + 2 == piece.len() || piece.is(at + 2, "INTO USING LOOP");
-            let text = Some(piece.one(at + 1)).filter(|text| text.kind(0) == Some(Kind::String) && is_whole);
-            let Some(list) = text.and_then(lex) else {
+            let text = piece.one(at + 1);
+            let is_literal = is_whole && text.kind(0) == Some(Kind::String);
+            let lexed = if is_literal { lex(text) } else { None };
+            let Some(list) = lexed else {
                 self.reaches_all = true;
                 continue;
             };
+
             // The text sees none of the routine's variables, and its `$1` is another value. So `given(constant)` keeps only the
             // constants in its conditions, and its calls and writes pass on no values.
             let inner = Self::of_body(list.cursor(), [].into_iter(), &|_| None);
@@ -252,28 +252,23 @@ impl Code {
             return;
         }
 
-        // Trust the outline only if each of those keywords lies in one of its blocks. Otherwise any name may be a table that is
-        // written, and of which any row counts.
-        let is_read = |blocks: &[Block], at: &usize| {
-            blocks.iter().any(|block| {
-                block.span.contains(at) || block.locking.iter().any(|clause| clause.span.contains(at))
-            })
-        };
-        let blocks =
-            scope.outline.blocks().ok().filter(|blocks| keywords.iter().all(|at| is_read(blocks, at)));
-        let Some(blocks) = blocks else {
-            for at in all.indexes().filter(|at| all.is_name(*at) && !all.follows_punct(*at, b'.')) {
-                let Some(search) = Search::anywhere(all.dotted_name(at)) else {
+        // Without a complete outline, any name may be a table that is written, and of which any row counts.
+        let Some(blocks) = blocks_covering(scope.outline, &keywords) else {
+            for name in dotted_names(all) {
+                let Some(search) = Search::anywhere(name) else {
                     self.reaches_all = true;
                     continue;
                 };
                 self.fire_all(&search.name, &Qualifier::of(&search));
 
                 // A statement that only loads rows fires triggers, but chooses no rows.
-                self.searches.extend((!keywords.is_empty()).then_some(search));
+                if !keywords.is_empty() {
+                    self.searches.push(search);
+                }
             }
             return;
         };
+
         // A claim skips locked rows, so neither it nor its subqueries are searches.
         for block in blocks.iter().filter(|block| !is_within_claim(block, blocks)) {
             if let Some(insert) = &block.insert {
@@ -290,9 +285,8 @@ impl Code {
         let Some(keyword) = all.indexes().find(|at| all.is(*at, "TRUNCATE") && !all.is_call(*at)) else {
             return;
         };
-        let rest = all.skip(keyword + 1);
-        for at in rest.indexes().filter(|at| rest.is_name(*at) && !rest.follows_punct(*at, b'.')) {
-            let Some(table) = Search::anywhere(rest.dotted_name(at)) else {
+        for name in dotted_names(all.skip(keyword + 1)) {
+            let Some(table) = Search::anywhere(name) else {
                 self.reaches_all = true;
                 continue;
             };
@@ -325,36 +319,23 @@ impl Code {
             return;
         }
 
-        // Trust the outline only if each of those keywords lies in one of its blocks. Otherwise any name may be a table that is
-        // read.
-        let is_read = |blocks: &[Block], at: &usize| {
-            let has = |block: &Block| {
-                block.span.contains(at) || block.locking.iter().any(|clause| clause.span.contains(at))
-            };
-            blocks.iter().any(has)
-        };
-        let Some(blocks) =
-            outline.blocks().ok().filter(|blocks| keywords.iter().all(|at| is_read(blocks, at)))
-        else {
-            for at in all.indexes().filter(|at| all.is_name(*at) && !all.follows_punct(*at, b'.')) {
-                let search = Search::anywhere(all.dotted_name(at));
-                self.reads_all |= search.is_none();
-                self.reads.extend(search);
+        // Without a complete outline, any name may be a table that is read.
+        let Some(blocks) = blocks_covering(outline, &keywords) else {
+            for name in dotted_names(all) {
+                match Search::anywhere(name) {
+                    Some(search) => self.reads.push(search),
+                    None => self.reads_all = true,
+                }
             }
             return;
         };
         for block in blocks {
-            // Leave out the tables whose rows are locked, since those have their own wait: a claim's tables, the only table of a
-            // locking read, and the target of a write. In a MERGE or a MySQL join, the target also counts as read.
-            let is_locked = |source: &Source| {
-                is_claimed(outline, blocks, block, source)
-                    || block.sources.len() == 1 && !block.locking.is_empty()
-                    || block.verb.writes()
-                        && block.verb != Verb::Merge
-                        && std::ptr::eq(source, &block.sources[0])
-                        && (block.sources.len() == 1 || !outline.may_assign_joined_tables())
-            };
-            for source in block.sources.iter().filter(|source| !is_locked(source)) {
+            for source in &block.sources {
+                // Leave out the tables whose rows are locked, since those have their own wait.
+                if is_claimed(outline, blocks, block, source) || is_locked(outline, block, source) {
+                    continue;
+                }
+
                 // Skip derived tables and common table expressions. Their own blocks have the real tables.
                 let Some(name) = source.table().filter(|name| outline.common_table(name).is_none()) else {
                     continue;
@@ -389,19 +370,7 @@ impl Code {
         search.restriction = used.restriction();
         search.claimed_columns = claims.columns(scope.outline, block, &search.name);
         search.variables = shadowed_variables(scope, &search);
-        // Decide which undecided changes matter. A search is `Locked` if the statement locks each row that it finds in this
-        // table. It then notices a change that has made a row match, and can miss only a row that no longer matches. Otherwise
-        // the search stays `Consulted`, and both kinds of change matter.
-        //
-        // In a join or MERGE, a row that matches may keep another from being written or inserted. So `Locked` needs a block with
-        // one source, or a table that is certainly the one written. That is PostgreSQL's first table, or the only table in a
-        // MySQL inner join with derived tables or functions.
-        let is_only_table = block.sources.iter().all(|other| {
-            other.join == Join::Inner && (other.table().is_none() || std::ptr::eq(other, source))
-        });
-        let is_alone = block.sources.len() == 1
-            || is_target && (is_only_table || !scope.outline.may_assign_joined_tables());
-        if is_alone && block.verb != Verb::Merge && (is_target || !block.locking.is_empty()) {
+        if locks_each_match(scope.outline, block, source) {
             search.row_use = RowUse::Locked;
         }
 
@@ -439,37 +408,44 @@ impl Code {
             values,
         };
         self.writes.push(write(Event::Insert, values.clone()));
-        self.writes.extend((block.verb == Verb::Replace).then(|| write(Event::Delete, None)));
-        self.writes.extend((!block.assignments.is_empty()).then(|| write(Event::Update, None)));
+        if block.verb == Verb::Replace {
+            self.writes.push(write(Event::Delete, None));
+        }
+        let is_upsert = !block.assignments.is_empty();
+        if is_upsert {
+            self.writes.push(write(Event::Update, None));
+        }
 
         // An INSERT that skips a duplicate depends on the existing row. InnoDB locks that row, so the proxy finds it when it
-        // checks the rows that the transaction has locked. PostgreSQL does not lock it, and needs a search. `skips` is set for
-        // `DO NOTHING` and for `DO UPDATE … WHERE`, and `locks_duplicates` is true on MySQL.
-        let skips =
-            insert.on_conflict.as_ref().filter(|conflict| !conflict.updates || conflict.is_conditional);
+        // checks the rows that the transaction has locked.
         if scope.outline.cursor().dialect().locks_duplicates() {
-            // MySQL's upsert still needs a search if the table has several unique keys (`needs_several_keys`). When it meets a
-            // row by one key, it does not lock a row that conflicted by another key until an undecided change. The search covers
-            // the rows that conflict with the listed `values`, and the empty `target` stands for any unique key.
-            if !block.assignments.is_empty() {
+            // MySQL's upsert still needs a search if the table has several unique keys. When it meets a row by one key, it does
+            // not lock a row that conflicted by another key until an undecided change. The search covers the rows that conflict
+            // with the listed `values`, and the empty `target` stands for any unique key.
+            if is_upsert {
                 search.conflict =
                     values.map(|values| Conflict { values, target: BTreeSet::new(), has_condition: false });
                 self.searches.push(Search { row_use: RowUse::Locked, needs_several_keys: true, ..search });
             }
-        } else if skips.is_some() || duplicates == Duplicates::MayBeHandled {
-            // `target` has the columns after ON CONFLICT, and only that key counts. With an exception handler, or without a plain
-            // column list, it is empty and every unique key counts. `has_condition` means `DO UPDATE … WHERE`.
-            let columns = skips
-                .filter(|_| duplicates == Duplicates::Fail)
-                .and_then(|one| scope.outline.part(&one.target).tuple());
-            let name = |column: Cursor<'_>| column.name(0).filter(|_| column.len() == 1);
-            let target =
-                columns.and_then(|columns| columns.into_iter().map(name).collect()).unwrap_or_default();
-            let has_condition = skips.is_some_and(|conflict| conflict.updates);
-            search.conflict = values.map(|values| Conflict { values, target, has_condition });
-
-            self.searches.push(search);
+            return;
         }
+
+        // PostgreSQL does not lock a skipped duplicate, and so needs a search. It skips one with `DO NOTHING`, with `DO UPDATE …
+        // WHERE`, and in an exception handler.
+        let skipping_clause =
+            insert.on_conflict.as_ref().filter(|clause| !clause.updates || clause.is_conditional);
+        let target = match (skipping_clause, duplicates) {
+            (None, Duplicates::Fail) => return,
+            // Only the key that ON CONFLICT names counts.
+            (Some(clause), Duplicates::Fail) => {
+                plain_columns(scope.outline.part(&clause.target)).unwrap_or_default()
+            }
+            // Every unique key counts.
+            (_, Duplicates::MayBeHandled) => BTreeSet::new(),
+        };
+        let has_condition = skipping_clause.is_some_and(|clause| clause.updates);
+        search.conflict = values.map(|values| Conflict { values, target, has_condition });
+        self.searches.push(search);
     }
 
     /// Adds each name that may call a routine, with its arguments.
@@ -480,14 +456,16 @@ impl Code {
         for at in all.indexes().filter(|at| all.is_name(*at) && !all.is_punct(at + 1, b'.')) {
             // `at` is the last part of a dotted name, and `first` is its first part.
             let first = (0..=at).rev().step_by(2).find(|part| !all.follows_punct(*part, b'.')).unwrap_or(0);
+            let is_qualified = first < at;
             let is_procedure = all.follows(first, "CALL");
+            let is_explicit_call = all.is_call(at) || is_procedure;
+
             // On PostgreSQL, `bill.total` may call `total(bill)`.
-            let may_be_row_function = all.dialect().has_row_values() && first < at;
-            let Some(name) =
-                all.lower_name(at).filter(|_| all.is_call(at) || is_procedure || may_be_row_function)
-            else {
+            let may_be_row_function = all.dialect().has_row_values() && is_qualified;
+            if !is_explicit_call && !may_be_row_function {
                 continue;
-            };
+            }
+            let Some(name) = all.lower_name(at) else { continue };
             let items = all.inside(at + 1).map(Cursor::items).unwrap_or_default();
 
             // On PostgreSQL a column wins over a variable of the same name. So a plain name passes no value if the statement has
@@ -503,9 +481,11 @@ impl Code {
             let passed = if is_procedure { names.collect() } else { Vec::new() };
 
             // In a call, the part before the name is a schema. In `bill.total` it is a table, so the name has no schema.
-            let schema = (first < at && (all.is_call(at) || is_procedure)).then(|| all.lower_name(at - 2));
-            let qualifier = schema
-                .map_or(Qualifier::Absent, |schema| schema.map_or(Qualifier::Unknown, Qualifier::Schema));
+            let qualifier = if is_qualified && is_explicit_call {
+                all.lower_name(at - 2).map_or(Qualifier::Unknown, Qualifier::Schema)
+            } else {
+                Qualifier::Absent
+            };
             self.calls.push(Call {
                 name,
                 qualifier,
@@ -535,7 +515,65 @@ enum Duplicates {
     MayBeHandled,
 }
 
-/// Whether a block may write this source.
+/// The outline's blocks, if each of these tokens lies in one. Otherwise the parser has missed a part of the statement.
+fn blocks_covering<'o>(outline: &'o Outline<'_>, keywords: &[usize]) -> Option<&'o [Block]> {
+    let blocks = outline.blocks().ok()?;
+    let is_covered = |at: &usize| {
+        blocks.iter().any(|block| {
+            block.span.contains(at) || block.locking.iter().any(|clause| clause.span.contains(at))
+        })
+    };
+    keywords.iter().all(is_covered).then_some(blocks)
+}
+
+/// Each name among the tokens, together with the parts that dots join to it, such as `shop.orders`.
+fn dotted_names(all: Cursor<'_>) -> impl Iterator<Item = Cursor<'_>> {
+    let starts = all.indexes().filter(move |at| all.is_name(*at) && !all.follows_punct(*at, b'.'));
+    starts.map(move |at| all.dotted_name(at))
+}
+
+/// The names in a list such as `(a, b)`. `None` if there is no list, or if it has an expression.
+fn plain_columns(list: Cursor<'_>) -> Option<BTreeSet<String>> {
+    let name = |column: Cursor<'_>| column.name(0).filter(|_| column.len() == 1);
+    list.tuple()?.into_iter().map(name).collect()
+}
+
+/// Whether the block locks all rows that it uses of this source: it is the only table of a locking read, or the target of a
+/// write. The target of a MERGE or of a MySQL join is also read.
+fn is_locked(outline: &Outline<'_>, block: &Block, source: &Source) -> bool {
+    let is_only_source = block.sources.len() == 1;
+    if is_only_source && !block.locking.is_empty() {
+        return true;
+    }
+    let is_written =
+        block.verb.writes() && block.verb != Verb::Merge && std::ptr::eq(source, &block.sources[0]);
+    is_written && (is_only_source || !outline.may_assign_joined_tables())
+}
+
+/// Whether the block locks each row that it finds in this source, which makes its search `RowUse::Locked`. The statement then
+/// notices a change that has made a row match, and can miss only a row that no longer matches. Otherwise both kinds of change
+/// matter.
+fn locks_each_match(outline: &Outline<'_>, block: &Block, source: &Source) -> bool {
+    // In a MERGE or a join, a row that matches may keep another from being written or inserted.
+    if block.verb == Verb::Merge {
+        return false;
+    }
+    let is_target = is_target(outline, block, source);
+    if block.sources.len() == 1 {
+        return is_target || !block.locking.is_empty();
+    }
+
+    // So in a join, the table must certainly be the one written. That is PostgreSQL's first table, or the only table in a MySQL
+    // inner join with derived tables or functions.
+    let is_only_table = block
+        .sources
+        .iter()
+        .all(|other| other.join == Join::Inner && (other.table().is_none() || std::ptr::eq(other, source)));
+    is_target && (is_only_table || !outline.may_assign_joined_tables())
+}
+
+/// Whether a block may write this source. On MySQL, an UPDATE or DELETE may change any table of its join. On PostgreSQL it changes
+/// only the first.
 fn is_target(outline: &Outline<'_>, block: &Block, source: &Source) -> bool {
     block.verb.writes() && (outline.may_assign_joined_tables() || std::ptr::eq(source, &block.sources[0]))
 }
@@ -561,10 +599,18 @@ fn unchanged_values(used: SourceUse<'_>, search: &Search) -> Option<InsertedValu
         .predicate
         .conjuncts()
         .filter(|(column, _)| !assigned.contains(&column.to_lowercase()));
-    let (columns, row): (Vec<_>, Vec<_>) = equalities
-        .filter_map(|(column, test)| Some((column.to_owned(), Some(test.only_value()?.clone()))))
-        .unzip();
+    let mut columns = Vec::new();
+    let mut row = Vec::new();
+    for (column, test) in equalities {
+        if let Some(value) = test.only_value() {
+            columns.push(column.to_owned());
+            row.push(Some(value.clone()));
+        }
+    }
 
     // If a variable in the condition may really be a column (`search.variables`), the equalities are not certain.
-    (!columns.is_empty() && search.variables.is_empty()).then(|| InsertedValues { columns, rows: vec![row] })
+    if columns.is_empty() || !search.variables.is_empty() {
+        return None;
+    }
+    Some(InsertedValues { columns, rows: vec![row] })
 }

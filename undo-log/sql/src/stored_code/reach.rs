@@ -232,7 +232,8 @@ impl StoredCode {
             // The searches in the client's own text are left out if its plan has already waited for their rows.
             let is_wanted =
                 run.origin != Origin::Statement || wanted != Wanted::Searches(OwnSearches::Awaited);
-            for search in if wanted == Wanted::Reads { &run.code.reads } else { &run.code.searches } {
+            let searches = if wanted == Wanted::Reads { &run.code.reads } else { &run.code.searches };
+            for search in searches {
                 walk.add_search(Search { origin: run.origin, ..search.given(value_of) }, is_wanted);
             }
             for call in &run.code.calls {
@@ -296,8 +297,10 @@ impl<'c> Walk<'c> {
     /// Queues a run, unless the same one was seen before. It drops the constants of variables that the code assigns.
     fn run(&mut self, code: &'c Code, mut constants: Constants, origin: Origin) {
         // An assignment to `new` also changes `new.id`.
-        let is_assigned =
-            |name: &str| name.split('.').take(1).chain([name]).any(|part| code.assigned.contains(part));
+        let is_assigned = |name: &str| {
+            let record = name.split_once('.').map_or(name, |(record, _)| record);
+            code.assigned.contains(name) || code.assigned.contains(record)
+        };
 
         // After `MAX_RUNS` runs no constant is kept, so that each further body is followed at most once for each origin.
         constants.retain(|name, _| self.seen.len() < MAX_RUNS && !is_assigned(name));
@@ -360,7 +363,9 @@ impl<'c> Walk<'c> {
             self.run_policies(&search.name, &Qualifier::of(&search), search.origin);
 
             // A search behind a view is always wanted, because the statement's plan does not see that table.
-            self.found.extend((is_wanted || !passed.is_empty()).then_some(search));
+            if is_wanted || !passed.is_empty() {
+                self.found.insert(search);
+            }
         }
     }
 
@@ -405,36 +410,19 @@ impl<'c> Walk<'c> {
                         triggers.push(trigger)
                     }
                     Definition::View(view) => {
-                        let behind = view.tables().map(|search| {
-                            (
-                                search.name.as_str(),
-                                search.schema.clone().map_or(Qualifier::Unknown, Qualifier::Schema),
-                            )
-                        });
-                        open.extend(
-                            behind
-                                .filter(|table| tables.insert(table.clone()))
-                                .map(|(name, qualifier)| (name, qualifier, None)),
-                        );
+                        for search in view.tables() {
+                            let qualifier =
+                                search.schema.clone().map_or(Qualifier::Unknown, Qualifier::Schema);
+                            if tables.insert((search.name.as_str(), qualifier.clone())) {
+                                open.push((search.name.as_str(), qualifier, None));
+                            }
+                        }
                     }
                     Definition::Policy(code) => self.run(code, Constants::new(), Origin::Code),
                     Definition::Trigger(_) | Definition::Routine(_) => {}
                 }
             }
-            // Every trigger sees what a BEFORE trigger has made of the row. So collect the names that those triggers may change,
-            // by an assignment or through a CALL. The row's constants hold only if none changes all of `new`, and none returns
-            // another row, which the special name `RETURNED_ROW` stands for.
-            let before = triggers
-                .iter()
-                .filter(|trigger| trigger.timing == Timing::Before)
-                .map(|trigger| &trigger.routine.code);
-            let changed = BTreeSet::from_iter(before.flat_map(|code| {
-                code.assigned
-                    .iter()
-                    .chain(code.calls.iter().flat_map(|call| &call.passed))
-                    .map(String::as_str)
-            }));
-            let keeps_row = !changed.contains("new") && !changed.contains(RETURNED_ROW);
+            let changed = changed_before_storing(&triggers);
 
             // Run each trigger once for each row of `values`, with that row's constants as `new.column` and `old.column`. An
             // INSERT has its listed rows there. An UPDATE or DELETE has one row, with the columns that its condition fixes and
@@ -454,28 +442,10 @@ impl<'c> Walk<'c> {
                             Some(name) => column_named(&routine.parameters, name),
                             None => routine.parameters.get(position),
                         };
-                        let Some((column, value)) =
-                            column.and_then(|one| Some((one, passed(argument, one, value_of)?)))
-                        else {
-                            continue;
-                        };
-                        // The values of an UPDATE or DELETE come from its condition. Under a collation, `name = 'a'` does not
-                        // tell which text the row has: it may be `'A'`.
-                        let is_known = write.event == Event::Insert
-                            || !matches!(column.value_type, Some(ValueType::Text(_)));
-
-                        // An INSERT has no `old`, and a DELETE has no `new`. `new.column` is unknown if a BEFORE trigger may
-                        // change it.
-                        let new = format!("new.{}", column.name);
-                        if is_known && write.event != Event::Insert {
-                            constants.insert(format!("old.{}", column.name), value.clone());
-                        }
-                        if is_known
-                            && write.event != Event::Delete
-                            && keeps_row
-                            && !changed.contains(new.as_str())
-                        {
-                            constants.insert(new, value);
+                        let Some(column) = column else { continue };
+                        let Some(value) = passed(argument, column, value_of) else { continue };
+                        for variable in variables_with_value(column, write.event, &changed) {
+                            constants.insert(variable, value.clone());
                         }
                     }
                     self.run(&routine.code, constants, origin);
@@ -483,6 +453,41 @@ impl<'c> Walk<'c> {
             }
         }
     }
+}
+
+/// The names that the BEFORE triggers among these may change, by an assignment or through a CALL. Every trigger sees what they
+/// have made of the row.
+fn changed_before_storing<'c>(triggers: &[&'c Trigger]) -> BTreeSet<&'c str> {
+    let mut changed = BTreeSet::new();
+    for trigger in triggers.iter().filter(|trigger| trigger.timing == Timing::Before) {
+        let code = &trigger.routine.code;
+        changed.extend(code.assigned.iter().map(String::as_str));
+        changed.extend(code.calls.iter().flat_map(|call| &call.passed).map(String::as_str));
+    }
+    changed
+}
+
+/// Which of a trigger's variables `old.column` and `new.column` certainly have the value that the write gives for the column.
+fn variables_with_value(column: &Parameter, event: Event, changed: &BTreeSet<&str>) -> Vec<String> {
+    // The values of an UPDATE or DELETE come from its condition. Under a collation, `name = 'a'` does not tell which text the row
+    // has: it may be `'A'`.
+    let mut variables = Vec::new();
+    if event != Event::Insert && matches!(column.value_type, Some(ValueType::Text(_))) {
+        return variables;
+    }
+
+    // An INSERT has no `old`, and a DELETE has no `new`.
+    if event != Event::Insert {
+        variables.push(format!("old.{}", column.name));
+    }
+
+    // A BEFORE trigger may change the column or all of `new`, or return another row.
+    let new = format!("new.{}", column.name);
+    let may_be_changed = [new.as_str(), "new", RETURNED_ROW].iter().any(|name| changed.contains(name));
+    if event != Event::Delete && !may_be_changed {
+        variables.push(new);
+    }
+    variables
 }
 
 /// The column with this name. An exact match wins, because PostgreSQL's names are case-sensitive and MySQL's are not.

@@ -42,7 +42,9 @@ pub(crate) fn collect(
     // A shorter text can have neither a list to abridge nor too many parentheses.
     let may_exceed = sql.len() > LISTED;
     // The innermost open list, the lists around it, and a buffer for one element's shape.
-    let (mut list, mut enclosing, mut shape) = (List::default(), Vec::new(), Vec::new());
+    let mut list = List::default();
+    let mut enclosing = Vec::new();
+    let mut shape = Vec::new();
     for token in stream {
         let token = token?;
         if all.len() == MAX_TOKENS {
@@ -67,7 +69,8 @@ pub(crate) fn collect(
                         false => drop(list.shapes.insert(shape.clone())),
                     }
                 }
-                (list.element, list.count) = (all.len(), list.count + 1);
+                list.element = all.len();
+                list.count += 1;
             }
             _ => {}
         }

@@ -180,7 +180,7 @@ fn are_start_options(tokens: Cursor<'_>) -> bool {
 
 /// `[WORK] [AND [NO] CHAIN] [[NO] RELEASE]` after COMMIT or ROLLBACK.
 fn completion(tokens: Cursor<'_>) -> Result<Completion, Unsupported> {
-    let options = tokens.skip(1 + usize::from(tokens.is(1, "WORK")));
+    let options = after_work(tokens);
     let words =
         options.indexes().map(|at| String::from_utf8_lossy(options.spelling(at)).to_ascii_uppercase());
     match Vec::from_iter(words).join(" ").as_str() {
@@ -191,11 +191,17 @@ fn completion(tokens: Cursor<'_>) -> Result<Completion, Unsupported> {
     }
 }
 
+/// The tokens after `COMMIT [WORK]` or `ROLLBACK [WORK]`.
+fn after_work(tokens: Cursor<'_>) -> Cursor<'_> {
+    tokens.skip(if tokens.is(1, "WORK") { 2 } else { 1 })
+}
+
 fn rollback(tokens: Cursor<'_>) -> Class {
-    let rest = tokens.skip(1 + usize::from(tokens.is(1, "WORK")));
+    let rest = after_work(tokens);
     if rest.is(0, "TO") {
         // The keyword SAVEPOINT is optional. If nothing follows it, it is the savepoint's name.
-        let name = rest.skip(1 + usize::from(rest.is(1, "SAVEPOINT") && rest.len() > 2));
+        let has_keyword = rest.is(1, "SAVEPOINT") && rest.len() > 2;
+        let name = rest.skip(if has_keyword { 2 } else { 1 });
         return savepoint("ROLLBACK TO", name, Class::RollbackTo);
     }
     completion(tokens).map_or_else(Class::Unsupported, Class::Rollback)

@@ -57,7 +57,7 @@ pub fn check_update_key(sql: &str, mode: SqlMode, write: &Write, at: usize) -> R
     if let Some(name) = names.find(|name| write.assigned[..at].iter().any(|one| same(one, name))) {
         return Err(refusal(format!("{name}, which it assigns earlier,")));
     }
-    unchanging(sql, mode, write, value).map_err(refusal)
+    check_deterministic(sql, mode, write, value).map_err(refusal)
 }
 
 /// Refuses an INSERT's key expression that cannot be evaluated in advance.
@@ -68,7 +68,7 @@ pub fn check_insert_key(
     value: &Value,
     column: &str,
 ) -> Result<(), Unsupported> {
-    unchanging(sql, mode, write, value).map_err(|why| {
+    check_deterministic(sql, mode, write, value).map_err(|why| {
         Unsupported::new(format!(
             "an INSERT that computes its key column {column} from {why} (use a literal or a parameter)"
         ))
@@ -95,9 +95,10 @@ pub fn evaluation(text: &str, mode: SqlMode, write: &Write) -> Evaluation {
     let all = list.cursor();
 
     // Classify one token. `calls` says whether it calls any of the listed functions.
-    let of = |at: usize| {
-        let has_effect = calls(all, at, "SLEEP GET_LOCK RELEASE_LOCK BENCHMARK SETVAL LASTVAL")
-            || calls(all, at, "LAST_INSERT_ID") && !reads_last_id(all, at);
+    let classify = |at: usize| {
+        let sets_last_id = calls(all, at, "LAST_INSERT_ID") && !reads_last_id(all, at);
+        let has_effect =
+            sets_last_id || calls(all, at, "SLEEP GET_LOCK RELEASE_LOCK BENCHMARK SETVAL LASTVAL");
         if has_effect || is_changing_variable(all, at, write) {
             Evaluation::Impossible
         } else if advances_sequence(all, at) {
@@ -113,8 +114,8 @@ pub fn evaluation(text: &str, mode: SqlMode, write: &Write) -> Evaluation {
     // writes is refused elsewhere.
     let may_take_id =
         !write.has_query && write.rows.query.is_none() && unknown_calls(all, PURE).next().is_some();
-    let least = if may_take_id { Evaluation::Once } else { Evaluation::Repeatable };
-    all.indexes().map(of).fold(least, Evaluation::max)
+    let at_least = if may_take_id { Evaluation::Once } else { Evaluation::Repeatable };
+    all.indexes().map(classify).fold(at_least, Evaluation::max)
 }
 
 /// Whether this token is a variable whose value may differ when the statement runs. A system variable always counts. A user
@@ -130,7 +131,7 @@ fn reads_last_id(tokens: Cursor<'_>, at: usize) -> bool {
 }
 
 /// Fails with the part of the expression that is not deterministic.
-fn unchanging(sql: &str, mode: SqlMode, write: &Write, value: &Value) -> Result<(), String> {
+fn check_deterministic(sql: &str, mode: SqlMode, write: &Write, value: &Value) -> Result<(), String> {
     let list = token_list(&sql[value.span.clone()], mode).map_err(|e| e.to_string())?;
     let all = list.cursor();
     for at in all.indexes() {

@@ -29,7 +29,7 @@ pub(super) fn control(tokens: Cursor<'_>, mode: SqlMode) -> Option<Result<Contro
         let may_assign =
             |at: usize| tokens.spells(at, "INTO") || is_ours(at) && tokens.is_punct(at + 1, b':');
         let what = "assigning @atone_xid outside a SET statement";
-        return tokens.indexes().any(may_assign).then(|| Err(Unsupported::control(what)));
+        return if tokens.indexes().any(may_assign) { Some(Err(Unsupported::control(what))) } else { None };
     };
     // The statement names a function. `Control::of_call` checks the form of the SELECT, and uses the two closures below. `read`
     // reads one argument, which is one token, or `_binary` and one token. `takes_bytes` says that the function accepts binary
@@ -64,9 +64,11 @@ fn set(tokens: Cursor<'_>, at: usize) -> Result<Control, Unsupported> {
     const WRONG: &str =
         "SET @atone_xid with anything but one literal, '', NULL or ? (and nothing else in the statement)";
     // The tokens are `SET`, the variable, an optional `:`, `=` and the value. `sign` is the index of the `=`.
-    let sign = 2 + usize::from(tokens.is_punct(2, b':'));
-    let is_plain = at == 1 && tokens.is_punct(sign, b'=') && tokens.len() == sign + 2;
-    let value = is_plain.then(|| argument(tokens.sql(), &tokens.tokens()[sign + 1], &mut 0)).flatten();
+    let sign = if tokens.is_punct(2, b':') { 3 } else { 2 };
+    if at != 1 || !tokens.is_punct(sign, b'=') || tokens.len() != sign + 2 {
+        return Err(Unsupported::control(WRONG));
+    }
+    let value = argument(tokens.sql(), &tokens.tokens()[sign + 1], &mut 0);
     let arguments = vec![value.ok_or_else(|| Unsupported::control(WRONG))?];
     Ok(Control { function: Function::SetXid, arguments, column: None })
 }
@@ -128,7 +130,8 @@ fn bytes(sql: &[u8], mode: SqlMode, token: &Token) -> Option<Vec<u8>> {
         (Kind::Number, [b'x' | b'X', b'\'', digits @ .., b'\'']) => const_hex::decode(digits).ok(),
         (Kind::Number, [b'0', b'x', digits @ ..]) => {
             // `0xabc` has an odd number of digits, and means `0x0abc`.
-            const_hex::decode([&b"0"[..digits.len() % 2], digits].concat()).ok()
+            let padding: &[u8] = if digits.len() % 2 == 1 { b"0" } else { b"" };
+            const_hex::decode([padding, digits].concat()).ok()
         }
         _ => None,
     }

@@ -53,7 +53,7 @@ pub(super) fn confirm(outline: &Outline<'_>, block: &Block, write: &Write) -> Re
         (Verb::Delete, Statement::Delete(delete)) => same_delete(delete, write),
         _ => false,
     };
-    agreed.then_some(()).ok_or_else(|| Unsupported::new("a statement with ambiguous syntax"))
+    if agreed { Ok(()) } else { Err(Unsupported::new("a statement with ambiguous syntax")) }
 }
 
 /// Parses the statement with sqlparser, after replacing the `omitted` parts.

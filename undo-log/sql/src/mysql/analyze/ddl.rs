@@ -59,8 +59,8 @@ pub fn widens_column(created: &str, new: &Redefinition) -> bool {
     let definitions: Option<Vec<&str>> = new.spellings.iter().map(old).collect();
     let Some(old) = definitions.and_then(|mut all| all.pop()).map(str::as_bytes) else { return false };
 
-    // `false` selects the rules of MySQL, and not those of PostgreSQL.
-    tokens(old, SqlMode::default()).is_ok_and(|tokens| new.widens(old, &tokens, false))
+    let is_postgres = false;
+    tokens(old, SqlMode::default()).is_ok_and(|tokens| new.widens(old, &tokens, is_postgres))
 }
 
 /// The tables that a LOCK TABLES locks for writing.
@@ -134,14 +134,21 @@ fn altered(tokens: Cursor<'_>) -> Option<Taken> {
     if let Some(extension) = additive(clauses.sql(), clauses.tokens()) {
         return Some(Taken::Extended(table, extension));
     }
-    // Two clauses take a second table: `EXCHANGE PARTITION … WITH TABLE`, and MariaDB's `CONVERT TABLE … TO PARTITION`.
-    // `before_other` is the token before that `TABLE`.
-    let before_other =
-        if clauses.is(0, "EXCHANGE") { clauses.find("WITH") } else { clauses.is(0, "CONVERT").then_some(0) };
-    let other =
-        before_other.filter(|at| clauses.is(at + 1, "TABLE")).and_then(|at| TableName::at(clauses, at + 2));
+    let other = second_table(clauses);
     let parents = referenced(clauses, &table);
     Some(Taken::Tables([table].into_iter().chain(other).chain(parents).collect()))
+}
+
+/// The other table in `EXCHANGE PARTITION … WITH TABLE`, or in MariaDB's `CONVERT TABLE … TO PARTITION`.
+fn second_table(clauses: Cursor<'_>) -> Option<TableName> {
+    let keyword = if clauses.is(0, "EXCHANGE") {
+        clauses.find("WITH")? + 1
+    } else if clauses.is(0, "CONVERT") {
+        1
+    } else {
+        return None;
+    };
+    if clauses.is(keyword, "TABLE") { TableName::at(clauses, keyword + 1) } else { None }
 }
 
 /// Reads what follows CREATE.
@@ -153,7 +160,9 @@ fn created(tokens: Cursor<'_>) -> Option<Taken> {
         let definition = after_if_exists(tokens.skip(1));
         let table = TableName::at(definition, 0)?;
         let mut tables = referenced(definition, &table);
-        tables.extend(replaces.then_some(table));
+        if replaces {
+            tables.push(table);
+        }
         (!tables.is_empty()).then_some(Taken::Tables(tables))
     } else if replaces && tokens.is(0, "DATABASE SCHEMA") {
         Some(Taken::Schema(tokens.name(1)?))

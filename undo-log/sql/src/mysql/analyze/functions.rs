@@ -28,31 +28,40 @@ const MAX_NAMES: usize = 50_000;
 
 /// The names in a text of any size. None if any cannot be read, or if there are too many.
 pub fn names_in(sql: &[u8], mode: SqlMode) -> Option<Names> {
-    // `last` is the previous token. `after_into` is true while the tokens form the dotted name that follows INTO.
-    let (mut tokens, mut last) = (stream(sql, mode).peekable(), None);
-    let (mut found, mut after_into) = (Names::default(), false);
+    let mut tokens = stream(sql, mode).peekable();
+    let mut found = Names::default();
+    let mut previous = None;
+
+    // This is true while the tokens form the dotted name that follows INTO.
+    let mut after_into = false;
     while let Some(token) = tokens.next() {
         let token = token.ok()?;
-        let qualified = last.replace(token).is_some_and(|before| before.is_punct(sql, b'.'));
+        let qualified = previous.replace(token).is_some_and(|before| before.is_punct(sql, b'.'));
         if !matches!(token.kind, Kind::Word | Kind::Quoted) {
             after_into &= token.is_punct(sql, b'.');
             continue;
         }
         let name = token.name(sql, Dialect::MySql)?.to_lowercase();
         let next = tokens.peek().and_then(|next| next.as_ref().ok());
+        let precedes_dot = next.is_some_and(|next| next.is_punct(sql, b'.'));
+        let precedes_parenthesis = next.is_some_and(|next| next.is_punct(sql, b'('));
+
         // The parenthesis after the table of an INSERT opens its column list.
         let is_target = after_into;
-        after_into = is_target && next.is_some_and(|t| t.is_punct(sql, b'.'))
-            || !qualified && token.is_word(sql, "INTO");
-        if !is_target && next.is_some_and(|t| t.is_punct(sql, b'(')) {
+        let is_into = !qualified && token.is_word(sql, "INTO");
+        after_into = is_into || (is_target && precedes_dot);
+        if precedes_parenthesis && !is_target {
             // A name is native only if written plainly. Quoted, qualified or followed by a space, it may be a
             // stored function.
-            let plain = token.kind == Kind::Word && !qualified;
-            let adjacent = next.is_some_and(|t| t.start == token.end);
-            if !(plain && (RESERVED_NAMES.contains(&*name) || adjacent && BUILTIN_NAMES.contains(&*name))) {
+            let is_bare_word = token.kind == Kind::Word && !qualified;
+            let touches_parenthesis = next.is_some_and(|next| next.start == token.end);
+            let is_native = is_bare_word
+                && (RESERVED_NAMES.contains(&*name)
+                    || (touches_parenthesis && BUILTIN_NAMES.contains(&*name)));
+            if !is_native {
                 add(&mut found.called, name.clone())?;
             }
-        } else if next.is_some_and(|t| t.is_punct(sql, b'.')) {
+        } else if precedes_dot {
             add(&mut found.qualifiers, name.clone())?;
         }
         add(&mut found.all, name)?;
@@ -73,7 +82,9 @@ fn add(names: &mut Vec<String>, name: String) -> Option<()> {
     if names.len() == 2 * MAX_NAMES {
         names.sort_unstable();
         names.dedup();
-        return (names.len() <= MAX_NAMES).then_some(());
+        if names.len() > MAX_NAMES {
+            return None;
+        }
     }
     Some(())
 }

@@ -177,7 +177,11 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
         return None;
     }
     let single = block.sources.len() == 1;
-    let calls_unknown = calls_unknown_function(outline.part(&block.span), known)?;
+    let calls_unknown = match classify_calls(outline.part(&block.span), known) {
+        Calls::Deterministic => false,
+        Calls::Harmless => true,
+        Calls::Unrepeatable => return None,
+    };
 
     // The second run of a join evaluates its conditions again, and a function whose result is unknown may then give another one.
     if calls_unknown && !single {
@@ -209,15 +213,17 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
     let skips = clause.wait == LockWait::SkipLocked;
     let has_plain_on =
         block.sources.iter().zip(&items).all(|(source, item)| source.join != Join::Left || item.on.is_some());
-    if skips && (has_join(Join::Right) || !has_plain_on && tables != items[..1]) {
+    let lacks_on = || !has_plain_on && tables != items[..1];
+    if skips && (has_join(Join::Right) || lacks_on()) {
         return None;
     }
 
     // Per-table keys cannot exclude the join rows that an offset skipped, because other matches share those keys. The same holds
     // for the matches that SKIP LOCKED has left out of a LEFT JOIN. The second run then needs the keys of all tables of each
     // match, so all must be locked. `LIMIT offset, count` has two items.
-    let passes_rows = offset.is_some() || limit.items().len() > 1;
-    let by_matches = passes_rows && !single || skips && tables.iter().any(|table| table.on.is_some());
+    let has_offset = offset.is_some() || limit.items().len() > 1;
+    let skips_in_left_join = skips && tables.iter().any(|table| table.on.is_some());
+    let by_matches = (has_offset && !single) || skips_in_left_join;
     if by_matches && !items.iter().all(|item| tables.contains(item)) {
         return None;
     }
@@ -247,7 +253,7 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
         positions,
         nested: None,
     };
-    (locking.plain || !locking.varies()).then_some(locking)
+    if merges_rows && locking.varies() { None } else { Some(locking) }
 }
 
 /// Whether a block has nothing that groups its rows, compares them in a window, or sends them elsewhere.
@@ -265,27 +271,36 @@ fn has_aggregate(expression: Cursor<'_>) -> bool {
     expression.indexes().any(|at| calls(expression, at, AGGREGATES))
 }
 
-/// Classifies a read by the functions that it calls. `Some(false)`: all are built in and deterministic. `Some(true)`: it calls
-/// one of [`KnownFunctions::others`], which is harmless, but whose result is unknown.
-///
-/// `None` if it calls any other function, or if two runs may find different rows because of a variable or a function such as `RAND()`.
-fn calls_unknown_function(read: Cursor<'_>, known: KnownFunctions<'_>) -> Option<bool> {
+/// The worst kind of function that a read calls.
+enum Calls {
+    /// All are built in and deterministic.
+    Deterministic,
+    /// One is among [`KnownFunctions::others`]. It writes and locks nothing, but its result is unknown.
+    Harmless,
+    /// One is not known at all, or two runs may find different rows because of a variable or a function such as `RAND()`.
+    Unrepeatable,
+}
+
+fn classify_calls(read: Cursor<'_>, known: KnownFunctions<'_>) -> Calls {
     if read.indexes().any(|at| read.kind(at) == Some(Kind::Variable) || is_volatile(read, at)) {
-        return None;
+        return Calls::Unrepeatable;
     }
-    let mut is_unknown = false;
+    let mut worst = Calls::Deterministic;
 
     // `unknown_calls` leaves out the functions that all servers have built in, and here also the word `INDEX`, because the hint
     // `FORCE INDEX (a)` is no call.
     for at in unknown_calls(read, "INDEX") {
         // `is` matches only a bare word, because in quotes the name of a built-in function may mean a stored one. The same holds
-        // after a schema. Any other name must be in `others`, or the result is `None`.
-        if !read.is(at, known.builtins.names()) {
-            read.lower_name(at).filter(|name| known.others.contains(name))?;
-            is_unknown = true;
+        // after a schema.
+        if read.is(at, known.builtins.names()) {
+            continue;
         }
+        if !read.lower_name(at).is_some_and(|name| known.others.contains(&name)) {
+            return Calls::Unrepeatable;
+        }
+        worst = Calls::Harmless;
     }
-    Some(is_unknown)
+    worst
 }
 
 /// One item of the FROM clause, as a table that can be locked. `None` unless it is a whole table, without a PARTITION clause

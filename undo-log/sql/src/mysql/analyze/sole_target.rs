@@ -9,7 +9,7 @@ use crate::{
 /// The table that a write changes. `None` unless it is one INSERT or REPLACE, or one UPDATE or DELETE without a join or a WITH
 /// clause.
 pub fn sole_target_of(outline: &Outline<'_>) -> Option<TableName> {
-    written_table(outline).filter(|_| !outline.has_version_comment())
+    if outline.has_version_comment() { None } else { written_table(outline) }
 }
 
 /// Like [`sole_target_of`], also if the write has a version comment that every server runs.
@@ -17,8 +17,11 @@ pub(super) fn written_table(outline: &Outline<'_>) -> Option<TableName> {
     let block = outline.sole_block().filter(|block| block.verb.writes())?;
 
     // `deleted` is the target list of the multi-table form, `DELETE a FROM …`.
-    let is_sole = block.sources.len() <= 1 && block.deleted.is_empty();
-    TableName::of(outline.part(block.target().filter(|_| is_sole)?.0))
+    if block.sources.len() > 1 || !block.deleted.is_empty() {
+        return None;
+    }
+    let (name, _) = block.target()?;
+    TableName::of(outline.part(name))
 }
 
 /// Like [`sole_target_of`], for a text.

@@ -30,7 +30,10 @@ impl CodeEffects {
     /// Reads a body as it was written, under the `sql_mode` of its creation. The error says why its writes cannot be known. It is
     /// a phrase without a subject, such as "calls a procedure".
     pub fn under(body: &str, mode: SqlMode) -> Result<Self, &'static str> {
-        let list = token_list(body, mode).ok().filter(|_| !body.is_empty()).ok_or(UNREADABLE)?;
+        if body.is_empty() {
+            return Err(UNREADABLE);
+        }
+        let list = token_list(body, mode).map_err(|_| UNREADABLE)?;
         Ok(Self { names: names_in(body.as_bytes(), mode).ok_or(UNREADABLE)?, ..effects(list.cursor())? })
     }
 }
@@ -45,7 +48,8 @@ pub fn body_of_definition(definition: &str, mode: SqlMode) -> Option<&str> {
         all.find("EACH")? + 2
     } else {
         // The body follows the name, and the parameter list if there is one.
-        let after_name = all.end_of_name(kind + 1 + usize::from(all.is_phrase(kind, "PACKAGE BODY"))) + 1;
+        let name = if all.is_phrase(kind, "PACKAGE BODY") { kind + 2 } else { kind + 1 };
+        let after_name = all.end_of_name(name) + 1;
         if all.is_punct(after_name, b'(') { all.next(after_name) } else { after_name }
     };
     // The body's first token may be inside a version comment, `/*!50003 … */`. The text starts right after the previous token, so

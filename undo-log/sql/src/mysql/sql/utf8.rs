@@ -25,10 +25,12 @@ pub fn without_escapes(sql: &str) -> Option<String> {
 
 /// The text with each string for which `unclear` is true as a hexadecimal literal. `None` if that could change its meaning.
 fn in_digits(sql: &[u8], mode: SqlMode, charset: &str, unclear: &dyn Fn(&[u8]) -> bool) -> Option<String> {
-    let (mut tokens, mut last) = (stream(sql, mode).peekable(), None);
+    let mut tokens = stream(sql, mode).peekable();
+    let mut last = None;
     let mut text = String::with_capacity(sql.len() * 2);
     // For each open parenthesis: whether it is inside a function call.
-    let (mut end, mut open) = (0, Vec::new());
+    let mut end = 0;
+    let mut open = Vec::new();
     while let Some(token) = tokens.next() {
         let token = &token.ok()?;
         let before = last.replace(*token);

@@ -6,7 +6,7 @@
 //! SELECT of the statement.
 
 use super::{
-    KnownFunctions, Locking, calls_unknown_function, locked, locking, plain_statement, returns_found_rows,
+    Calls, KnownFunctions, Locking, classify_calls, locked, locking, plain_statement, returns_found_rows,
 };
 use crate::{
     mysql::sql::{SqlMode, outline},
@@ -38,7 +38,9 @@ pub struct Nested {
 pub fn with_inner_clause(sql: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
     let outline = outline(sql, mode).ok()?;
     let (outer, inner) = blocks(&outline)?;
-    inner.clause(ClauseKind::Limit).filter(|_| outline.locking_clauses() == 1)?;
+    if inner.clause(ClauseKind::Limit).is_none() || outline.locking_clauses() != 1 {
+        return None;
+    }
     let clause = outline.bytes(&outer.locking.first()?.span);
     let (before, after) = sql.split_at(outline.bytes(&inner.span).end);
     Some([before, b" ", &sql[clause], after].concat())
@@ -49,7 +51,10 @@ fn blocks<'o>(outline: &'o Outline<'_>) -> Option<(&'o Block, &'o Block)> {
     let outer = plain_statement(outline)?;
     let SourceKind::Derived(query) = &outer.sources.first()?.kind else { return None };
     // Only one parenthesis may stand between FROM and that query.
-    let inner = outline.block_of(query).ok()?.filter(|_| query.start == outer.tables.start + 1)?;
+    if query.start != outer.tables.start + 1 {
+        return None;
+    }
+    let inner = outline.block_of(query).ok()??;
     Some((outer, inner))
 }
 
@@ -92,7 +97,7 @@ pub fn nested_locks(sql: &[u8], mode: SqlMode) -> Option<Locking> {
         if !is_same
             || has_subquery
             || is_selective
-            || calls_unknown_function(outline.part(&outer.span), known)?
+            || !matches!(classify_calls(outline.part(&outer.span), known), Calls::Deterministic)
         {
             return None;
         }

@@ -34,7 +34,8 @@ pub(super) fn positions(
     let mut positions = Vec::new();
     for item in outline.part(&order.body).items() {
         // Drop the direction. A number is a position, and must stand for a plain column.
-        let item = item.before(item.len() - usize::from(item.follows(item.len(), "ASC DESC")));
+        let has_direction = item.follows(item.len(), "ASC DESC");
+        let item = if has_direction { item.before(item.len() - 1) } else { item };
         if let Ok(position) = item.text().parse::<usize>() {
             positions.push((item.bytes(), column_at(&results, position)?.bytes()));
             continue;
@@ -55,8 +56,9 @@ pub(super) fn positions(
 /// The last token of a result, if it may give that a name. A string is its own column name, even without AS.
 fn possible_alias(result: Cursor<'_>) -> Option<Cursor<'_>> {
     let last = result.len().checked_sub(1)?;
-    let may_name = result.kind(last) == Some(Kind::String)
-        || result.is_name(last) && last > 0 && !result.follows_punct(last, b'.');
+    let is_string = result.kind(last) == Some(Kind::String);
+    let is_name_after_expression = result.is_name(last) && last > 0 && !result.follows_punct(last, b'.');
+    let may_name = is_string || is_name_after_expression;
     may_name.then(|| result.one(last))
 }
 

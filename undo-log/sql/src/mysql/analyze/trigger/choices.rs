@@ -91,15 +91,22 @@ fn may_be_null(parts: &[Part], is_nullable: &dyn Fn(&str) -> bool) -> bool {
         }
         Some((_, arguments)) => arguments.iter().any(is_null),
         // A single value, a difference or a condition. A test with IS is never NULL.
-        None => (0..parts.len()).any(|at| match &parts[at] {
-            Part::Column(_, name) => {
-                is_nullable(name) && !parts.get(at + 1).is_some_and(|next| next.is_among("is"))
-            }
-            word if word.is_among("null") => {
-                !parts[..at].last().is_some_and(|previous| previous.is_among("is not"))
-            }
-            word => word.is_among("nullif case"),
-        }),
+        None => (0..parts.len()).any(|at| may_bring_null(parts, at, is_nullable)),
+    }
+}
+
+/// Whether the part at this index may make its expression NULL.
+fn may_bring_null(parts: &[Part], at: usize, is_nullable: &dyn Fn(&str) -> bool) -> bool {
+    match &parts[at] {
+        Part::Column(_, name) => {
+            let is_tested = parts.get(at + 1).is_some_and(|next| next.is_among("is"));
+            is_nullable(name) && !is_tested
+        }
+        word if word.is_among("null") => {
+            let ends_test = at > 0 && parts[at - 1].is_among("is not");
+            !ends_test
+        }
+        word => word.is_among("nullif case"),
     }
 }
 

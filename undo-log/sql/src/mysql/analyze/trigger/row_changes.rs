@@ -100,9 +100,15 @@ impl Term {
         while at < code.len() {
             let of_row = |name, version| Some(Part::Column(version, column_of(code, name, at)?));
             let column = of_row("old", RowVersion::Old).or_else(|| of_row("new", RowVersion::New));
-            let other = Part::Other(code.lower_name(at).unwrap_or_else(|| code.one(at).text().to_owned()));
-            at += if column.is_some() { 3 } else { 1 };
-            parts.push(column.unwrap_or(other));
+            if let Some(column) = column {
+                // It has three tokens, as in `NEW . c`.
+                parts.push(column);
+                at += 3;
+            } else {
+                let text = code.lower_name(at).unwrap_or_else(|| code.one(at).text().to_owned());
+                parts.push(Part::Other(text));
+                at += 1;
+            }
         }
         Self(parts)
     }
@@ -139,14 +145,13 @@ impl Term {
     fn is_symmetric(&self) -> bool {
         // Cut the condition at its parentheses and logical operators. Each piece must compare a column with the same column. An
         // operator has one part for each of its characters.
-        let is_glue = |part: &Part| matches!(part, Part::Other(word) if ["(", ")", "or", "and", "not"].contains(&&**word));
-        self.0.split(is_glue).all(|comparison| match comparison {
+        self.0.split(|part| part.is_among("( ) or and not")).all(|comparison| match comparison {
             [] => true,
             [Part::Column(_, left), signs @ .., Part::Column(_, right)] => {
-                let is = |operator: &str| {
+                let is_spelled = |operator: &str| {
                     signs.iter().cloned().eq(operator.chars().map(|sign| Part::Other(sign.into())))
                 };
-                left == right && ["<>", "!=", "=", "<=>"].into_iter().any(is)
+                left == right && ["<>", "!=", "=", "<=>"].into_iter().any(is_spelled)
             }
             _ => false,
         })
@@ -213,10 +218,13 @@ impl RowChange {
 /// Whether code reads a variable, the time, or another value that does not come from the rows.
 fn is_variable(code: Cursor<'_>, variables: &BTreeSet<String>) -> bool {
     code.indexes().filter(|at| !code.follows_punct(*at, b'.')).any(|at| {
-        code.tokens()[at].kind == Kind::Variable
-            || code.is(at, OF_ENVIRONMENT) && (code.is_punct(at + 1, b'(') || code.is(at, "CURRENT_USER"))
-            || is_clock(code, at)
-            || code.lower_name(at).is_some_and(|name| variables.contains(&name))
+        let is_session_variable = code.tokens()[at].kind == Kind::Variable;
+        let is_local_variable = code.lower_name(at).is_some_and(|name| variables.contains(&name));
+
+        // CURRENT_USER is the only one of these functions that needs no parentheses.
+        let is_called = code.is_punct(at + 1, b'(') || code.is(at, "CURRENT_USER");
+        let reads_environment = code.is(at, OF_ENVIRONMENT) && is_called;
+        is_session_variable || is_local_variable || reads_environment || is_clock(code, at)
     })
 }
 
@@ -240,16 +248,22 @@ fn assignment(outline: &Outline<'_>, item: &Assignment) -> (String, Assigned) {
     // Split the value at `+` and `-`, and take out the term that is the column itself. `reads_only_its_row` accepts only
     // constants, and deterministic built-in functions of `NEW` and `OLD`.
     let mut terms = terms_of(value);
-    let own = terms.iter().position(|(sign, term)| *sign == 1 && is_own(*term)).map(|at| terms.remove(at));
-    let assigned = if own.is_some() && terms.iter().all(|(_, term)| reads_only_its_row(*term)) {
+    let own_term = terms.iter().position(|(sign, term)| *sign == 1 && is_own(*term));
+    if let Some(at) = own_term {
+        terms.remove(at);
+    }
+    let is_sum = own_term.is_some() && terms.iter().all(|(_, term)| reads_only_its_row(*term));
+
+    // The four tokens `VALUES ( c )` stand for the value that an upsert was to insert.
+    let is_inserted_value = value.is(0, "VALUES VALUE") && value.len() == 4;
+
+    // A query is `(SELECT …)` or `IFNULL((SELECT …), …)`.
+    let is_query = value.is(0, "SELECT") || (value.is(0, "IFNULL COALESCE") && value.is(3, "SELECT"));
+    let assigned = if is_sum {
         Assigned::Sum(terms.into_iter().map(|(sign, term)| (sign, Term::of(term))).collect())
-    } else if reads_only_its_row(value) || value.is(0, "VALUES VALUE") && value.len() == 4 {
-        // The four tokens `VALUES ( c )` stand for the value that an upsert was to insert.
+    } else if reads_only_its_row(value) || is_inserted_value {
         Assigned::Value(Term::of(value))
-    } else if own.is_none()
-        && (value.is(0, "SELECT") || value.is(0, "IFNULL COALESCE") && value.is(3, "SELECT"))
-    {
-        // The value is `(SELECT …)` or `IFNULL((SELECT …), …)`.
+    } else if own_term.is_none() && is_query {
         Assigned::Query(Term::of(value))
     } else {
         Assigned::Unknown
@@ -269,10 +283,11 @@ fn terms_of(sum: Cursor<'_>) -> Vec<(i32, Cursor<'_>)> {
         let follows_operand = |at: usize| at > 0 && !is_arithmetic_operator(sum, at - 1);
         let signs = sum.outside_cases().filter(|at| sum.is_any_punct(*at, b"+-") && follows_operand(*at));
         match signs.last().filter(|_| is_arithmetic(sum)) {
-            Some(at) => open.extend([
-                (if sum.is_punct(at, b'-') { -sign } else { sign }, sum.skip(at + 1)),
-                (sign, sum.before(at)),
-            ]),
+            Some(at) => {
+                let right_sign = if sum.is_punct(at, b'-') { -sign } else { sign };
+                open.push((right_sign, sum.skip(at + 1)));
+                open.push((sign, sum.before(at)));
+            }
             None => terms.push((sign, sum)),
         }
     }
@@ -287,18 +302,23 @@ fn is_arithmetic_operator(code: Cursor<'_>, at: usize) -> bool {
 /// is then no sum: `n + NEW.q & 255` means `(n + NEW.q) & 255`.
 fn is_arithmetic(code: Cursor<'_>) -> bool {
     let mut expects_operand = true;
-    code.outside_cases().all(|at| {
+    for at in code.outside_cases() {
         if is_arithmetic_operator(code, at) || code.is_punct(at, b'.') {
             expects_operand = true;
-            return true;
+            continue;
         }
 
         // A parenthesis begins an operand, or has the arguments of a call. A keyword such as AND stands where no operand can.
         let is_parenthesis = code.is_punct(at, b'(');
-        let is_operand = is_parenthesis || code.tokens()[at].kind != Kind::Punct && !code.is(at, "NOT");
+        let is_word_or_value = code.tokens()[at].kind != Kind::Punct && !code.is(at, "NOT");
+        let is_operand = expects_operand && (is_parenthesis || is_word_or_value);
         let has_arguments = is_parenthesis && at > 0 && code.is_call(at - 1);
-        std::mem::take(&mut expects_operand) && is_operand || has_arguments
-    })
+        if !is_operand && !has_arguments {
+            return false;
+        }
+        expects_operand = false;
+    }
+    true
 }
 
 #[cfg(test)]
