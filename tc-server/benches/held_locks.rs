@@ -59,12 +59,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let before = memory("VmRSS")?;
     let now = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
     for number in 0..branches {
-        let (xid, branch) = (Xid::new(now, rand::random()), BranchId::new(rand::random()));
+        let xid = Xid::new(now, rand::random());
+        let branch = BranchId::new(rand::random());
         client.begin(xid, "bench", Duration::from_secs(600)).await?;
         let first = number * KEYS_PER_BRANCH;
         let keys = (first..first + KEYS_PER_BRANCH).map(|n| key(scattered(n))).collect();
-        let (resource, lineage) = ("orders".into(), Lineage::new(7));
-        let (shared, wait, session) = (Vec::new(), Duration::ZERO, 0);
+        let resource = "orders".into();
+        let lineage = Lineage::new(7);
+        let shared = Vec::new();
+        let wait = Duration::ZERO;
+        let session = 0;
         client
             .register(Register {
                 xid,
@@ -82,7 +86,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
             println!("{:>11} locks held", (number + 1) * KEYS_PER_BRANCH);
         }
     }
-    let (after, peak) = (memory("VmRSS")?, memory("VmHWM")?);
+    let after = memory("VmRSS")?;
+    let peak = memory("VmHWM")?;
     let locks = branches * KEYS_PER_BRANCH;
     println!("bytes per lock, at rest:     {}", after.saturating_sub(before) / locks);
     println!("bytes per lock, at the peak: {}", peak.saturating_sub(before) / locks);

@@ -36,18 +36,20 @@ pub fn diagnose_config(config: &Config) -> Vec<Finding> {
     // A locked data directory means that the coordinator is running, so its ports may be in use.
     let used = Directory::is_used(&config.data_dir);
     let in_use = matches!(used, Ok(true));
-    let grpc = port("listen", &config.listen, in_use);
-    let http = port(&format!("{}http", config.prefix()), &config.http, in_use);
+    let grpc = check_port("listen", &config.listen, in_use);
+    let http = check_port(&format!("{}http", config.prefix()), &config.http, in_use);
     let mut found = Vec::new();
-    if let (Ok((grpc, _)), Ok((http, _))) = (&grpc, &http) {
+    if let (Ok(grpc), Ok(http)) = (&grpc, &http) {
         // This loads the certificates and tokens, and refuses an unprotected port beyond loopback unless `insecure` is set.
-        let guarded = Security::new(config, *grpc, *http);
+        let guarded = Security::new(config, grpc.address, http.address);
         found.push(
             guarded.map(|_| "security settings are valid".to_owned()).map_err(|error| error.to_string()),
         );
     }
     // The gRPC address of an embedded coordinator is not configurable.
-    found.extend((!config.embedded).then(|| grpc.map(|(_, text)| text)));
+    if !config.embedded {
+        found.push(grpc.map(|port| port.message));
+    }
 
     // `[otlp]` is the export of traces. `[seata]` is the listener for applications that use the client library of Seata, another
     // coordinator.
@@ -55,18 +57,20 @@ pub fn diagnose_config(config: &Config) -> Vec<Finding> {
         found.push(Err(format!("[{}otlp] {why}", config.prefix())));
     }
     if let Some(seata) = &config.seata {
-        let listener = seata.check().and_then(|()| port("[seata] listen", &seata.listen.to_string(), in_use));
-        found.push(listener.map(|(_, text)| text));
+        let listener =
+            seata.check().and_then(|()| check_port("[seata] listen", &seata.listen.to_string(), in_use));
+        found.push(listener.map(|port| port.message));
         found.extend(nacos::Settings::of(config, seata.listen).err().map(Err));
     }
     found.extend(config.check_members().err().map(Err));
     found.extend(crate::configured_targets::open(&config.targets).err().map(Err));
 
     // Only a running coordinator can say whether rollbacks are blocked.
-    let blocked =
-        http.as_ref().ok().filter(|_| in_use).and_then(|(at, _)| count_blocked(*at, config.tls.is_some()));
-    found.extend(blocked.map(blocked_rollbacks));
-    found.extend([http.map(|(_, text)| text), directory(&config.data_dir, used)]);
+    if in_use && let Ok(http) = &http {
+        found.extend(count_blocked(http.address, config.tls.is_some()).map(blocked_rollbacks));
+    }
+    found.push(http.map(|port| port.message));
+    found.push(directory(&config.data_dir, used));
     found
 }
 
@@ -145,19 +149,27 @@ fn count_blocked(mut http: SocketAddr, tls: bool) -> Option<u64> {
         .map(|count| count as u64)
 }
 
+/// A listening address that has passed its check.
+struct UsablePort {
+    /// As resolved.
+    address: SocketAddr,
+    message: String,
+}
+
 /// Checks that an address is free, or in use by the running coordinator. `in_use` says that one runs. `key` is the setting's
-/// name, for the messages. Returns the resolved address, and the message of the passed check.
-fn port(key: &str, address: &str, in_use: bool) -> Result<(SocketAddr, String), String> {
+/// name, for the messages.
+fn check_port(key: &str, address: &str, in_use: bool) -> Result<UsablePort, String> {
     let wrong = |error: &dyn std::fmt::Display| {
         format!("{key} = \"{address}\": {error}; choose a free address of this machine")
     };
     let at = address.to_socket_addrs().map_err(|error| wrong(&error))?.next();
     let at = at.ok_or_else(|| wrong(&"it resolves to no address"))?;
     match TcpListener::bind(at) {
-        Ok(_) => Ok((at, format!("{key} {at} is free"))),
-        Err(error) if in_use && error.kind() == ErrorKind::AddrInUse => {
-            Ok((at, format!("{key} {at} is in use by the running coordinator")))
-        }
+        Ok(_) => Ok(UsablePort { address: at, message: format!("{key} {at} is free") }),
+        Err(error) if in_use && error.kind() == ErrorKind::AddrInUse => Ok(UsablePort {
+            address: at,
+            message: format!("{key} {at} is in use by the running coordinator"),
+        }),
         Err(error) => Err(wrong(&error)),
     }
 }

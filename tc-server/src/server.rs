@@ -235,7 +235,8 @@ async fn begin(cluster: &Arc<Cluster>, spawner: &Spawner) -> Result<(), NodeErro
     // until it leads. Any other node starts in the background.
     let single_node = me.founder && loaded.voters().keys().all(|voter| *voter == me.node);
     if !single_node {
-        let (cluster, spawned) = (Arc::clone(cluster), spawner.clone());
+        let cluster = Arc::clone(cluster);
+        let spawned = spawner.clone();
         spawner.spawn("node", async move { cluster.start_or_fail(me, loaded, &spawned).await });
         return Ok(());
     }
@@ -278,8 +279,8 @@ impl Running {
 
     /// Checks the targets of this configuration. The returned function makes them replace the current ones.
     pub fn prepare_targets(&self, config: &Config) -> Result<impl FnOnce() + use<>, String> {
-        let (targets, cluster) =
-            (crate::configured_targets::open(&config.targets)?, Arc::clone(&self.cluster));
+        let targets = crate::configured_targets::open(&config.targets)?;
+        let cluster = Arc::clone(&self.cluster);
         Ok(move || cluster.set_targets(targets))
     }
 

@@ -86,7 +86,8 @@ impl Exporter {
         cluster.export_to(queue);
 
         // `failing` says that the last batch was dropped, so that only the first failure of a series is logged.
-        let (exporter, mut failing) = (Arc::new(self), false);
+        let exporter = Arc::new(self);
+        let mut failing = false;
         async move {
             let mut batch = Vec::new();
             while finished.recv_many(&mut batch, BATCH).await > 0 {
@@ -113,7 +114,8 @@ impl Exporter {
     async fn export(self: &Arc<Self>, batch: Arc<[Finished]>) -> Result<(), String> {
         let mut attempts = 0;
         loop {
-            let (exporter, batch) = (Arc::clone(self), Arc::clone(&batch));
+            let exporter = Arc::clone(self);
+            let batch = Arc::clone(&batch);
             let sent = tokio::task::spawn_blocking(move || exporter.send(&batch)).await;
             let Err(failure) = sent.map_err(|error| error.to_string())? else { return Ok(()) };
             attempts += 1;

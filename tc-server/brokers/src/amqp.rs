@@ -87,7 +87,8 @@ impl Amqp {
             .with_delivery_mode(PERSISTENT)
             .with_headers(headers);
         let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
-        let (exchange, key) = (self.exchange.as_str(), self.routing_key.as_deref().unwrap_or(&call.key));
+        let exchange = self.exchange.as_str();
+        let key = self.routing_key.as_deref().unwrap_or(&call.key);
         let sent = channel.basic_publish(exchange.into(), key.into(), options, call.body(), properties);
         let confirmation = sent.await?.await?;
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(channel);

@@ -181,7 +181,9 @@ impl Tree<'_> {
             let (branch, below) =
                 if at + 1 == edges.len() { ("└─ ", "   ") } else { ("├─ ", "│  ") };
             let first = self.expanded.insert(waiter.clone());
-            let (who, time, what) = (self.label(waiter), duration(wait.waiter.waited_ms), awaited(wait));
+            let who = self.label(waiter);
+            let time = duration(wait.waiter.waited_ms);
+            let what = awaited(wait);
             let again = if first { "" } else { " (also listed above)" };
             self.text += &format!("{indent}{branch}{who} has waited {time} for {what}{again}\n");
             if first {
@@ -241,7 +243,9 @@ fn sessions(answer: &api::Sessions) -> String {
 
 fn killed(answer: &api::Killed) -> String {
     let api::Session { resource, origin, xid, .. } = &answer.session;
-    let (resource, connection, xid) = (cell(resource), cell(&origin.connection), cell(xid));
+    let resource = cell(resource);
+    let connection = cell(&origin.connection);
+    let xid = cell(xid);
     let mut text = format!("session {connection} on {resource} killed\n");
     if !xid.is_empty() {
         text +=

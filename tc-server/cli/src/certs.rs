@@ -144,7 +144,8 @@ fn authority(location: &Location, days: u16) -> Result<String, FileError> {
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let end = day(valid(&mut params, days));
     let certificate = params.self_signed(&key)?;
-    let (public, private) = (location.file("authority", "pem"), location.file("authority", "key"));
+    let public = location.file("authority", "pem");
+    let private = location.file("authority", "key");
     files::folder(&location.dir)?;
     files::pair((&public, &certificate.pem()), (&private, &key.serialize_pem()))?;
     Ok(format!(
@@ -167,7 +168,8 @@ fn leaf(
     (names, usages): (Vec<String>, Vec<ExtendedKeyUsagePurpose>),
     days: u16,
 ) -> Result<String, FileError> {
-    let (public, private) = (location.file("authority", "pem"), location.file("authority", "key"));
+    let public = location.file("authority", "pem");
+    let private = location.file("authority", "key");
     let read = |path: &Path| {
         std::fs::read_to_string(path).map_err(|source| FileError::Authority { path: path.to_owned(), source })
     };
@@ -181,7 +183,8 @@ fn leaf(
     params.use_authority_key_identifier_extension = true;
     let end = day(valid(&mut params, days));
     let certificate = params.signed_by(&key, &issuer)?;
-    let (certificate_file, key_file) = (location.file(name, "pem"), location.file(name, "key"));
+    let certificate_file = location.file(name, "pem");
+    let key_file = location.file(name, "key");
     files::pair((&certificate_file, &certificate.pem()), (&key_file, &key.serialize_pem()))?;
     Ok(format!(
         "{}: the certificate ({}), valid until {end}\n{}: its private key\n",

@@ -127,7 +127,8 @@ impl Confirmation {
         }
 
         // `FORCED` is the name of the log file for operators' actions.
-        let (audit, why) = (Audit::new(data_dir, FORCED), self.reason.clone().unwrap_or_default());
+        let audit = Audit::new(data_dir, FORCED);
+        let why = self.reason.clone().unwrap_or_default();
         let event = AuditEvent {
             action: action.into(),
             xid: xid.into(),

@@ -59,7 +59,8 @@ pub(super) fn shown(branch: &api::Branch, rows: &Result<api::BranchRows, CallErr
         text.push_str("  --rows N shows N of them\n");
     }
     if branch.status == "blocked" {
-        let (xid, id) = (cell(&rows.xid), cell(&branch.branch));
+        let xid = cell(&rows.xid);
+        let id = cell(&branch.branch);
         text.push_str(&format!(
             "\n  resolve: atone tx resolve {xid} --branch {id} (--difference | --restore | --keep-current) --preview\n"
         ));

@@ -78,7 +78,8 @@ pub(super) fn transactions(answer: &api::Transactions) -> String {
 /// The output of `atone tx show`: the transaction's fields, branches, dependencies, locks, waits and timeline. `fetched` has the
 /// rows of its branches, by branch id. An *open branch* is a local transaction that has written under the xid and has not ended.
 pub(super) fn transaction(answer: &api::TransactionDetails, fetched: &rows::Fetched) -> String {
-    let (mut text, tx) = (String::new(), &answer.transaction);
+    let tx = &answer.transaction;
+    let mut text = String::new();
     let fields = [
         ("xid", &tx.xid),
         ("name", &tx.name),
@@ -184,7 +185,8 @@ pub(super) fn transaction(answer: &api::TransactionDetails, fetched: &rows::Fetc
 
 /// Describes a branch's session, calls and rows, as far as it has them.
 fn branch(branch: &api::Branch, fetched: &rows::Fetched) -> String {
-    let (mut text, id) = (String::new(), cell(&branch.branch));
+    let id = cell(&branch.branch);
+    let mut text = String::new();
     if let Some(origin) = &branch.origin {
         text += &format!("\nbranch {id}: {}\n", session(origin));
         text.extend(origin.statements.iter().map(|statement| format!("  {}\n", cell(statement))));
@@ -203,7 +205,8 @@ fn branch(branch: &api::Branch, fetched: &rows::Fetched) -> String {
             "compensate" => &branch.compensate,
             _ => &None,
         };
-        let (path, attempts) = (cell(path), cell(&branch.attempts));
+        let path = cell(path);
+        let attempts = cell(&branch.attempts);
         let error = Some(cell(&branch.last_error)).filter(|error| !error.is_empty());
         let error = error.map(|error| format!(", last error: {error}")).unwrap_or_default();
         text += &format!("\nbranch {id}: {operation} {path}, attempts: {attempts}{error}\n");
@@ -248,13 +251,11 @@ pub(super) fn audit(answer: &api::AuditLog) -> String {
 }
 
 pub(super) fn resolved(answer: &api::Resolved) -> String {
-    let [xid, status, branch, now, how] = [
-        cell(&answer.xid),
-        cell(&answer.status),
-        cell(&answer.branch),
-        cell(&answer.branch_status),
-        cell(&answer.how),
-    ];
+    let xid = cell(&answer.xid);
+    let status = cell(&answer.status);
+    let branch = cell(&answer.branch);
+    let now = cell(&answer.branch_status);
+    let how = cell(&answer.how);
     let still = if now == "done" { "" } else { "; still in progress, see atone tx show" };
     format!("{xid} {status}: branch {branch} is {now} ({how}){still}\n")
 }

@@ -108,7 +108,8 @@ impl Audit {
         let mut length = file.metadata()?.len();
         if length > 0 && length + text.len() as u64 > self.most {
             self.rotate()?;
-            (file, length) = (open()?, 0);
+            file = open()?;
+            length = 0;
         }
         // A crash may have left half a line behind.
         let mut end = [b'\n'];

@@ -116,7 +116,9 @@ impl Tokens {
 
 fn parse(line: &str) -> Option<(Holder, Hash)> {
     let mut words = line.split_whitespace();
-    let (name, role, hash) = (words.next()?, words.next()?, words.next()?);
+    let name = words.next()?;
+    let role = words.next()?;
+    let hash = words.next()?;
     let role = [Role::Monitor, Role::View, Role::Operate].into_iter().find(|known| known.as_str() == role)?;
     let hex = hash.strip_prefix("sha256:")?;
     // The decoder would accept a prefix `0x`.

@@ -205,11 +205,14 @@ impl Cluster {
 
         // Start the node's background tasks.
         self.spawn_heartbeats(Arc::clone(&node), spawner);
-        let (candidate, rng) = (Arc::clone(&node), Arc::clone(&self.environment.rng));
+        let candidate = Arc::clone(&node);
+        let rng = Arc::clone(&self.environment.rng);
         spawner.spawn("elections", async move { candidate.run_election_timer(&*rng).await });
-        let (this, watched) = (Arc::clone(self), Arc::clone(&node));
+        let this = Arc::clone(self);
+        let watched = Arc::clone(&node);
         spawner.spawn("raft failure", async move { this.end(watched.failed().await) });
-        let (this, broadcasting) = (Arc::clone(self), Arc::clone(&node));
+        let this = Arc::clone(self);
+        let broadcasting = Arc::clone(&node);
         let compacted = Arc::clone(&node);
         spawner.spawn("snapshots", async move {
             loop {
@@ -251,7 +254,8 @@ impl Cluster {
             // this period.
             let (leading, leadership) = watch::channel(());
             let part = (Arc::clone(&node), node.proposer(term, leadership.clone()));
-            let (path, single_node) = (self.directory.path(), node.members().len() == 1);
+            let path = self.directory.path();
+            let single_node = node.members().len() == 1;
             let former = if single_node { runs::load(path) } else { Vec::new() };
             let leader = Leader::new(part, Arc::clone(&self.inbox), &self.environment, leadership, former);
             // If leadership was lost meanwhile, its starting index could include another leader's entries.

@@ -169,7 +169,9 @@ impl Leader {
         former: Vec<(String, u64)>,
     ) -> Arc<Self> {
         let memory = Mutex::new(Memory::new((environment.rng)()));
-        let (reported, run, since) = (Notify::new(), (environment.rng)(), node.applied());
+        let reported = Notify::new();
+        let run = (environment.rng)();
+        let since = node.applied();
         let clock = Arc::clone(&environment.clock);
         let leader = Arc::new(Self {
             node,
@@ -224,7 +226,8 @@ impl Leader {
     /// The log position to report to proxies. They keep it, so that a coordinator whose data was restored from an older backup
     /// can be recognized.
     pub fn reached(&self) -> LogPosition {
-        let (cluster, run) = (self.node.cluster().to_string(), format!("{:016x}", self.run));
+        let cluster = self.node.cluster().to_string();
+        let run = format!("{:016x}", self.run);
         LogPosition {
             cluster,
             entry: self.applied(),

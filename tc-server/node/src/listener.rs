@@ -70,7 +70,8 @@ impl Acceptor {
     pub fn new(listener: TcpListener, audience: Audience, tls: Option<Arc<Tls>>, users: Users) -> Self {
         let slots =
             if audience == Audience::Operators { MAX_HTTP_CONNECTIONS } else { Semaphore::MAX_PERMITS };
-        let (handshakes, slots) = (FuturesUnordered::new(), Arc::new(Semaphore::new(slots)));
+        let handshakes = FuturesUnordered::new();
+        let slots = Arc::new(Semaphore::new(slots));
         Self { listener, audience, tls, users, handshakes, logged: BTreeMap::new(), slots }
     }
 

@@ -333,7 +333,8 @@ impl Session {
 
     /// Handles a message, in order of arrival. A request is started; anything else takes effect at once.
     fn take(&mut self, message: wire::ProxyMessage) -> Result<(), Status> {
-        let (id, leader) = (message.id, &self.stream.leader);
+        let id = message.id;
+        let leader = &self.stream.leader;
         match convert::proxy_from_wire(message) {
             Ok(FromProxy::Request(0, _)) => return Err(Status::invalid_argument("a request without an id")),
             Ok(FromProxy::Request(id, request)) => {

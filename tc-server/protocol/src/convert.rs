@@ -291,7 +291,8 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             return Ok(FromProxy::Bound(Bound { resource: b.resource, session: b.session, xid }));
         }
         Body::RowLockWait(s) => {
-            let (resource, xid) = (s.resource, some_xid(&s.xid)?);
+            let resource = s.resource;
+            let xid = some_xid(&s.xid)?;
             return Ok(FromProxy::RowLockWait(RowLockWait { resource, session: s.session, xid, by: s.by }));
         }
         Body::Details(details) => return activity::details(details).map(FromProxy::Details),

@@ -45,8 +45,10 @@ impl LogPosition {
     /// Parses the output of [`fmt::Display`].
     pub fn read(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
-        let (cluster, entry) = (words.next()?.to_owned(), words.next()?.parse().ok()?);
-        let (run, since) = (words.next()?.to_owned(), words.next()?.parse().ok()?);
+        let cluster = words.next()?.to_owned();
+        let entry = words.next()?.parse().ok()?;
+        let run = words.next()?.to_owned();
+        let since = words.next()?.parse().ok()?;
         let predecessors =
             words.clone().filter_map(|word| Some(word.strip_prefix("from=")?.to_owned())).collect();
         let former = words.filter_map(|word| word.split_once(':'));

@@ -117,7 +117,8 @@ fn refusal(principal: &Principal, needed: Option<Role>, path: &str) -> ApiError 
         (Some(Holder { name, role }), Some(needed)) => {
             // Logged only for known tokens, so that anonymous clients cannot fill the disk.
             tracing::warn!(who = name, peer = %principal.peer, path, "permission denied: the token's role is insufficient");
-            let (role, needed) = (role.as_str(), needed.as_str());
+            let role = role.as_str();
+            let needed = needed.as_str();
             let why = format!(
                 "permission denied: token {name} has the role {role}, but this needs {needed}: atone \
                  token create --role {needed}"

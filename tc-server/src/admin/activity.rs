@@ -149,7 +149,9 @@ pub(super) async fn overview(
 ) -> JsonResult<api::Overview> {
     let leader = admin.leader()?;
     parameters(query, &[])?;
-    let (samples, now, clock) = (leader.samples(), leader.sample(), show::Now::of(&leader));
+    let samples = leader.samples();
+    let now = leader.sample();
+    let clock = show::Now::of(&leader);
     let (blocked_count, blocked, oldest) = leader.read_origins(|state, origins| {
         let summary = |(xid, tx)| show::summary(state, xid, tx, origins.of(xid), clock);
         let mut active: Vec<_> = state.active().collect();

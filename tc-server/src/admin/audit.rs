@@ -77,7 +77,8 @@ pub(super) fn event(
     (who, why): (&str, &str),
     principal: &Principal,
 ) -> Result<AuditEvent, ApiError> {
-    let (who, why) = (clean("'by'", who, WHO)?, clean("'reason'", why, WHY)?);
+    let who = clean("'by'", who, WHO)?;
+    let why = clean("'reason'", why, WHY)?;
     Ok(AuditEvent {
         action: action.to_owned(),
         xid,
@@ -140,7 +141,8 @@ pub(super) async fn list(
     // Read this node's logs. `forced` selects the operators' actions, without the applications' requests.
     let mut lines = Vec::new();
     for log in [&admin.audit, &admin.requests].into_iter().take(if forced { 1 } else { 2 }) {
-        let (audit, xid) = (Arc::clone(log), xid.clone());
+        let audit = Arc::clone(log);
+        let xid = xid.clone();
         let read = tokio::task::spawn_blocking(move || audit.latest(xid.as_deref(), limit)).await;
         lines.extend(read.map_err(std::io::Error::other).flatten().map_err(|error| {
             let path = log.path().display();
@@ -159,8 +161,8 @@ pub(super) async fn list(
     let members = admin.cluster.node().filter(|_| forwarded.is_none()).map(|node| node.members());
     let others = members.into_iter().flatten().filter(|member| Some(member.node) != me);
     let of_xid = xid.map(|xid| format!("&xid={xid}")).unwrap_or_default();
-    let (caller, target) =
-        (Caller(&principal, &headers), format!("/v1/audit?limit={limit}&forced={forced}{of_xid}"));
+    let caller = Caller(&principal, &headers);
+    let target = format!("/v1/audit?limit={limit}&forced={forced}{of_xid}");
     let ask = async |member: atone_tc_server_raft::raft::Member| {
         (member.node, caller.get(&admin, (member.node, &member.address), &target, NODE_TIMEOUT).await)
     };

@@ -51,7 +51,8 @@ pub(super) async fn rows(
     RawQuery(query): RawQuery,
 ) -> JsonResult<api::BranchRows> {
     let leader = admin.leader()?;
-    let (xid, id) = (xid(&admin, &text)?, branch_id(&id)?);
+    let xid = xid(&admin, &text)?;
+    let id = branch_id(&id)?;
     let parameters = parameters(query, ROWS_QUERY)?;
     let limit = limit(&parameters, ROWS)?.min(MAX_ROWS);
     let all = match parameters.get("all").map(String::as_str) {
@@ -99,7 +100,8 @@ pub(super) async fn resolve(
     bytes: Bytes,
 ) -> JsonResult<api::Resolved> {
     let leader = admin.leader()?;
-    let (xid, id) = (xid(&admin, &text)?, branch_id(&id)?);
+    let xid = xid(&admin, &text)?;
+    let id = branch_id(&id)?;
     let ResolveBody { how, by, reason } = body(&bytes)?;
     let how = how.ok_or_else(|| {
         ApiError::bad("\"how\" is required: one of \"retry\", \"restore\", \"keep-current\" or \"gone\"")

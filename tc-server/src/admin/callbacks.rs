@@ -54,7 +54,8 @@ pub(super) async fn tcc(
     bytes: Bytes,
 ) -> Result<(StatusCode, Json<api::TccBranch>), ApiError> {
     let leader = admin.leader()?;
-    let (xid, branch) = (xid(&admin, &text)?, BranchId::new(rand::random()));
+    let xid = xid(&admin, &text)?;
+    let branch = BranchId::new(rand::random());
     let BranchBody { target, confirm, cancel, headers, payload: value } = body(&bytes)?;
     let headers = traced(&request, headers);
 
@@ -102,10 +103,8 @@ pub(super) async fn saga(
 
     // An xid carries the option `strict`, which says whether a failed write prevents the commit. With `None`, each proxy applies
     // its own default.
-    let (new, name) = (
-        Xid::new(leader.now(), rand::random()).with_strict_option(None),
-        name.or_else(|| id.clone()).unwrap_or_default(),
-    );
+    let new = Xid::new(leader.now(), rand::random()).with_strict_option(None);
+    let name = name.or_else(|| id.clone()).unwrap_or_default();
     let saga = Saga {
         xid: new,
         name,

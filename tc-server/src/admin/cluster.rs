@@ -159,7 +159,8 @@ pub(super) async fn add(
     reachable(&admin)?;
     let event = event("cluster add", String::new(), (&by, address), &principal)?;
     // A client that disconnects must not leave the node half added.
-    let (adding, at) = (Arc::clone(&leader), address.to_owned());
+    let adding = Arc::clone(&leader);
+    let at = address.to_owned();
     let before = leader.node().members();
     let act = admin.run_detached(async move { add_node(&adding, &at).await });
     let node = audited(&admin.audit, event, act, |node| format!("node {node}")).await?;
@@ -232,7 +233,8 @@ pub(super) async fn init(
         beginning.found().map_err(|why| ApiError::new(StatusCode::CONFLICT, why))?;
 
         // Add the nodes one at a time. `again` counts the failures. After one, the node may have been added all the same.
-        let (mut left, mut again) = (nodes.as_slice(), 0);
+        let mut left = nodes.as_slice();
+        let mut again = 0;
         loop {
             let leader = tokio::time::timeout(LEAD, beginning.wait_for_leadership()).await.ok().flatten();
             let leader = leader.ok_or_else(ApiError::starting)?;

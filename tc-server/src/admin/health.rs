@@ -27,7 +27,8 @@ pub(super) async fn health(
     forwarded: Option<Extension<Forwarded>>,
     headers: HeaderMap,
 ) -> Response {
-    let (me, node) = (admin.cluster.identity().map(|me| me.node), admin.cluster.node());
+    let me = admin.cluster.identity().map(|me| me.node);
+    let node = admin.cluster.node();
 
     // A request that another node has passed on must not be passed on again.
     let caller = forwarded.is_none().then_some(Caller(&principal, &headers));

@@ -46,7 +46,8 @@ fn find(leader: &LeaderRef, number: &str) -> Result<(u64, Arc<Loss>), ApiError> 
 /// Lists all losses, newest first.
 pub(super) async fn list(Shared(admin): Shared<SharedAdmin>) -> JsonResult<api::Losses> {
     let leader = admin.leader()?;
-    let (all, now) = (leader.node().read(|state| state.losses().all.clone()), Now::of(&leader));
+    let all = leader.node().read(|state| state.losses().all.clone());
+    let now = Now::of(&leader);
     Ok(Json(api::Losses {
         losses: all.iter().rev().map(|(number, loss)| summary(*number, loss, now)).collect(),
     }))
@@ -58,7 +59,8 @@ pub(super) async fn show(
     Path(number): Path<String>,
 ) -> JsonResult<api::LossDetails> {
     let leader = admin.leader()?;
-    let ((number, loss), now) = (find(&leader, &number)?, Now::of(&leader));
+    let (number, loss) = find(&leader, &number)?;
+    let now = Now::of(&leader);
     let lost = |one: &LostTransaction| {
         let branch = |copy: &BranchCopy| api::LostBranch {
             branch: copy.id.to_string(),
@@ -107,13 +109,15 @@ pub(super) async fn acknowledge(
     Path(text): Path<String>,
     bytes: Bytes,
 ) -> JsonResult<api::Loss> {
-    let (leader, api::DecideBody { by, reason }) = (admin.leader()?, body(&bytes)?);
+    let leader = admin.leader()?;
+    let api::DecideBody { by, reason } = body(&bytes)?;
     let (number, _) = find(&leader, &text)?;
     let event = event(&format!("acknowledge loss {number}"), String::new(), (&by, &reason), &principal)?;
     let act = async {
         let logged = leader.proposer().propose(Entry::AcknowledgeLoss(number, principal.who(&by))).await;
         logged.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why.to_string()))?;
-        Ok(summary(number, &find(&leader, &text)?.1, Now::of(&leader)))
+        let (_, acknowledged) = find(&leader, &text)?;
+        Ok(summary(number, &acknowledged, Now::of(&leader)))
     };
     Ok(Json(audited(&admin.audit, event, act, |_| "acknowledged".to_owned()).await?))
 }

@@ -115,7 +115,8 @@ pub(super) fn router(routes: Vec<Route>) -> Router<SharedAdmin> {
 pub(super) fn document(leader_routes: &[Route], node_routes: &[Route]) -> Value {
     let mut settings = SchemaSettings::draft2019_09();
     settings.definitions_path = "#/components/schemas/".to_owned();
-    let (mut requests, mut replies) = (settings.clone().into_generator(), settings.into_generator());
+    let mut requests = settings.clone().into_generator();
+    let mut replies = settings.into_generator();
     let mut paths = json!({});
     for (routes, redirects) in [(leader_routes, true), (node_routes, false)] {
         for route in routes {

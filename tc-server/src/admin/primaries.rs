@@ -27,7 +27,8 @@ pub(super) async fn set(
     Path(resource): Path<String>,
     bytes: Bytes,
 ) -> JsonResult<api::Primary> {
-    let (leader, PrimaryBody { server, by, reason }) = (admin.leader()?, body(&bytes)?);
+    let leader = admin.leader()?;
+    let PrimaryBody { server, by, reason } = body(&bytes)?;
     if !(1..=MAX_SERVER).contains(&server.len()) {
         return Err(ApiError::bad("\"server\" must be an address or identity that atone health shows"));
     }
@@ -47,7 +48,8 @@ pub(super) async fn retire(
     Path(resource): Path<String>,
     bytes: Bytes,
 ) -> JsonResult<api::Databases> {
-    let (leader, api::DecideBody { by, reason, .. }) = (admin.leader()?, body(&bytes)?);
+    let leader = admin.leader()?;
+    let api::DecideBody { by, reason, .. } = body(&bytes)?;
     let event = event(&format!("retire {resource}"), String::new(), (&by, &reason), &principal)?;
     let act =
         async { leader.retire(&resource).await.map_err(|why| ApiError::new(StatusCode::CONFLICT, why)) };

@@ -118,7 +118,8 @@ pub(super) async fn list(
     let limit = limit(&parameters, 100)?;
     let wanted = parameters.get("status").map(|text| status(text)).transpose()?;
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
-    let (mut rows, mut before) = (Vec::new(), None);
+    let mut rows = Vec::new();
+    let mut before = None;
 
     // A search may scan every retained transaction, and must not hold up commits meanwhile. So it takes the state's lock for one
     // step at a time. `before` is the last xid that a step has examined, and `None` once the list is full or the scan is over.
@@ -321,7 +322,8 @@ pub(super) async fn decide(
     Path(text): Path<String>,
     bytes: Bytes,
 ) -> JsonResult<api::Outcome> {
-    let (leader, xid) = (admin.leader()?, xid(&admin, &text)?);
+    let leader = admin.leader()?;
+    let xid = xid(&admin, &text)?;
     let api::InDoubtBody { outcome: verdict, reason, by } = body(&bytes)?;
     let verdict = verdict.filter(|_| !reason.trim().is_empty());
     let commit = verdict.ok_or_else(|| ApiError::bad("\"outcome\" and \"reason\" are required"))?

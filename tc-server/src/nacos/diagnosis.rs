@@ -64,6 +64,8 @@ async fn list_at(settings: &Settings, server: &str) -> Result<(String, Vec<Insta
     let mut client = Client::new(Settings { servers: vec![server.to_owned()], ..settings.clone() });
     let instances = client.list().await?;
     let api = client.version().map(|version| format!(" with the API of Nacos {}", version as u8));
+
+    // The list has arrived. If the login has failed nevertheless, this server has authentication turned off.
     let verdict = if client.is_logged_in() { "and accepts" } else { "which needs no login, and refuses" };
     let user = settings.login.as_ref().map(|login| format!(", {verdict} the user {}", login.username));
     Ok((format!("{server} answers{}{}", api.unwrap_or_default(), user.unwrap_or_default()), instances))

@@ -10,9 +10,10 @@
 
 use atone_protocol::activity::{Origin, TraceParent};
 use atone_tc_server_node::leader::Finished;
-use atone_tc_server_raft::state::{Decision, Event, EventKind, Millis};
+use atone_tc_server_raft::state::{Decision, Event, EventKind, Millis, Transaction};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use std::ops::Range;
 
 /// OTLP's numbers for the kind of a span and for its status.
 const KIND_INTERNAL: u8 = 1;
@@ -38,7 +39,7 @@ impl Spans {
         &mut self,
         parent: TraceParent,
         name: &str,
-        times: (Millis, Millis),
+        times: Range<Millis>,
         pairs: &[(&str, &str)],
         error: &str,
     ) -> TraceParent {
@@ -49,8 +50,8 @@ impl Spans {
             "spanId": format!("{:016x}", own.span),
             "name": name,
             "kind": KIND_INTERNAL,
-            "startTimeUnixNano": nanoseconds(times.0),
-            "endTimeUnixNano": nanoseconds(times.1.max(times.0)),
+            "startTimeUnixNano": nanoseconds(times.start),
+            "endTimeUnixNano": nanoseconds(times.end.max(times.start)),
             "attributes": attributes(pairs),
         });
         if parent.span != 0 {
@@ -80,19 +81,21 @@ pub(super) fn of(Finished { xid, transaction: tx, record }: &Finished, ratio: f6
     let sampled = |parent: &TraceParent| parent.flags & TraceParent::SAMPLED != 0;
     let parent = record.origins(tx).find_map(parent_of).unwrap_or_else(|| {
         let trace = spans.id(0);
-        TraceParent { trace, span: 0, flags: u8::from(f64::from(trace as u32) < ratio * 2f64.powi(32)) }
+        let is_sampled = f64::from(trace as u32) < ratio * 2f64.powi(32);
+        TraceParent { trace, span: 0, flags: if is_sampled { TraceParent::SAMPLED } else { 0 } }
     });
     if !sampled(&parent) {
         return Vec::new();
     }
-    let (prefix, end) = (xid.prefix().to_string(), tx.finished_at.unwrap_or(tx.begun_at));
+    let prefix = xid.prefix().to_string();
+    let end = tx.finished_at.unwrap_or(tx.begun_at);
     let pairs = [
         ("atone.xid", prefix.as_str()),
         ("atone.name", &tx.name),
         ("atone.status", tx.status().as_str()),
         ("atone.tenant", &tx.tenant),
     ];
-    let root = spans.add(parent, "global transaction", (tx.begun_at, end), &pairs, tx.reason());
+    let root = spans.add(parent, "global transaction", tx.begun_at..end, &pairs, tx.reason());
 
     // Each branch is a child of the application's span if it has one, and otherwise of the transaction's. An undo gets its own
     // span.
@@ -103,8 +106,9 @@ pub(super) fn of(Finished { xid, transaction: tx, record }: &Finished, ratio: f6
         let origin = record.origin(*id, branch).unwrap_or(&unknown);
         let times = record
             .run(*id)
-            .map_or((branch.registered_at, branch.registered_at), |run| (run.started_at, run.ended_at));
-        let (name, statements) = (id.to_string(), origin.statements.join(";\n"));
+            .map_or(branch.registered_at..branch.registered_at, |run| run.started_at..run.ended_at);
+        let name = id.to_string();
+        let statements = origin.statements.join(";\n");
         let pairs = [
             ("atone.xid", prefix.as_str()),
             ("atone.branch", &name),
@@ -113,26 +117,16 @@ pub(super) fn of(Finished { xid, transaction: tx, record }: &Finished, ratio: f6
             ("atone.proxy", &origin.proxy),
             ("db.query.text", &statements),
         ];
-        let own = |kind| move |event: &&Event| event.kind == kind && event.branch == Some(*id);
-        let failed =
-            tx.timeline.iter().find(own(EventKind::Failed)).map_or("", |_| "the local commit failed");
+        let position_of =
+            |kind| tx.timeline.iter().position(|event| event.kind == kind && event.branch == Some(*id));
+        let failed = if position_of(EventKind::Failed).is_some() { "the local commit failed" } else { "" };
         let parent = parent_of(origin).filter(sampled).unwrap_or(root);
         spans.add(parent, &format!("branch {}", branch.resource), times, &pairs, failed);
 
-        let done = tx.timeline.iter().position(|event| own(EventKind::BranchDone)(&event));
-        if let (Some(Decision::Rollback(_)), Some(done)) = (&tx.decision, done) {
-            // The start of an undo is not recorded. The branches of one database are undone one after another, so it starts when
-            // the previous one there is done, or at the decision.
-            let beside = |event: &Event| {
-                let other = event.branch.and_then(|other| tx.branches.get(&other));
-                event.kind == EventKind::BranchDone
-                    && other.is_some_and(|other| other.resource == branch.resource)
-            };
-            let start =
-                tx.timeline[..done].iter().rfind(|event| event.kind == EventKind::Rollback || beside(event));
-            let times = (start.map_or(tx.begun_at, |event| event.at), tx.timeline[done].at);
-            let blocked =
-                tx.timeline.iter().find(own(EventKind::Blocked)).map_or("", |_| "the undo was blocked");
+        if let (Some(Decision::Rollback(_)), Some(done)) = (&tx.decision, position_of(EventKind::BranchDone))
+        {
+            let times = start_of_undo(tx, &branch.resource, done)..tx.timeline[done].at;
+            let blocked = if position_of(EventKind::Blocked).is_some() { "the undo was blocked" } else { "" };
 
             // An undo has no session, so it gets only the first three attributes: xid, branch and resource.
             spans.add(root, &format!("undo {}", branch.resource), times, &pairs[..3], blocked);
@@ -144,13 +138,19 @@ pub(super) fn of(Finished { xid, transaction: tx, record }: &Finished, ratio: f6
             ("atone.resource", &wait.resource),
             ("db.collection.name", &wait.table),
         ];
-        spans.add(
-            root,
-            &format!("lock wait {}", wait.resource),
-            (wait.started_at, wait.ended_at),
-            &pairs,
-            "",
-        );
+        spans.add(root, &format!("lock wait {}", wait.resource), wait.started_at..wait.ended_at, &pairs, "");
     }
     spans.all
+}
+
+/// When the undo on `resource` began that ends with the timeline's event at the index `done`. That time is not recorded. The
+/// branches of one database are undone one after another, so it is when the previous one there was done, or else the decision.
+fn start_of_undo(tx: &Transaction, resource: &str, done: usize) -> Millis {
+    let ends_undo_there = |event: &Event| {
+        let branch = event.branch.and_then(|id| tx.branches.get(&id));
+        event.kind == EventKind::BranchDone && branch.is_some_and(|branch| branch.resource == resource)
+    };
+    let start =
+        tx.timeline[..done].iter().rfind(|event| event.kind == EventKind::Rollback || ends_undo_there(event));
+    start.map_or(tx.begun_at, |event| event.at)
 }

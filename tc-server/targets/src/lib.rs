@@ -198,7 +198,8 @@ fn open(config: &TargetConfig, open_broker: OpenBroker) -> Result<Target, String
     if !(1..=64).contains(&config.name.len()) || !config.name.chars().all(plain) {
         return Err("name: use 1 to 64 letters, digits, '-', '_' and '.'".into());
     }
-    let (scheme, secret) = (settings::scheme(config)?, settings::secret(config)?);
+    let scheme = settings::scheme(config)?;
+    let secret = settings::secret(config)?;
     let transport: Box<dyn Transport> = match scheme {
         settings::Scheme::Http => Box::new(http::Http::new(config, secret)?),
         settings::Scheme::Amqp => open_broker(BrokerKind::Amqp, config, secret)?,

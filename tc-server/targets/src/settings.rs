@@ -63,7 +63,8 @@ pub fn policy(config: &TargetConfig) -> Result<Policy, String> {
         value => Ok(value),
     };
     let duration = |key, value, most| within(key, value, most).map(|value| value.map(Duration::from_millis));
-    let (default, max_attempts) = (Policy::default(), config.max_attempts);
+    let default = Policy::default();
+    let max_attempts = config.max_attempts;
     if max_attempts == Some(0) {
         return Err("max_attempts: must be at least 1; leave it out to retry without a limit".into());
     }

@@ -121,7 +121,8 @@ impl Connection {
                 "authentication failed with {error}; the broker offers {offered:?}"
             )));
         }
-        let (mut session, mut challenge) = (login.start()?, None);
+        let mut session = login.start()?;
+        let mut challenge = None;
         loop {
             let mut token = Vec::new();
             let state = session.step(challenge.as_deref(), &mut token);

@@ -106,8 +106,8 @@ pub(crate) fn produce(
             .map(|(name, value)| (text(name), Some(bytes(value.as_bytes()))))
             .collect(),
     };
-    let (mut batch, options) =
-        (Vec::new(), RecordEncodeOptions { version: 2, compression: Compression::None });
+    let mut batch = Vec::new();
+    let options = RecordEncodeOptions { version: 2, compression: Compression::None };
     RecordBatchEncoder::encode(&mut batch, [&record], &options).map_err(io::Error::other)?;
     let partition = PartitionProduceData::default().with_index(partition).with_records(Some(batch.into()));
     let topic =

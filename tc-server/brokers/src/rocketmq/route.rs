@@ -72,7 +72,8 @@ impl RouteData {
 
 /// Puts quotes around numeric keys. Name servers before 4.9.4 write `{0:"host:port"}`, which is not JSON.
 fn quote_numeric_keys(mut rest: &[u8]) -> Vec<u8> {
-    let (mut json, mut in_string) = (Vec::new(), false);
+    let mut json = Vec::new();
+    let mut in_string = false;
     while let [first, ..] = rest {
         let digits = rest.iter().take_while(|byte| byte.is_ascii_digit() || **byte == b'-').count();
 
@@ -80,9 +81,14 @@ fn quote_numeric_keys(mut rest: &[u8]) -> Vec<u8> {
         let length = if *first == b'\\' { rest.len().min(2) } else { digits.max(1) };
         let (token, after) = rest.split_at(length);
         let is_key = !in_string && digits > 0 && after.trim_ascii_start().starts_with(b":");
-        let quote = is_key.then_some(&b'"');
-        json.extend(quote.into_iter().chain(token).chain(quote));
-        in_string ^= *first == b'"';
+        if is_key {
+            json.extend([b"\"", token, b"\""].concat());
+        } else {
+            json.extend(token);
+        }
+        if *first == b'"' {
+            in_string = !in_string;
+        }
         rest = after;
     }
     json
@@ -97,7 +103,8 @@ impl Route {
             let Some(master) = listed.and_then(|broker| broker.broker_addrs.get(MASTER)) else { continue };
             let broker = self.brokers.entry(queues.broker_name).or_default();
             broker.writable_queues = if queues.perm & WRITABLE == 0 { 0 } else { queues.write_queue_nums };
-            (broker.master, broker.is_listed) = (master.clone(), true);
+            broker.master = master.clone();
+            broker.is_listed = true;
         }
     }
 

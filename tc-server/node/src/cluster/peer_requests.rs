@@ -108,7 +108,8 @@ impl Cluster {
                 // A retry after a lost reply.
                 Some(now) if *now == me => return false,
                 Some(now) => {
-                    let (node, cluster) = (now.node, now.cluster);
+                    let node = now.node;
+                    let cluster = now.cluster;
                     reply =
                         PeerReply::Refused(format!("the node is already node {node} of cluster {cluster}"));
                     return false;

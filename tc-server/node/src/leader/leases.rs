@@ -111,8 +111,10 @@ impl Leases {
             // each counts as renewed now, with no version seen.
             let unheard = || Holder::renewed(0, Vec::new());
             let holder = holders.entry((resource.to_owned(), *id)).or_insert_with(unheard);
-            holder.expires.take_if(|expires| *expires <= now);
-            changes.extend(holder.expires.is_none().then_some(EnlistmentChange::LeaseEnded(*id)));
+            if holder.expires.is_none_or(|expires| expires <= now) {
+                holder.expires = None;
+                changes.push(EnlistmentChange::LeaseEnded(*id));
+            }
         }
 
         // A pending table is ready once every logged holder has acknowledged it, or has lost its lease.
@@ -120,7 +122,9 @@ impl Leases {
         let pending = set.tables.iter().filter_map(|(name, table)| Some((name.clone(), table.pending?)));
         let ready = |(name, version): &(String, u64)| of_set().all(|h| h.has_acknowledged(name, *version));
         let ready: Vec<_> = pending.filter(ready).collect();
-        changes.extend((!ready.is_empty()).then_some(EnlistmentChange::Acknowledged(ready)));
+        if !ready.is_empty() {
+            changes.push(EnlistmentChange::Acknowledged(ready));
+        }
         changes
     }
 }

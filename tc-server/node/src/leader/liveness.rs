@@ -45,7 +45,8 @@ impl Leader {
         const CHECKS_PER_SECOND: u128 = 1_000 / PING_INTERVAL.as_millis();
         for round in 0.. {
             sleep(PING_INTERVAL).await;
-            let (memory, now) = (&mut *self.memory(), Instant::now());
+            let memory = &mut *self.memory();
+            let now = Instant::now();
             memory.proxies.check_health(now);
             // A branch that stays undecided keeps its database in use. Counting once a second is enough for that.
             if round % CHECKS_PER_SECOND == 0 {

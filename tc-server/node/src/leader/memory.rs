@@ -279,19 +279,21 @@ impl Memory {
     ) -> bool {
         // The task of a signed branch carries the key that verifies its undo record. If the state no longer has that key, the
         // branch has just finished, and its job is about to be removed.
-        let Some(job) = self.jobs.table.get(&key).filter(|_| target.signed == undo_key.is_some()) else {
+        let Some(job) = self.jobs.table.get(&key) else { return false };
+        if target.signed != undo_key.is_some() {
             return false;
-        };
+        }
 
         // A first attempt prefers the proxy that has registered the branch. A retry moves on from the proxy that had the last
         // one.
         let preference = job.last.map_or_else(|| self.proxies.first_choice(key), Preference::After);
         let Some(chosen) = self.proxies.choose(target, job.kind, preference) else { return false };
         let Some(session) = self.proxies.sessions.get_mut(&chosen) else { return false };
+        let (xid, branch) = key;
         let task = Task {
             id: job.id,
-            xid: key.0,
-            branch: key.1,
+            xid,
+            branch,
             resource: target.resource.clone(),
             kind: job.kind,
             undo_key,
@@ -329,16 +331,16 @@ impl Memory {
         let Some(outstanding) = self.proxies.disconnect(id) else { return 0 };
         self.feed.update_peers(&self.proxies);
         self.view_leases.disconnect(id);
-        let mut left = 0;
+        let mut requeued = 0;
         for task in outstanding.iter() {
             if let Some(key) = self.jobs.find(task)
                 && self.jobs.table.get(&key).is_some_and(|job| job.phase == Phase::Sent(id))
             {
                 self.jobs.requeue(key);
-                left += 1;
+                requeued += 1;
             }
         }
-        left
+        requeued
     }
 
     /// Requeues the tasks of slow or unusable proxies that a healthier one could run, and returns their number. Both may then run

@@ -138,7 +138,8 @@ impl Observations {
         });
         for (lock, Contention { waits, waited_ms }) in before.into_iter().chain(open) {
             let sum = all.entry(lock).or_default();
-            (sum.waits, sum.waited_ms) = (sum.waits + waits, sum.waited_ms + waited_ms);
+            sum.waits += waits;
+            sum.waited_ms += waited_ms;
         }
         let mut all: Vec<_> = all.into_iter().collect();
         all.sort_by_key(|(_, contention)| std::cmp::Reverse((contention.waited_ms, contention.waits)));

@@ -115,12 +115,12 @@ impl Leader {
     /// Waits for the *repairs* of a database. A failover can lose an undo, so that the rolled-back changes come back, and they
     /// are then undone again. A write could be based on them meanwhile. Fails if that takes longer than a round.
     pub(super) async fn await_repairs(&self, resource: &str) -> Result<(), Answer> {
-        let is_over = || (!self.node.read(|state| state.is_repairing(resource))).then_some(());
-        let over = match is_over() {
-            None => Box::pin(self.await_round(is_over)).await,
-            over => over,
-        };
-        over.ok_or_else(|| {
+        let is_repairing = || self.node.read(|state| state.is_repairing(resource));
+        if !is_repairing() {
+            return Ok(());
+        }
+        let repaired = || if is_repairing() { None } else { Some(()) };
+        Box::pin(self.await_round(repaired)).await.ok_or_else(|| {
             Answer::Unavailable(format!("'{resource}' has gone back in time, and is being repaired"))
         })
     }
@@ -149,7 +149,8 @@ impl Leader {
                     database.progress.follow_log(logged);
                     entries.extend(changes_to_log(state, database));
                     if let Some(time) = database.progress.take_due(logged) {
-                        entries.push(Entry::Progress { resource: key.0, lineage: key.1, time });
+                        let (resource, lineage) = key;
+                        entries.push(Entry::Progress { resource, lineage, time });
                     }
                 }
 
@@ -202,14 +203,15 @@ impl Leader {
     pub(super) async fn require_primary(&self, id: SessionId, resource: &str) -> Result<(), Answer> {
         let decided = self.await_round(|| {
             let memory = self.memory();
-            let database = memory.proxies.databases.get(resource);
+            let Some(database) = memory.proxies.databases.get(resource) else { return Some(Ok(())) };
 
-            // The usual case: no round is running, and the proxy is at the primary. A database without a record passes too.
+            // The usual case: no round is running, and the proxy is at the primary.
+            if database.is_settled() && database.admits(id) {
+                return Some(Ok(()));
+            }
+
             // Otherwise the *standing* of the proxy's server decides, which is what a verdict would say. `None` waits for the
             // round.
-            let Some(database) = database.filter(|db| !db.is_settled() || !db.admits(id)) else {
-                return Some(Ok(()));
-            };
             match database.standing(database.views.get(&id)?) {
                 Standing::Primary => Some(Ok(())),
                 Standing::Undecided(_) => None,

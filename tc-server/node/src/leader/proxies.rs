@@ -207,7 +207,8 @@ impl Proxies {
         for resource in resources {
             let name = resource.name.clone();
             let lineage = resource.lineage;
-            let (address, settings) = (resource.address.clone(), resource.settings.clone());
+            let address = resource.address.clone();
+            let settings = resource.settings.clone();
 
             // What is known under this name is kept only if it is the same database. The last argument of a new `Succession` is
             // its first round number. It lies far from those of other leaders and earlier streams, so that an old report is not

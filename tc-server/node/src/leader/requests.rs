@@ -43,6 +43,7 @@ use super::{
         wait::{Connection, LockRequest, LockTable, Party, WaitKind, conflict},
         waiters::QueuePosition,
     },
+    memory::Memory,
     observations::Place,
 };
 use crate::leader::accepted::Initiator;
@@ -306,48 +307,43 @@ impl Leader {
 
         // Build the log entry. Its kind depends on which of two optional values the branch has: `undo_key`, the secret that signs
         // its undo record, and `lineage`, the random identity of its database.
-        let at = (resource.clone(), keys.clone(), shared.clone());
-        let entry = match (undo_key, lineage, at) {
-            (Some(undo_key), _, (resource, keys, shared)) => {
-                Entry::RegisterSigned { xid, branch, resource, lineage, undo_key, keys, shared }
-            }
-            (None, Some(lineage), (resource, keys, shared)) => {
-                Entry::RegisterOn { xid, branch, resource, lineage, keys, shared }
-            }
-            (None, None, (resource, keys, shared)) => {
-                Entry::RegisterShared { xid, branch, resource, keys, shared }
+        let entry = {
+            let resource = resource.clone();
+            let keys = keys.clone();
+            let shared = shared.clone();
+            match (undo_key, lineage) {
+                (Some(undo_key), _) => {
+                    Entry::RegisterSigned { xid, branch, resource, lineage, undo_key, keys, shared }
+                }
+                (None, Some(lineage)) => Entry::RegisterOn { xid, branch, resource, lineage, keys, shared },
+                (None, None) => Entry::RegisterShared { xid, branch, resource, keys, shared },
             }
         };
 
-        // Propose the entry at once, unless that would overtake a waiter. The request goes to the lock queue in two cases: it
-        // must wait `behind` an earlier request for its keys, or the proposal meets an active holder. A holder that is rolling
-        // back is not awaited, because its undo may need the row locks of this branch. `queued` says whether any request is in
-        // the queue at all.
-        let queued = self.memory().waiters.len() > 0;
-
-        // The renewal of a fence, which is a request for it without a wait, must not queue behind the requests that the fence
-        // blocks.
-        let renews = wait.is_zero() && shared.first().is_some_and(LockKey::is_fence);
-        let behind = (queued && !renews).then(wants).filter(|wants: &Vec<LockRequest>| {
-            self.with(|state, memory| memory.waiters.must_queue(xid, wants, state))
-        });
-        let mut wants = match behind {
-            Some(wants) => wants,
-            None => match self.propose_register(&entry).await {
-                Answer::Refused(Refusal::Conflict { holder_status: TxStatus::Active, .. })
-                    if !wait.is_zero() =>
-                {
-                    wants()
-                }
-                answer => {
-                    // New exclusive locks can add edges to the wait-for graph.
-                    if queued && !keys.is_empty() {
-                        self.with(|state, memory| memory.waiters.granted(xid, state));
-                    }
-                    return answer;
-                }
-            },
+        // The request must not overtake an earlier one for its keys. The renewal of a fence is an exception: it is a request for
+        // the fence without a wait, and must not queue behind the requests that the fence blocks.
+        let has_waiters = self.memory().waiters.len() > 0;
+        let renews_fence = wait.is_zero() && shared.first().is_some_and(LockKey::is_fence);
+        let must_queue = has_waiters && !renews_fence && {
+            let wants: Vec<LockRequest> = wants();
+            self.with(|state, memory| memory.waiters.must_queue(xid, &wants, state))
         };
+
+        // Otherwise propose the entry at once, and queue only if that meets an active holder. A holder that is rolling back is
+        // not awaited, because its undo may need the row locks of this branch.
+        if !must_queue {
+            let answer = self.propose_register(&entry).await;
+            let meets_active_holder =
+                matches!(answer, Answer::Refused(Refusal::Conflict { holder_status: TxStatus::Active, .. }));
+            if !meets_active_holder || wait.is_zero() {
+                // New exclusive locks can add edges to the wait-for graph.
+                if has_waiters && !keys.is_empty() {
+                    self.with(|state, memory| memory.waiters.granted(xid, state));
+                }
+                return answer;
+            }
+        }
+        let mut wants = wants();
         loop {
             // A fence may refuse the entry although none of its keys is held. The request then waits for that fence too.
             let answer = self.wait_for_locks(xid, &wants, connection.clone(), &entry, deadline).await;
@@ -445,10 +441,10 @@ impl Leader {
         let connection = Connection::new(&*check.resource, check.session);
 
         // Besides keys, a check can name whole `tables`, with `everything` the whole resource, and as `referred` the tables that
-        // its rows reference through foreign keys. `more` says that it covers more than one key. It waits for one key at a time,
-        // but a rollback on any of the others may need its row locks. So any rollback must wake it.
-        let tables = check.everything || !check.tables.is_empty() || !check.referred.is_empty();
-        let more = tables || count > 1;
+        // its rows reference through foreign keys. It waits for one key at a time. If it covers more than that, a rollback on any
+        // of the others may need its row locks, so any rollback must wake it.
+        let names_tables = check.everything || !check.tables.is_empty() || !check.referred.is_empty();
+        let covers_more = names_tables || count > 1;
         loop {
             // Confirm the leadership, so that the state has every lock that was granted.
             if let Err(why) = self.node.linearize().await {
@@ -474,35 +470,14 @@ impl Leader {
                     let reason = tx.reason().to_owned();
                     return Err(Box::new(Refusal::Finished { status, reason }));
                 }
-                let waiting = memory.checks.join(want, check.xid, more, state)?;
+                let waiting = memory.checks.join(want, check.xid, covers_more, state)?;
 
-                // In the wait-for graph, the check of a global transaction is a locking read (`locks`), which waits `behind` the
-                // key's holders and fails with `refusal` if it is a deadlock's victim. A local transaction has only row locks, so
-                // it can be in a cycle only if some statement waits in a database.
-                if let Some(xid) = check.xid {
-                    let want = &waiting.want;
-                    let reading = WaitingRead {
-                        behind: state.others(want, Some(xid)).into_iter().map(|(who, _)| who).collect(),
-                        refusal: conflict(&want.lock, who, TxStatus::Active),
-                        wakeup: Arc::clone(&waiting.wakeup),
-                        locks: true,
-                    };
-                    let graph = &mut memory.waiters.graph;
-                    connection.iter().for_each(|connection| graph.waits(connection.clone(), xid));
-                    graph.reader_waits(Party::Global(xid), waiting.id | OF_CHECKS, reading);
-                    memory.waiters.break_cycles_of(&Party::Global(xid), state);
-                } else if let Some(connection) = connection.clone() {
-                    let wakeup = Arc::clone(&waiting.wakeup);
-                    memory.waiters.graph.local_waits(connection.clone(), waiting.want.clone(), wakeup);
-                    if memory.waiters.graph.has_row_lock_waits() {
-                        memory.waiters.break_cycles_of(&Party::Local(connection), state);
-                    }
-                }
+                add_check_to_graph(state, memory, check.xid, connection.as_ref(), &waiting, who);
                 Ok(Some(waiting))
             });
 
             // Wait for that lock, visibly to operators.
-            let standing = match joined {
+            let guard = match joined {
                 Ok(None) => return Answer::Done,
                 Ok(Some(waiting)) => WaitGuard {
                     leader: Arc::clone(self),
@@ -517,16 +492,48 @@ impl Leader {
                 WaitKind::Check,
                 check.xid,
                 connection.as_ref(),
-                standing.waiting.want.clone(),
+                guard.waiting.want.clone(),
                 None,
             );
 
             // A refusal ends the wait. Otherwise the key is free or the time is up, and the loop checks once more.
-            if let Ok(Some(refusal)) =
-                tokio::time::timeout_at(deadline, standing.waiting.wakeup.woken()).await
-            {
+            if let Ok(Some(refusal)) = tokio::time::timeout_at(deadline, guard.waiting.wakeup.woken()).await {
                 return Answer::Refused(refusal);
             }
+        }
+    }
+}
+
+/// Adds a check that waits for `holder` to the wait-for graph, and breaks any deadlock that it closes.
+fn add_check_to_graph(
+    state: &State,
+    memory: &mut Memory,
+    xid: Option<Xid>,
+    connection: Option<&Connection>,
+    waiting: &Waiting,
+    holder: Xid,
+) {
+    let want = &waiting.want;
+    let wakeup = Arc::clone(&waiting.wakeup);
+    let graph = &mut memory.waiters.graph;
+    if let Some(xid) = xid {
+        // The check of a global transaction counts as a locking read. It fails with `refusal` if it is a deadlock's victim.
+        let read = WaitingRead {
+            behind: state.others(want, Some(xid)).into_iter().map(|(who, _)| who).collect(),
+            refusal: conflict(&want.lock, holder, TxStatus::Active),
+            wakeup,
+            locks: true,
+        };
+        if let Some(connection) = connection {
+            graph.waits(connection.clone(), xid);
+        }
+        graph.reader_waits(Party::Global(xid), waiting.id | OF_CHECKS, read);
+        memory.waiters.break_cycles_of(&Party::Global(xid), state);
+    } else if let Some(connection) = connection {
+        // A local transaction has only row locks, so it can be in a cycle only if some statement waits in a database.
+        graph.local_waits(connection.clone(), want.clone(), wakeup);
+        if graph.has_row_lock_waits() {
+            memory.waiters.break_cycles_of(&Party::Local(connection.clone()), state);
         }
     }
 }
@@ -553,71 +560,88 @@ pub(super) fn wants<'k>(
 /// A conflicting key and its holder. Prefers a holder that is rolling back, because its undo may need the
 /// caller's row locks.
 pub(super) fn obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
-    let first = first_obstacle(state, check)?;
+    let (first, holder) = first_obstacle(state, check)?;
 
-    // A holder that is not active is rolling back, because a commit releases its locks at once.
-    let is_undone = |xid: Xid| state.transaction(xid).is_some_and(|tx| tx.status() != TxStatus::Active);
-
-    // The first conflict will do if its holder is rolling back, or if no transaction is. Otherwise search the keys, and then the
-    // tables, for a holder that is.
-    if is_undone(first.1) || !state.unfinished().any(|(xid, _)| is_undone(xid)) {
-        return Some(first);
+    // The first conflict will do if its holder is rolling back, or if no transaction is.
+    if is_rolling_back(state, holder) || !state.unfinished().any(|(xid, _)| is_rolling_back(state, xid)) {
+        return Some((first, holder));
     }
-    let lock = |key: LockKey| Lock { resource: check.resource.as_str().into(), key };
-    let of = |key: &LockKey, shared| {
-        let who = state
-            .locks()
-            .hold(&check.resource, key)?
-            .conflicting(check.xid, shared)
-            .find(|who| is_undone(*who))?;
-        Some((LockRequest { lock: lock(key.clone()), shared }, who))
-    };
-    let by_key = check.keys.iter().find_map(|key| of(key, false));
-    let by_key = by_key.or_else(|| check.shared.iter().find_map(|key| of(key, true)));
-
-    // For whole tables, go through the transactions that are rolling back. Take a branch's first key there, if it still holds it.
-    let by_table = || {
-        state.unfinished().filter(|(xid, _)| Some(*xid) != check.xid && is_undone(*xid)).find_map(
-            |(xid, tx)| {
-                let mut branches = tx.branches.values().filter(|branch| branch.resource == check.resource);
-                let key = branches.find_map(|branch| match check.everything {
-                    true => branch.keys.first(),
-                    false => check.tables.iter().find_map(|table| branch.keys.first_of(table)),
-                })?;
-                state.locks().hold(&check.resource, &key.to_lock_key()).filter(|hold| hold.is_by(xid))?;
-                Some((LockRequest { lock: lock(key.to_lock_key()), shared: false }, xid))
-            },
-        )
-    };
-    by_key.or_else(by_table).or(Some(first))
+    let of_rollback = rollback_on_keys(state, check).or_else(|| rollback_on_tables(state, check));
+    of_rollback.or(Some((first, holder)))
 }
 
-/// The first conflicting key and its holder. It looks at the check's keys, then at its whole tables, and last at the `referred`
-/// tables, which hold the parents of the caller's rows. Only an exclusive lock on a parent's existence conflicts there, since its
-/// holder's rollback could remove that parent.
-fn first_obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
-    let conflicting = |key: &LockKey, shared| {
-        state.locks().hold(&check.resource, key)?.conflicting(check.xid, shared).next()
-    };
-    let want = |key: LockKey, shared| {
-        let lock = Lock { resource: check.resource.as_str().into(), key };
-        LockRequest { lock, shared }
-    };
-    let of = |keys: &[LockKey], shared| {
-        keys.iter().find_map(|key| Some((want(key.clone(), shared), conflicting(key, shared)?)))
-    };
-    of(&check.keys, false).or_else(|| of(&check.shared, true)).or_else(|| {
-        let locks = state.locks();
-        let at = &check.resource;
-        let held = match check.everything {
-            true => locks.held_at(at, check.xid),
-            false => check.tables.iter().find_map(|table| locks.held_in(at, table, check.xid)),
-        };
-        let referred =
-            || check.referred.iter().find_map(|table| locks.held_exclusively_in(at, table, check.xid));
+/// Whether a holder of locks is rolling back. Any that is not active is, because a commit releases its locks at once.
+fn is_rolling_back(state: &State, holder: Xid) -> bool {
+    state.transaction(holder).is_some_and(|tx| tx.status() != TxStatus::Active)
+}
 
-        // The `bool` says whether the check needs the key only in shared mode.
-        let held = held.map(|held| (held, false)).or_else(|| Some((referred()?, true)));
-        held.map(|((key, who), shared)| (want(key.to_lock_key(), shared), who))
+/// The check's keys, each with whether it is needed only in shared mode.
+fn keys_of(check: &Check) -> impl Iterator<Item = (&LockKey, bool)> {
+    let exclusive = check.keys.iter().map(|key| (key, false));
+    exclusive.chain(check.shared.iter().map(|key| (key, true)))
+}
+
+/// The check's request for one key.
+fn request_for(check: &Check, key: LockKey, shared: bool) -> LockRequest {
+    LockRequest { lock: Lock { resource: check.resource.as_str().into(), key }, shared }
+}
+
+/// A key of the check, with a conflicting holder that is rolling back.
+fn rollback_on_keys(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
+    keys_of(check).find_map(|(key, shared)| {
+        let mut holders = state.locks().hold(&check.resource, key)?.conflicting(check.xid, shared);
+        let holder = holders.find(|holder| is_rolling_back(state, *holder))?;
+        Some((request_for(check, key.clone(), shared), holder))
     })
+}
+
+/// A key in the check's whole tables, with its holder that is rolling back.
+fn rollback_on_tables(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
+    let mut rollbacks =
+        state.unfinished().filter(|(xid, _)| Some(*xid) != check.xid && is_rolling_back(state, *xid));
+    rollbacks.find_map(|(xid, tx)| {
+        // Take a branch's first key there, if the transaction still holds it.
+        let mut branches = tx.branches.values().filter(|branch| branch.resource == check.resource);
+        let key = branches.find_map(|branch| match check.everything {
+            true => branch.keys.first(),
+            false => check.tables.iter().find_map(|table| branch.keys.first_of(table)),
+        })?;
+        let key = key.to_lock_key();
+        if !state.locks().hold(&check.resource, &key)?.is_by(xid) {
+            return None;
+        }
+        let shared = false;
+        Some((request_for(check, key, shared), xid))
+    })
+}
+
+/// The first conflicting key and its holder.
+fn first_obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
+    let locks = state.locks();
+    let resource = &check.resource;
+
+    // Look at the check's keys.
+    for (key, shared) in keys_of(check) {
+        let holder = locks.hold(resource, key).and_then(|hold| hold.conflicting(check.xid, shared).next());
+        if let Some(holder) = holder {
+            return Some((request_for(check, key.clone(), shared), holder));
+        }
+    }
+
+    // Then look at its whole tables, in which any lock conflicts.
+    let in_tables = match check.everything {
+        true => locks.held_at(resource, check.xid),
+        false => check.tables.iter().find_map(|table| locks.held_in(resource, table, check.xid)),
+    };
+    if let Some((key, holder)) = in_tables {
+        let shared = false;
+        return Some((request_for(check, key.to_lock_key(), shared), holder));
+    }
+
+    // Last look at the `referred` tables, which hold the parents of the caller's rows. Only an exclusive lock on a parent's
+    // existence conflicts there, since its holder's rollback could remove that parent.
+    let (key, holder) =
+        check.referred.iter().find_map(|table| locks.held_exclusively_in(resource, table, check.xid))?;
+    let shared = true;
+    Some((request_for(check, key.to_lock_key(), shared), holder))
 }

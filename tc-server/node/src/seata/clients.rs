@@ -72,7 +72,8 @@ impl Client {
         let release = release.ok_or_else(|| {
             format!("client version '{version}' is not supported; use Java client 1.4 or later")
         })?;
-        let (application, host) = (names::label(&hello.application), address.ip().to_canonical().to_string());
+        let application = names::label(&hello.application);
+        let host = address.ip().to_canonical().to_string();
         Ok(Self {
             identity: Arc::new(SeataClient { application, host, node, connection: rand::random() }),
             tenant: tenant.to_owned(),
@@ -92,7 +93,8 @@ impl Client {
 
     /// Records that it serves a resource, and returns the resource's name.
     pub(crate) fn add_resource(&self, id: &str) -> Result<String, String> {
-        let (name, mut resources) = (names::resource(id), self.resources());
+        let name = names::resource(id);
+        let mut resources = self.resources();
         if !resources.contains_key(&name) {
             if resources.len() >= MAX_RESOURCES || id.len() > MAX_RESOURCE_ID {
                 return Err(format!(
@@ -125,7 +127,9 @@ impl Client {
             SeataMode::Tcc => 1,
             SeataMode::Xa => 3,
         };
-        let (xid, branch, data) = (task.xid.to_string(), task.id.as_u64(), task.branch.data.to_string());
+        let xid = task.xid.to_string();
+        let branch = task.id.as_u64();
+        let data = task.branch.data.to_string();
         let command = Command::Finish { commit: task.commit, xid, branch, mode, resource, data };
         let exchange = async {
             let (reply, status) = oneshot::channel();

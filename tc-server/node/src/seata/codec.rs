@@ -13,6 +13,7 @@
 const HEAD: usize = 16;
 const MAGIC: [u8; 3] = [0xda, 0xda, 1];
 const DEFAULT_CODEC: u8 = 1;
+const NO_COMPRESSION: u8 = 0;
 /// Seata's own limit.
 pub(crate) const MAX_FRAME: usize = 8 << 20;
 
@@ -159,8 +160,10 @@ pub(crate) fn decode(bytes: &[u8], limit: usize) -> Decoded<Option<Frame>> {
         return Err(DecodeError::Protocol);
     }
     let Some(mut head) = bytes.get(MAGIC.len()..HEAD).map(FrameReader) else { return Ok(None) };
-    let (length, head_length) = (head.u32()? as usize, usize::from(head.u16()?));
-    let ([frame_kind, codec, compression], id) = (head.array()?, head.u32()?);
+    let length = head.u32()? as usize;
+    let head_length = usize::from(head.u16()?);
+    let [frame_kind, codec, compression] = head.array()?;
+    let id = head.u32()?;
     if length > limit {
         return Err(DecodeError::TooLarge(length));
     }
@@ -170,7 +173,7 @@ pub(crate) fn decode(bytes: &[u8], limit: usize) -> Decoded<Option<Frame>> {
     let Some(mut body) = bytes.get(head_length..length).map(FrameReader) else { return Ok(None) };
     let message = match frame_kind {
         PING => Message::Ping,
-        _ if (codec, compression) != (DEFAULT_CODEC, 0) => return Err(DecodeError::Codec(id)),
+        _ if codec != DEFAULT_CODEC || compression != NO_COMPRESSION => return Err(DecodeError::Codec(id)),
         REQUEST | ONE_WAY => body.message()?,
         RESPONSE => body.branch_status()?,
         _ => return Err(DecodeError::Malformed),
@@ -178,6 +181,7 @@ pub(crate) fn decode(bytes: &[u8], limit: usize) -> Decoded<Option<Frame>> {
     Ok(Some(Frame { id, length, message }))
 }
 
+/// The bytes of a frame that have not been read yet.
 struct FrameReader<'a>(&'a [u8]);
 
 impl FrameReader<'_> {
@@ -220,19 +224,23 @@ impl FrameReader<'_> {
     fn message(&mut self) -> Decoded<Message> {
         Ok(match self.u16()? {
             kind @ (kind::HELLO_TM | kind::HELLO_RM) => {
-                let (version, application, group, _extra) =
-                    (self.text()?, self.text()?, self.text()?, self.text()?);
+                let version = self.text()?;
+                let application = self.text()?;
+                let group = self.text()?;
+                let _extra = self.text()?;
                 let resources = if kind == kind::HELLO_RM { self.long_text()? } else { String::new() };
                 Message::Hello(Hello { kind, version, application, group, resources })
             }
             kind::MERGED => {
-                let (_length, count) = (self.u32()?, self.u16()?);
+                let _length = self.u32()?;
+                let count = self.u16()?;
                 let requests = (0..count).map(|_| self.u16().and_then(|kind| self.request(kind)));
                 let requests = requests.collect::<Decoded<_>>()?;
 
                 // Some clients append an id for each request.
-                let ids = if self.0.is_empty() { 0 } else { count };
-                Message::Merged(requests, (0..ids).map(|_| self.u32()).collect::<Decoded<_>>()?)
+                let id_count = if self.0.is_empty() { 0 } else { count };
+                let ids = (0..id_count).map(|_| self.u32()).collect::<Decoded<_>>()?;
+                Message::Merged(requests, ids)
             }
             kind => Message::Request(self.request(kind)?),
         })
@@ -244,12 +252,20 @@ impl FrameReader<'_> {
             kind::COMMIT => Request::Commit(self.xid()?),
             kind::ROLLBACK => Request::Rollback(self.xid()?),
             kind::STATUS => Request::Status(self.xid()?),
-            kind::SAGA_REPORT => self.xid().and_then(|_| self.u8()).map(|_| Request::SagaReport)?,
+            kind::SAGA_REPORT => {
+                let _xid = self.xid()?;
+                let _status = self.u8()?;
+                Request::SagaReport
+            }
             kind::REGISTER => Request::Register(self.branch()?),
             kind::LOCK_QUERY => Request::LockQuery(self.branch()?),
             kind::REPORT => {
-                let (xid, branch, status) = (self.text()?, self.u64()?, self.u8()?);
-                let (_resource, data, _mode) = (self.text()?, self.long_text()?, self.u8()?);
+                let xid = self.text()?;
+                let branch = self.u64()?;
+                let status = self.u8()?;
+                let _resource = self.text()?;
+                let data = self.long_text()?;
+                let _mode = self.u8()?;
                 Request::Report { xid, branch, status, data }
             }
             other => return Err(DecodeError::Type(other)),
@@ -257,7 +273,8 @@ impl FrameReader<'_> {
     }
 
     fn xid(&mut self) -> Decoded<String> {
-        let (xid, _extra) = (self.text()?, self.text()?);
+        let xid = self.text()?;
+        let _extra = self.text()?;
         Ok(xid)
     }
 
@@ -274,7 +291,8 @@ impl FrameReader<'_> {
     /// Reads a client's response to phase two.
     fn branch_status(&mut self) -> Decoded<Message> {
         let kind = self.u16()?;
-        if !matches!(kind.wrapping_sub(1), kind::COMMIT_BRANCH | kind::ROLL_BACK_BRANCH) {
+        let request_kind = kind.wrapping_sub(1);
+        if !matches!(request_kind, kind::COMMIT_BRANCH | kind::ROLL_BACK_BRANCH) {
             return Err(DecodeError::Type(kind));
         }
 
@@ -282,7 +300,9 @@ impl FrameReader<'_> {
         if self.u8()? == 0 {
             self.text()?;
         }
-        let (_code, _xid, _branch) = (self.u8()?, self.text()?, self.u64()?);
+        let _code = self.u8()?;
+        let _xid = self.text()?;
+        let _branch = self.u64()?;
         self.u8().map(Message::BranchStatus)
     }
 }
@@ -306,10 +326,13 @@ impl Writer {
         self.u16(length as u16).put(&text.as_bytes()[..length])
     }
 
-    /// Writes a length in four bytes, and then the content. The length is that of the content plus `more`.
-    fn sized(&mut self, more: usize, content: impl FnOnce(&mut Self) -> &mut Self) -> &mut Self {
-        let start = self.put(&[0; 4]).0.len();
-        let length = content(self).0.len() - start + more;
+    /// Writes a length in four bytes, and then the content. The length is that of the content plus `extra`.
+    fn sized(&mut self, extra: usize, content: impl FnOnce(&mut Self) -> &mut Self) -> &mut Self {
+        // Leave room for the length, which is known only once the content is written.
+        self.put(&[0; 4]);
+        let start = self.0.len();
+        content(self);
+        let length = self.0.len() - start + extra;
         self.0[start - 4..start].copy_from_slice(&(length as u32).to_be_bytes());
         self
     }
@@ -317,7 +340,7 @@ impl Writer {
     fn frame(&mut self, kind: u8, id: u32, body: impl FnOnce(&mut Self) -> &mut Self) {
         // The frame's length includes the magic number and its own four bytes.
         self.put(&MAGIC).sized(MAGIC.len() + 4, |out| {
-            body(out.u16(HEAD as u16).put(&[kind, DEFAULT_CODEC, 0]).put(&id.to_be_bytes()))
+            body(out.u16(HEAD as u16).put(&[kind, DEFAULT_CODEC, NO_COMPRESSION]).put(&id.to_be_bytes()))
         });
     }
 

@@ -96,7 +96,8 @@ impl Connection<'_> {
         socket: &mut TcpStream,
         mut commands: mpsc::Receiver<Outgoing>,
     ) -> Result<(), String> {
-        let ((mut reader, mut writer), mut input) = (socket.split(), Vec::with_capacity(BUFFER));
+        let (mut reader, mut writer) = socket.split();
+        let mut input = Vec::with_capacity(BUFFER);
         let mut silence = std::pin::pin!(sleep(MAX_SILENCE));
         loop {
             // Make room: forget the tasks whose response nobody waits for any more.

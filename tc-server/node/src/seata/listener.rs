@@ -31,7 +31,8 @@ pub async fn accept(seata: Arc<Seata>, listener: TcpListener, config: SeataConfi
             true => Arc::clone(&places).try_acquire_owned().map_err(|_| "[seata] max_connections is reached"),
             false => Err("its address is not in [seata] allow_from"),
         };
-        let (seata, tenant) = (Arc::clone(&seata), config.tenant.clone());
+        let seata = Arc::clone(&seata);
+        let tenant = config.tenant.clone();
         spawner.spawn("seata connection", async move {
             let served = match place {
                 Ok(_place) => connection::serve(&seata, socket, address, &tenant).await,

@@ -27,7 +27,8 @@ pub(crate) fn resource(id: &str) -> String {
 
 /// Removes the passwords from a JDBC URL, because its resource name is logged and shown to operators.
 fn without_secrets(url: &str) -> String {
-    let (mut clean, mut rest) = (String::new(), url);
+    let mut clean = String::new();
+    let mut rest = url;
 
     // Drop the value of each parameter whose name suggests a secret. The separator before the name tells where the value ends.
     while let Some(at) = rest.find('=') {
@@ -72,10 +73,12 @@ fn without_secrets(url: &str) -> String {
 /// Parses a list of tables with primary keys, such as `stock:1,2;line:7_1`, which is two rows of `stock` and one of `line`. Seata
 /// does not escape values, so a value that contains a separator locks each of its parts.
 pub(crate) fn lock_keys(text: &str) -> Result<Vec<LockKey>, String> {
-    let (mut keys, mut table) = (Vec::new(), String::new());
+    let mut keys = Vec::new();
+    let mut table = String::new();
     for mut rows in text.split(';').filter(|rows| !rows.is_empty()) {
         if let Some((name, rest)) = rows.split_once(':') {
-            (table, rows) = (label(name).to_lowercase(), rest);
+            table = label(name).to_lowercase();
+            rows = rest;
         }
         for row in rows.split(',') {
             if keys.len() == MAX_KEYS {

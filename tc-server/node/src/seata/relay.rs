@@ -90,8 +90,12 @@ impl Seata {
 
     /// Creates this node's part, and registers it as the way in which the leader sends phase two to Seata's clients.
     pub fn new(cluster: &Arc<Cluster>) -> Arc<Self> {
-        let (clients, refused_connections, requests) = Default::default();
-        let seata = Arc::new(Self { cluster: Arc::clone(cluster), clients, refused_connections, requests });
+        let seata = Arc::new(Self {
+            cluster: Arc::clone(cluster),
+            clients: Clients::default(),
+            refused_connections: Counter::default(),
+            requests: Default::default(),
+        });
         let weak = Arc::downgrade(&seata);
         cluster.set_seata_transport(Box::new(move |task| {
             let seata = weak.upgrade();
@@ -219,8 +223,8 @@ impl Seata {
     /// host, the same application anywhere, and any client that serves the resource. Only an AT branch may go to another
     /// application. Each step tries this node's clients first, and then those of the other nodes.
     async fn finish(&self, task: SeataTask) -> SeataOutcome {
-        // `first` is the client that has registered the branch.
-        let (first, mut unreachable) = (&task.branch.client, Vec::new());
+        let registrant = &task.branch.client;
+        let mut unreachable = Vec::new();
         let any = (task.branch.mode == SeataMode::At).then_some(Reach::Any);
         for reach in [Reach::Connection, Reach::Host, Reach::Application].into_iter().chain(any) {
             if let Some(outcome) = self.clients.finish(&task, reach).await {
@@ -229,20 +233,21 @@ impl Seata {
             for peer in self.peers() {
                 // A node that has failed once is not awaited again. The original connection can only be on the node that accepted
                 // it.
-                if unreachable.contains(&peer.0) || reach == Reach::Connection && peer.0 != first.node {
+                let (node, _) = peer;
+                if unreachable.contains(&node) || (reach == Reach::Connection && node != registrant.node) {
                     continue;
                 }
                 match self.ask(&peer, Relayed::Finish(task.clone(), reach), TASK_TIMEOUT + PEER_TIMEOUT).await
                 {
                     Ok(Some(outcome)) => return outcome,
                     Ok(None) => {}
-                    Err(_) => unreachable.push(peer.0),
+                    Err(_) => unreachable.push(node),
                 }
             }
         }
         SeataOutcome::Retry(format!(
             "no connected Seata client serves {}; start {}",
-            task.resource, first.application
+            task.resource, registrant.application
         ))
     }
 
@@ -286,7 +291,8 @@ impl Seata {
     /// The clients of all nodes.
     #[dyn_future]
     pub async fn list(&self) -> api::SeataClients {
-        let (mut clients, mut missing) = (self.clients.list(), Vec::new());
+        let mut clients = self.clients.list();
+        let mut missing = Vec::new();
         for reply in
             join_all(self.peers().iter().map(|peer| self.ask(peer, Relayed::List, PEER_TIMEOUT))).await
         {

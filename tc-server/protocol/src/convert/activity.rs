@@ -32,7 +32,8 @@ impl From<wire::Origin> for Origin {
 
 impl From<Details> for wire::Details {
     fn from(Details { xid, branch, origin, elapsed }: Details) -> Self {
-        let (branch, elapsed_ms) = (branch.map(BranchId::as_u64), ms(elapsed));
+        let branch = branch.map(BranchId::as_u64);
+        let elapsed_ms = ms(elapsed);
         Self { xid: xid.to_string(), branch, origin: Some(origin.into()), elapsed_ms }
     }
 }

@@ -95,7 +95,8 @@ pub fn pack_event(kind: EventKind, packed: &mut Vec<u8>) {
 
 /// Decodes packed events, and numbers them consecutively from `first_number`.
 pub(super) fn unpack_events(packed: &wire::PackedEvents) -> Result<Vec<Event>, WireError> {
-    let (mut rest, mut events) = (&packed.events[..], Vec::new());
+    let mut rest = &packed.events[..];
+    let mut events = Vec::new();
     while !rest.is_empty() {
         let next =
             wire::FeedEvent::decode_length_delimited(&mut rest).map_err(|_| missing("a whole event"))?;

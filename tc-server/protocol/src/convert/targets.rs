@@ -13,7 +13,8 @@ impl From<TargetRequest> for wire::TargetRequest {
     fn from(request: TargetRequest) -> Self {
         let body = match request {
             TargetRequest::Tcc(Tcc { xid, branch, target, confirm, cancel, payload, headers }) => {
-                let (xid, branch) = (xid.to_string(), branch.as_u64());
+                let xid = xid.to_string();
+                let branch = branch.as_u64();
                 let headers =
                     headers.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
                 Body::Tcc(wire::Tcc { xid, branch, target, confirm, cancel, payload, headers })
@@ -22,7 +23,8 @@ impl From<TargetRequest> for wire::TargetRequest {
                 Body::Messages(wire::Messages { xid: xid.to_string(), resource, lineage: number(lineage) })
             }
             TargetRequest::Xa { xid, branch, resource, lineage, session, writes } => {
-                let (xid, branch) = (xid.to_string(), branch.as_u64());
+                let xid = xid.to_string();
+                let branch = branch.as_u64();
                 Body::Xa(wire::Xa { xid, branch, resource, lineage: number(lineage), session, writes })
             }
             TargetRequest::Policy(target) => Body::Policy(target),
@@ -37,7 +39,8 @@ impl From<TargetRequest> for wire::TargetRequest {
 pub(super) fn request(request: wire::TargetRequest) -> Result<TargetRequest, WireError> {
     Ok(match request.body.ok_or_else(|| missing("a request for a target"))? {
         Body::Tcc(wire::Tcc { xid: text, branch, target, confirm, cancel, payload, headers }) => {
-            let (xid, branch) = (xid(&text)?, BranchId::new(branch));
+            let xid = xid(&text)?;
+            let branch = BranchId::new(branch);
             let headers = headers.into_iter().collect();
             TargetRequest::Tcc(Tcc { xid, branch, target, confirm, cancel, payload, headers })
         }

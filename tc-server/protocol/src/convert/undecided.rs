@@ -59,6 +59,7 @@ impl From<BranchChanges> for wire::BranchChanges {
 }
 
 pub(super) fn changes(changes: wire::BranchChanges) -> Result<BranchChanges, WireError> {
-    let (xid, branch) = (xid(&changes.xid)?, BranchId::new(changes.branch));
+    let xid = xid(&changes.xid)?;
+    let branch = BranchId::new(changes.branch);
     Ok(BranchChanges { xid, branch, tables: all(changes.tables) })
 }

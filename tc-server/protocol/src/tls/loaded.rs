@@ -90,7 +90,8 @@ impl Loaded {
     pub(super) fn warn(&self, files: &Files) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let left = self.expires - i64::try_from(now).unwrap_or(i64::MAX);
-        let (certificate, day) = (files.certificate.display(), day(self.expires));
+        let certificate = files.certificate.display();
+        let day = day(self.expires);
         if left <= 0 {
             tracing::error!(
                 "certificate {certificate} or its CA certificate expired on {day}: TLS connections will \

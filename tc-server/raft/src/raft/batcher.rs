@@ -116,8 +116,9 @@ impl Proposer {
     /// Queues one proposal, and waits for its replies. `due` is set for a deferred one.
     async fn submit(&self, entries: Vec<Entry>, due: Option<Instant>) -> Result<Vec<Reply>, ProposeError> {
         let (replies, answer) = oneshot::channel();
-        let (term, leadership) = (self.term, self.leadership.clone());
-        self.queue.send(Proposal { term, leadership, entries, due, replies }).await.map_err(|_| stopped())?;
+        let proposal =
+            Proposal { term: self.term, leadership: self.leadership.clone(), entries, due, replies };
+        self.queue.send(proposal).await.map_err(|_| stopped())?;
         let (index, replies) = answer.await.map_err(|_| stopped())??;
         self.answered.fetch_max(index, Ordering::Relaxed);
         Ok(replies)
@@ -130,8 +131,15 @@ impl Proposer {
         entry: Entry,
     ) -> Option<impl Future<Output = Result<Reply, ProposeError>> + use<>> {
         let (replies, answer) = oneshot::channel();
-        let (term, leadership, due) = (self.term, self.leadership.clone(), Some(Instant::now() + MAX_DELAY));
-        self.queue.try_send(Proposal { term, leadership, entries: vec![entry], due, replies }).ok()?;
+        let due = Some(Instant::now() + MAX_DELAY);
+        let proposal = Proposal {
+            term: self.term,
+            leadership: self.leadership.clone(),
+            entries: vec![entry],
+            due,
+            replies,
+        };
+        self.queue.try_send(proposal).ok()?;
         let answered = Arc::clone(&self.answered);
         Some(async move {
             let (index, mut replies) = answer.await.map_err(|_| stopped())??;
@@ -231,37 +239,12 @@ impl Batcher {
 
     /// Adds the waiting proposals to a batch, up to the limits on entries and keys.
     fn gather(queue: &mut mpsc::Receiver<Proposal>, mut batch: Vec<Proposal>) -> Vec<Proposal> {
-        // A proposal's weight is its number of entries and its number of keys. Other kinds of branches, such as calls to HTTP
-        // services, carry a payload, which counts as keys by its size.
-        let weigh = |proposal: &Proposal| -> (usize, usize) {
-            let keys = |entry: &Entry| match entry {
-                Entry::Register { keys, .. } => keys.len(),
-                Entry::RegisterShared { keys, shared, .. }
-                | Entry::RegisterOn { keys, shared, .. }
-                | Entry::RegisterSigned { keys, shared, .. } => keys.len() + shared.len(),
-                // A key takes about 32 bytes.
-                Entry::AddBranch { kind, .. } => kind.bytes() / 32,
-                Entry::SeataRegister(_, _, new) => {
-                    new.keys.iter().map(|key| 1 + (key.table().len() + key.value().len()) / 32).sum::<usize>()
-                        + new.branch.data.len() / 32
-                }
-                Entry::SeataReport(_, _, SeataReport::Data(data)) => data.len() / 32,
-                Entry::TccWithHeaders(_, _, callback, headers) => {
-                    (callback.payload.len() + headers.bytes()) / 32
-                }
-                Entry::Saga(saga) | Entry::SagaWithHeaders(saga, _) => {
-                    saga.steps.iter().map(|step| 1 + step.payload.len() / 32).sum()
-                }
-                _ => 0,
-            };
-            (proposal.entries.len(), proposal.entries.iter().map(keys).sum())
-        };
-        let (mut entries, mut keys) =
-            batch.iter().map(weigh).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+        let mut entries: usize = batch.iter().map(|proposal| proposal.entries.len()).sum();
+        let mut keys: usize = batch.iter().flat_map(|proposal| &proposal.entries).map(size_in_keys).sum();
         while entries < BATCH && keys < BATCH_KEYS {
             let Ok(next) = queue.try_recv() else { break };
-            let (more, more_keys) = weigh(&next);
-            (entries, keys) = (entries + more, keys + more_keys);
+            entries += next.entries.len();
+            keys += next.entries.iter().map(size_in_keys).sum::<usize>();
             batch.push(next);
         }
         batch
@@ -374,6 +357,30 @@ impl Batcher {
             (self.absorb)(all);
         }
         Ok(replies)
+    }
+}
+
+/// The number of an entry's keys. A payload, such as that of a call to a service, counts as the keys that would have its size.
+fn size_in_keys(entry: &Entry) -> usize {
+    const KEY_BYTES: usize = 32;
+    match entry {
+        Entry::Register { keys, .. } => keys.len(),
+        Entry::RegisterShared { keys, shared, .. }
+        | Entry::RegisterOn { keys, shared, .. }
+        | Entry::RegisterSigned { keys, shared, .. } => keys.len() + shared.len(),
+        Entry::AddBranch { kind, .. } => kind.bytes() / KEY_BYTES,
+        Entry::SeataRegister(_, _, new) => {
+            let keys = new.keys.iter().map(|key| 1 + (key.table().len() + key.value().len()) / KEY_BYTES);
+            keys.sum::<usize>() + new.branch.data.len() / KEY_BYTES
+        }
+        Entry::SeataReport(_, _, SeataReport::Data(data)) => data.len() / KEY_BYTES,
+        Entry::TccWithHeaders(_, _, callback, headers) => {
+            (callback.payload.len() + headers.bytes()) / KEY_BYTES
+        }
+        Entry::Saga(saga) | Entry::SagaWithHeaders(saga, _) => {
+            saga.steps.iter().map(|step| 1 + step.payload.len() / KEY_BYTES).sum()
+        }
+        _ => 0,
     }
 }
 

@@ -105,7 +105,10 @@ impl Node {
         // `silent` counts the steps without a leader, and the next election starts when it reaches `due`. `lost` counts the
         // elections that this node has started since it last had a leader, up to `MAX_DOUBLINGS`. `has_longer_log` says that it
         // has rejected a candidate with a shorter log in that time.
-        let (mut silent, mut due, mut lost, mut has_longer_log) = (0, random(ELECTION_TIMEOUT), 0, false);
+        let mut silent = 0;
+        let mut due = random(ELECTION_TIMEOUT);
+        let mut lost = 0;
+        let mut has_longer_log = false;
         loop {
             tokio::time::sleep(if self.leads_alone() { SOLE_LEADER_PAUSE } else { STEP }).await;
             match self.observe() {

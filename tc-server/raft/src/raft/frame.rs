@@ -86,7 +86,8 @@ pub(super) struct Frames {
 /// Reads frames, starting with sequence number `next`, up to the zero fill, the end or a torn write.
 pub(super) fn read(bytes: &[u8], mut next: u64) -> Result<Frames, Damage> {
     let mut records = Vec::new();
-    let (mut last, mut end) = (0, 0);
+    let mut last = 0;
+    let mut end = 0;
     while let Some(frame) = decode(&bytes[end..]).filter(|frame| frame.sequence == next) {
         let mut rest = frame.records;
         while !rest.is_empty() {

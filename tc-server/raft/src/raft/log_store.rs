@@ -87,7 +87,8 @@ impl LogStore {
         let entries = entries.into_iter().map(kept).collect::<Result<BTreeMap<_, _>, postcard::Error>>()?;
         let behind = entries.range(covered + 1..).map(|(_, entry)| entry.record.len() as u64).sum();
         let memory = Arc::new(Mutex::new(Memory { vote, purged, entries, newest: None, large: None }));
-        let (written, applied) = (Arc::new(AtomicU64::new(behind)), Arc::default());
+        let written = Arc::new(AtomicU64::new(behind));
+        let applied = Arc::default();
         Ok(Self { memory, jobs, written, applied, directory: directory.into() })
     }
 

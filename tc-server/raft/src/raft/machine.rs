@@ -72,7 +72,8 @@ impl Machine {
     ) -> (Self, Arc<RwLock<State>>) {
         let (meta, state) = image.map(|image| (image.meta, image.state)).unwrap_or_default();
         let state = Arc::new(RwLock::new(state));
-        let (applied, membership) = (meta.last_log_id, meta.last_membership);
+        let applied = meta.last_log_id;
+        let membership = meta.last_membership;
         applied_index.store(applied.map_or(0, |id| id.index), Ordering::Relaxed);
         let (building, changed) = Default::default();
         let shared = Arc::clone(&state);
@@ -149,7 +150,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let building = self.building.lock().await;
         snapshot::store(&self.directory, &bytes)?;
         drop(building);
-        (self.applied, self.membership) = (meta.last_log_id, meta.last_membership.clone());
+        self.applied = meta.last_log_id;
+        self.membership = meta.last_membership.clone();
         self.applied_index.store(meta.last_log_id.map_or(0, |id| id.index), Ordering::Relaxed);
         *self.state.write().unwrap_or_else(PoisonError::into_inner) = image.state;
         Ok(())
@@ -168,7 +170,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = Vec<u8>;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (image, directory) = (std::mem::take(&mut self.image), self.directory.clone());
+        let image = std::mem::take(&mut self.image);
+        let directory = self.directory.clone();
         let building = self.building.take();
         let built = run_blocking(&*self.disk, move || {
             let _building = building;

@@ -169,7 +169,8 @@ impl Node {
         absorb: Box<dyn Fn(Effects) + Send + Sync>,
     ) -> Result<(Self, BoxFuture<'static, ()>), NodeError> {
         let Options { identity, snapshot_after, environment } = options;
-        let (clock, peers) = (Arc::clone(&environment.clock), Arc::clone(&environment.peers));
+        let clock = Arc::clone(&environment.clock);
+        let peers = Arc::clone(&environment.peers);
         let path = directory.path().to_owned();
         let raft_error = |error: &dyn std::fmt::Display| NodeError::Raft(error.to_string());
         let is_sole_voter = loaded.voters().len() == 1;
@@ -186,7 +187,8 @@ impl Node {
             LogStore::new(loaded.recovered, jobs, covered, &path).map_err(|error| raft_error(&error))?;
         let (machine, state) =
             Machine::new(loaded.image, path, Arc::clone(&log.applied), Arc::clone(&environment.disk));
-        let (building, changed) = (machine.building(), machine.changed.clone());
+        let building = machine.building();
+        let changed = machine.changed.clone();
 
         // Start Raft, and the batcher that feeds it.
         let config = Arc::new(config(is_sole_voter).validate().map_err(|error| raft_error(&error))?);
@@ -195,9 +197,11 @@ impl Node {
             .await
             .map_err(|error| raft_error(&error))?;
         let batcher = Batcher::new(raft.clone(), clock, absorb);
-        let (proposal_gate, commands) = (Arc::clone(&batcher.proposal_gate), Arc::clone(&batcher.commands));
+        let proposal_gate = Arc::clone(&batcher.proposal_gate);
+        let commands = Arc::clone(&batcher.commands);
         let (proposals, batcher) = batcher.start();
-        let (metrics, signals) = (Arc::default(), Signals::default());
+        let metrics = Arc::default();
+        let signals = Signals::default();
         let node = Self {
             state,
             metrics,

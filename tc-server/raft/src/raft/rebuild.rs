@@ -72,10 +72,8 @@ impl Rebuild {
     /// Writes the rebuild to the data directory, and returns the new cluster's id. After a crash it can be run again. This node
     /// becomes the `founder`, which starts the cluster instead of waiting for a leader.
     pub fn write(mut self) -> Result<ClusterId, Box<dyn Error>> {
-        let (path, me) = (
-            self.directory.path(),
-            Identity { cluster: ClusterId::random(), founder: true, ..self.identity },
-        );
+        let path = self.directory.path();
+        let me = Identity { cluster: ClusterId::random(), founder: true, ..self.identity };
         let mut list = File::options().create(true).append(true).open(path.join(PREDECESSORS))?;
         writeln!(list, "\n{}", self.identity.cluster).and_then(|()| list.sync_all())?;
 
@@ -87,8 +85,8 @@ impl Rebuild {
         }
 
         // In a new term, append a membership with only this node, and the rebuild's command.
-        let (last, term) =
-            (self.loaded.last(), self.loaded.recovered.vote.map_or(0, |vote| vote.leader_id.term) + 1);
+        let last = self.loaded.last();
+        let term = self.loaded.recovered.vote.map_or(0, |vote| vote.leader_id.term) + 1;
         let members = Membership::new(
             vec![BTreeSet::from([me.node])],
             BTreeMap::from([(me.node, BasicNode::new(&self.voters[&me.node]))]),

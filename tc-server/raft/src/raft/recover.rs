@@ -147,22 +147,24 @@ pub(super) fn recover(
             return Err(damaged(0, "the previous segment is missing or truncated"));
         }
 
-        // Check the header. `read` says that it is intact, has a known version, and agrees with the file's name.
+        // Check the header. It must be intact, have a known version, and agree with the file's name.
         let bytes = fs::read(path).map_err(io_at(path))?;
         let version = bytes.first().copied().filter(|version| (1..=VERSION).contains(version));
-        let read = version.is_some_and(|version| bytes.get(..HEAD) == Some(&head_of(version, *first)[..]));
-        if !read {
+        let is_valid =
+            version.is_some_and(|version| bytes.get(..HEAD) == Some(&head_of(version, *first)[..]));
+        if !is_valid {
             // `end` is the offset after the last intact frame, so it is 0 if there is none.
             let body = bytes.get(HEAD..).unwrap_or_default();
+            let has_no_frame = || frame::read(body, *first).is_ok_and(|frames| frames.end == 0);
             match bytes.first() {
                 // The newest segment has neither a header nor a frame. The crash happened while it was created, so nothing in it
                 // was acknowledged.
-                _ if newest && frame::read(body, *first).is_ok_and(|f| f.end == 0) && !is_head(&bytes) => {
+                _ if newest && has_no_frame() && !has_intact_header(&bytes) => {
                     fs::remove_file(path).map_err(io_at(path))?;
                     continue;
                 }
                 // The header is intact, so a later release has written it.
-                Some(version) if !(1..=VERSION).contains(version) && is_head(&bytes) => {
+                Some(version) if !(1..=VERSION).contains(version) && has_intact_header(&bytes) => {
                     return Err(LogError::Version { path: path.clone(), version: *version });
                 }
                 Some(_) | None => return Err(damaged(0, "invalid segment header")),
@@ -207,7 +209,7 @@ pub(super) fn recover(
 }
 
 /// Whether the header is intact, whatever its version.
-fn is_head(bytes: &[u8]) -> bool {
+fn has_intact_header(bytes: &[u8]) -> bool {
     bytes.len() >= HEAD
         && &bytes[1..8] == MAGIC
         && bytes[16..HEAD] == crc32fast::hash(&bytes[..16]).to_le_bytes()

@@ -59,7 +59,8 @@ impl Segments {
         // `recovered` is the log's content. `old` has every segment, each with the byte range of its last intact frame. The last
         // of them is reopened for appending.
         let (recovered, mut old, next) = recover(directory)?;
-        let (vote, purged) = (recovered.vote, recovered.purged);
+        let vote = recovered.vote;
+        let purged = recovered.purged;
         let mut outdated = false;
         let mut segments = match old.pop() {
             Some((last, frame)) => {
@@ -69,24 +70,22 @@ impl Segments {
                     OpenOptions::new().read(true).write(true).open(&last.path).map_err(io_at(&last.path))?;
 
                 // Cut off the tail, so that only zeros can follow new frames.
-                let tidy = file.set_len(end).and_then(|()| write_again(&file, frame));
-                tidy.and_then(|()| file.sync_all()).map_err(io_at(&last.path))?;
-                let (directory, path) = (directory.to_owned(), last.path);
-                let (next, max_index) = (next.unwrap_or(1), last.max_index);
+                file.set_len(end).map_err(io_at(&last.path))?;
+                write_again(&file, frame).map_err(io_at(&last.path))?;
+                file.sync_all().map_err(io_at(&last.path))?;
                 outdated = !last.current;
-                let buffer = Vec::new();
                 Self {
-                    directory,
+                    directory: directory.to_owned(),
                     old,
-                    path,
+                    path: last.path,
                     file,
                     end,
                     allocated: end,
-                    next,
-                    max_index,
+                    next: next.unwrap_or(1),
+                    max_index: last.max_index,
                     vote,
                     purged,
-                    buffer,
+                    buffer: Vec::new(),
                 }
             }
             None => Self::create(directory, Vec::new(), 1, vote, purged).map_err(io_at(directory))?,
@@ -120,9 +119,9 @@ impl Segments {
         file.write_all_at(&bytes, 0)?;
         file.sync_all()?;
         File::open(directory)?.sync_all()?;
-        let (directory, end, buffer) = (directory.to_owned(), bytes.len() as u64, Vec::new());
+        let end = bytes.len() as u64;
         Ok(Self {
-            directory,
+            directory: directory.to_owned(),
             old,
             path,
             file,
@@ -132,7 +131,7 @@ impl Segments {
             max_index: 0,
             vote,
             purged,
-            buffer,
+            buffer: Vec::new(),
         })
     }
 
@@ -158,7 +157,8 @@ impl Segments {
 
         // One huge frame must not keep its memory.
         self.buffer.shrink_to(AHEAD as usize);
-        (self.end, self.next) = (end, self.next + 1);
+        self.end = end;
+        self.next += 1;
         self.max_index = self.max_index.max(max_index);
         Ok(())
     }

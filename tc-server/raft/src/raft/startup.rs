@@ -91,7 +91,8 @@ impl LoadedNode {
         acknowledged: &Acknowledged,
     ) -> Result<(), NodeError> {
         // `here` is the end of this node's log. Each peer reports how far it knows this node to have acknowledged.
-        let (here, mut others) = (self.last(), self.voters());
+        let here = self.last();
+        let mut others = self.voters();
         let majority = others.len() / 2 + 1;
         others.remove(&me.node);
         let mut answered = BTreeSet::from([me.node]);

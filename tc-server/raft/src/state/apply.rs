@@ -21,7 +21,7 @@
 
 use super::{
     AHEAD_MS, Command, Effects, Entry, EventKind, HORIZON_MS, KEEP_MS, MAX_TIMEOUT_MS, Millis, Reply, State,
-    Transaction,
+    Transaction, phase_one::Database,
 };
 use atone_protocol::{Refusal, Xid, failed_writes::WritesFailed};
 use std::collections::BTreeMap;
@@ -94,31 +94,32 @@ impl State {
                 self.nodes = self.nodes.max(above) + 1;
                 Reply::Registered(self.nodes)
             }
-            // The tuple is the database's name, its *lineage* (its identity) and the key that signs the branch's undo record. The
-            // older variants lack the last two. `keys` are locked exclusively, and `shared` in shared mode.
+            // `keys` are locked exclusively, and `shared` in shared mode.
             Entry::Register { xid, branch, resource, keys } => {
                 self.expire(xid, &mut effects);
-                self.register(xid, branch, (resource, None, None), keys, Vec::new())
+                self.register(xid, branch, Database::named(resource), keys, Vec::new())
             }
             Entry::RegisterShared { xid, branch, resource, keys, shared } => {
                 self.expire(xid, &mut effects);
-                self.register(xid, branch, (resource, None, None), keys, shared)
+                self.register(xid, branch, Database::named(resource), keys, shared)
             }
             Entry::RegisterOn { xid, branch, resource, lineage, keys, shared } => {
                 self.expire(xid, &mut effects);
-                self.register(xid, branch, (resource, Some(lineage), None), keys, shared)
+                let database = Database { resource, lineage: Some(lineage), undo_key: None };
+                self.register(xid, branch, database, keys, shared)
             }
             Entry::RegisterSigned { xid, branch, resource, lineage, undo_key, keys, shared } => {
                 self.expire(xid, &mut effects);
-                self.register(xid, branch, (resource, lineage, Some(undo_key)), keys, shared)
+                let database = Database { resource, lineage, undo_key: Some(undo_key) };
+                self.register(xid, branch, database, keys, shared)
             }
             // The branch has not committed locally, and never will.
             Entry::Failed { xid, branch } => {
                 self.expire(xid, &mut effects);
 
-                // `false`: unlike with `WritesFailed`, the branch's writes are not recorded, so no repetition can make up for
-                // them.
-                self.failed(xid, branch, false, &mut effects)
+                // Unlike with `WritesFailed`, the branch's writes are not recorded, so no repetition can make up for them.
+                let tracked = false;
+                self.failed(xid, branch, tracked, &mut effects)
             }
             // A write got an error that only Atone gives, which the application may ignore. So the transaction cannot commit
             // until the same statement has committed after all (`WritesRepeated`).
@@ -157,7 +158,7 @@ impl State {
             // Registers a branch that takes no global locks.
             Entry::AddBranch { xid, branch, resource, lineage, kind } => {
                 self.expire(xid, &mut effects);
-                self.add_branch((xid, branch), (resource, lineage), kind)
+                self.add_branch(xid, branch, resource, lineage, kind)
             }
             Entry::Saga(saga) => self.begin_saga(saga, None, &mut effects),
             Entry::SagaWithHeaders(saga, headers) => self.begin_saga(saga, Some(headers), &mut effects),
@@ -208,9 +209,11 @@ impl State {
 
         // A large rollback keeps an index of the order of its undos. It is dropped when the transaction changes, which puts its
         // xid into `moved`. It stays valid if branches have only finished.
-        for xid in effects.moved.iter().filter(|_| !only_finishes_branches) {
-            if let Some(tx) = self.transactions.get_mut(xid).filter(|tx| tx.undo_order().is_some()) {
-                Arc::make_mut(tx).undo_order = Default::default();
+        if !only_finishes_branches {
+            for xid in &effects.moved {
+                if let Some(tx) = self.transactions.get_mut(xid).filter(|tx| tx.undo_order().is_some()) {
+                    Arc::make_mut(tx).undo_order = Default::default();
+                }
             }
         }
 
@@ -321,7 +324,8 @@ impl State {
         // `early_expiry` shortens that for commits of only Seata's branches, if very many transactions are retained.
         let forget_at =
             (self.clock.saturating_add(KEEP_MS)).max(xid.begun_ms().saturating_add(HORIZON_MS + 1));
-        self.expiries.insert((tx.early_expiry(self.expiries.len(), self.clock).unwrap_or(forget_at), xid));
+        let expiry = tx.early_expiry(self.expiries.len(), self.clock).unwrap_or(forget_at);
+        self.expiries.insert((expiry, xid));
     }
 }
 

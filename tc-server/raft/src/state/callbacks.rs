@@ -16,6 +16,7 @@
 //! leader, and `Blocked` while it waits for an operator. A *rollback-only* transaction is undecided, but can no longer commit.
 
 use super::apply::invalid;
+use super::phase_one::Database;
 use super::saga_ids::EndedSagas;
 use super::{
     Branch, BranchStatus, Decision, Effects, EventKind, MAX_SAGA_TIMEOUT_MS, Reply, SeataBranch, SeataMode,
@@ -198,7 +199,8 @@ impl Transaction {
                 Some((id, _)) if self.rollback_only.is_none() => vec![Step::Call(id, Operation::Action)],
                 // All actions have succeeded, or the saga is rollback-only. Both get a `Commit`, which rolls a rollback-only saga
                 // back. A transaction without saga steps gets no `Commit`.
-                _ => self.saga_steps().take(1).map(|_| Step::Commit).collect(),
+                _ if self.saga_steps().next().is_some() => vec![Step::Commit],
+                _ => Vec::new(),
             },
             Some(Decision::Commit) => tcc(Operation::Confirm).chain(self.seata_steps()).collect(),
             Some(Decision::Rollback(_)) => {
@@ -218,10 +220,12 @@ impl Transaction {
     /// finished here, and the other two stay open for their compensations.
     pub(super) fn close_steps(&mut self) {
         // `started` says whether the step's action may have been called, which is so once the step before it has succeeded.
-        let (committed, mut started) = (self.decision == Some(Decision::Commit), true);
+        let mut started = true;
+        let committed = self.decision == Some(Decision::Commit);
         for branch in self.branches.values_mut() {
             let Kind::Saga { acted, callback } = &branch.kind else { continue };
-            let (acted, reversible) = (*acted, !callback.backward.is_empty());
+            let acted = *acted;
+            let reversible = !callback.backward.is_empty();
 
             // No call is due after a commit, for a step that never started, or for one without a compensation. `planted` is a
             // deliberate bug for tests, and false in a release build.
@@ -265,7 +269,7 @@ impl State {
 
     /// Registers a TCC branch, and keeps the headers for its calls.
     pub(super) fn add_tcc(&mut self, xid: Xid, id: BranchId, callback: Callback, headers: Headers) -> Reply {
-        let reply = self.add_branch((xid, id), (callback.resource(), None), Kind::Tcc(Box::new(callback)));
+        let reply = self.add_branch(xid, id, callback.resource(), None, Kind::Tcc(Box::new(callback)));
         if let Reply::Registered(_) = reply {
             self.callback_data.headers.entry(xid).or_default().entry(Some(id)).or_insert(Arc::new(headers));
         }
@@ -275,8 +279,10 @@ impl State {
     /// Registers a branch of this kind, without locks. A `Lineage` is the random id that tells databases with one name apart.
     pub(super) fn add_branch(
         &mut self,
-        (xid, id): (Xid, BranchId),
-        (resource, lineage): (String, Option<Lineage>),
+        xid: Xid,
+        id: BranchId,
+        resource: String,
+        lineage: Option<Lineage>,
         kind: Kind,
     ) -> Reply {
         let Some(tx) = self.transactions.get(&xid) else { return self.ended(xid) };
@@ -290,9 +296,9 @@ impl State {
             Some(_) | None => {}
         }
 
-        // `register` makes an AT branch, so the kind is set afterwards. The branch has no key to sign an undo record (`None`),
-        // and no exclusive or shared locks.
-        let reply = self.register(xid, id, (resource, lineage, None), Vec::new(), Vec::new());
+        // `register` makes an AT branch, so the kind is set afterwards. The branch has no exclusive or shared locks.
+        let database = Database { resource, lineage, undo_key: None };
+        let reply = self.register(xid, id, database, Vec::new(), Vec::new());
         if let (Reply::Registered(_), Some(branch)) = (&reply, self.branch_mut(xid, id)) {
             branch.kind = kind;
         }
@@ -315,19 +321,23 @@ impl State {
         let reply = self.begin(xid, name, timeout_ms, tenant);
         let Some(tx) = self.transactions.get_mut(&xid) else { return reply };
         Arc::make_mut(tx).saga = id.map(Arc::new);
-        self.sagas.extend(key.map(|key| (key, xid)));
+        if let Some(key) = key {
+            self.sagas.insert(key, xid);
+        }
         for (number, callback) in (1..).zip(steps) {
             let resource = callback.resource();
             let kind = Kind::Saga { callback: Box::new(callback), acted: false };
 
             // The reply is not needed. Before it proposed the saga, the leader checked the number of steps and their payloads
             // against limits below those of `add_branch`.
-            self.add_branch((xid, BranchId::new(number)), (resource, None), kind);
+            self.add_branch(xid, BranchId::new(number), resource, None, kind);
         }
 
         // `begin` has capped the timeout at that of an ordinary transaction, but a saga may take longer.
         self.extend_deadline(xid, timeout_ms.clamp(1, MAX_SAGA_TIMEOUT_MS));
-        self.callback_data.headers.extend(headers.map(|headers| (xid, [(None, Arc::new(headers))].into())));
+        if let Some(headers) = headers {
+            self.callback_data.headers.insert(xid, BTreeMap::from([(None, Arc::new(headers))]));
+        }
 
         // Tell the leader, so that it calls the first action.
         effects.moved.push(xid);
@@ -343,7 +353,8 @@ impl State {
         {
             *acted = true;
             if *status == BranchStatus::Blocked {
-                (*status, *reason) = (BranchStatus::Registered, String::new());
+                *status = BranchStatus::Registered;
+                *reason = String::new();
             }
             tx.record_event(self.clock, EventKind::Acted, Some(id), "");
             effects.moved.push(xid);

@@ -108,7 +108,8 @@ impl State {
 
     /// Applies a change to a resource's set, and creates the set if this is its first.
     pub(super) fn change_enlistment(&mut self, resource: String, change: EnlistmentChange) -> Reply {
-        let (now, locks) = (self.clock, &self.locks);
+        let now = self.clock;
+        let locks = &self.locks;
 
         // A new set begins with the tables that have locks already.
         let set = self.enlistments.entry(resource.clone()).or_insert_with(|| {

@@ -59,9 +59,13 @@ impl State {
             }
         }
 
+        if !is_tracked {
+            return Reply::Done;
+        }
+
         // Only the first new write gets a timeline event. A write that has failed again needs a later branch to repeat it.
         let mut is_first = true;
-        for write in writes.into_iter().filter(|_| is_tracked) {
+        for write in writes {
             let known = self.failed_writes.entry(xid).or_default();
             if let Some((_, first)) = known.iter_mut().find(|(known, _)| *known == write) {
                 *first = next;
@@ -73,7 +77,8 @@ impl State {
             if known.len() >= MAX_WRITES {
                 return self.set_rollback_only(xid, reason);
             }
-            if let Some(tx) = self.transactions.get_mut(&xid).filter(|_| std::mem::take(&mut is_first)) {
+            if is_first && let Some(tx) = self.transactions.get_mut(&xid) {
+                is_first = false;
                 let detail = format!("{} on {}: {}", write.cause.as_str(), write.resource, write.statement);
                 Arc::make_mut(tx).record_event(self.clock, EventKind::Failed, None, &detail);
             }

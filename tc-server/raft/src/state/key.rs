@@ -77,23 +77,29 @@ impl Key {
 
     /// Whether this is a fence, which covers a whole table or database, rather than a row lock.
     pub fn is_fence(&self) -> bool {
-        atone_protocol::is_fence(self.index(), self.halves().0)
+        atone_protocol::is_fence(self.index(), self.value())
     }
 
-    /// The value and its display form.
-    fn halves(&self) -> (&[u8], &[u8]) {
+    fn value(&self) -> &[u8] {
+        let (value, _) = self.value_and_shown();
+        value
+    }
+
+    /// Splits `body` into the value and its display form.
+    fn value_and_shown(&self) -> (&[u8], &[u8]) {
         let Some((length, rest)) = self.body.split_first_chunk::<4>() else { return (&[], &[]) };
         rest.split_at_checked(u32::from_le_bytes(*length) as usize).unwrap_or((rest, &[]))
     }
 
     /// The value for display.
     pub fn shown(&self) -> &str {
-        std::str::from_utf8(self.halves().1).unwrap_or_default()
+        let (_, shown) = self.value_and_shown();
+        std::str::from_utf8(shown).unwrap_or_default()
     }
 
     /// Converts to the protocol's form.
     pub fn to_lock_key(&self) -> LockKey {
-        LockKey::new(self.table(), self.index(), self.halves().0, self.shown())
+        LockKey::new(self.table(), self.index(), self.value(), self.shown())
     }
 
     pub(super) fn space(&self) -> &Arc<Space> {
@@ -114,7 +120,7 @@ impl From<LockKey> for Key {
 
 impl Identity for Key {
     fn identity(&self) -> (&[u8], &[u8], &[u8]) {
-        (self.table().as_bytes(), self.index().as_bytes(), self.halves().0)
+        (self.table().as_bytes(), self.index().as_bytes(), self.value())
     }
 }
 
@@ -152,7 +158,7 @@ impl Ord for Key {
         } else {
             self.space.cmp(&other.space)
         };
-        spaces.then_with(|| self.halves().0.cmp(other.halves().0))
+        spaces.then_with(|| self.value().cmp(other.value()))
     }
 }
 
@@ -255,7 +261,7 @@ impl Serialize for Values<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut values = serializer.serialize_seq(Some(self.0.len()))?;
         for key in self.0 {
-            values.serialize_element(&(key.halves().0, key.shown()))?;
+            values.serialize_element(&(key.value(), key.shown()))?;
         }
         values.end()
     }

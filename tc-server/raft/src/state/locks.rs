@@ -36,6 +36,13 @@ enum Holders {
     Shared(BTreeSet<Xid>),
 }
 
+/// How a key is locked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    Exclusive,
+    Shared,
+}
+
 impl Hold {
     fn shared(xid: Xid) -> Self {
         Self(Arc::new(Holders::Shared(BTreeSet::from([xid]))))
@@ -44,7 +51,10 @@ impl Hold {
     /// The holders of a shared lock, to change them. `None` for an exclusive lock.
     fn sharers(&mut self) -> Option<&mut BTreeSet<Xid>> {
         // `make_mut` copies a hold that several keys share. An exclusive hold must not be copied.
-        match self.is_shared().then(|| Arc::make_mut(&mut self.0))? {
+        if !self.is_shared() {
+            return None;
+        }
+        match Arc::make_mut(&mut self.0) {
             Holders::Shared(all) => Some(all),
             Holders::Exclusive(_) => None,
         }
@@ -68,8 +78,13 @@ impl Hold {
     /// for a caller outside any global transaction.
     pub fn conflicting(&self, xid: Option<Xid>, shared: bool) -> impl Iterator<Item = Xid> {
         // A shared request conflicts with no holder of a shared lock.
-        let none = shared && self.is_shared();
-        self.holders().filter(move |who| !none && Some(*who) != xid)
+        let is_compatible = shared && self.is_shared();
+        self.holders().filter(move |holder| !is_compatible && Some(*holder) != xid)
+    }
+
+    /// The first of the `conflicting` holders.
+    fn first_conflict(&self, xid: Option<Xid>, mode: Mode) -> Option<Xid> {
+        self.conflicting(xid, mode == Mode::Shared).next()
     }
 
     /// Whether `xid` is a holder.
@@ -128,11 +143,10 @@ impl Locks {
         self.resources.get(resource)?.get_key_value(key)
     }
 
-    /// The first key in a table that a transaction other than `but` holds, ignoring fences.
-    pub fn held_in(&self, resource: &str, table: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
-        // An exclusive request (`false`) conflicts with every other holder.
+    /// The first key in a table that a transaction other than `except` holds, ignoring fences.
+    pub fn held_in(&self, resource: &str, table: &str, except: Option<Xid>) -> Option<(&Key, Xid)> {
         self.of_table(resource, table)
-            .find_map(|(key, hold)| Some((key, hold.conflicting(but, false).next()?)))
+            .find_map(|(key, hold)| Some((key, hold.first_conflict(except, Mode::Exclusive)?)))
     }
 
     /// The resource and the name of each table that has a held key, in the resources whose names start with `prefix`. It costs one
@@ -171,22 +185,28 @@ impl Locks {
         keys.take_while(move |(key, _)| key.table() == table).filter(|(key, _)| !key.is_fence())
     }
 
-    /// The first existence lock in a table that a transaction other than `but` holds exclusively. A write that may reference any
+    /// The first existence lock in a table that a transaction other than `except` holds exclusively. A write that may reference any
     /// row of that table must wait for it, because its rollback could remove the parent row.
-    pub fn held_exclusively_in(&self, resource: &str, table: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
+    pub fn held_exclusively_in(
+        &self,
+        resource: &str,
+        table: &str,
+        except: Option<Xid>,
+    ) -> Option<(&Key, Xid)> {
         let first = first_of(table);
         let from: (Bound<&dyn Identity>, _) = (Bound::Included(&first), Bound::Unbounded);
         let mut exclusive = self.existence.get(resource)?.range::<dyn Identity, _>(from);
         let mut exclusive = exclusive.by_ref().take_while(|key| key.table() == table);
 
-        // A shared request (`true`) conflicts only with an exclusive holder.
-        exclusive.find_map(|key| Some((key, self.hold_of(resource, key)?.conflicting(but, true).next()?)))
+        // A shared request conflicts only with an exclusive holder.
+        exclusive
+            .find_map(|key| Some((key, self.hold_of(resource, key)?.first_conflict(except, Mode::Shared)?)))
     }
 
-    /// The first key of a resource that a transaction other than `but` holds, ignoring fences.
-    pub fn held_at(&self, resource: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
+    /// The first key of a resource that a transaction other than `except` holds, ignoring fences.
+    pub fn held_at(&self, resource: &str, except: Option<Xid>) -> Option<(&Key, Xid)> {
         let mut all = self.resources.get(resource)?.iter().filter(|(key, _)| !key.is_fence());
-        all.find_map(|(key, hold)| Some((key, hold.conflicting(but, false).next()?)))
+        all.find_map(|(key, hold)| Some((key, hold.first_conflict(except, Mode::Exclusive)?)))
     }
 
     /// Every held lock, in order.
@@ -214,16 +234,16 @@ impl Locks {
         &self,
         resource: &str,
         keys: &'k Keys,
-        shared: bool,
+        mode: Mode,
         xid: Xid,
     ) -> Option<(&'k Key, Xid)> {
         let held = self.resources.get(resource)?;
-        keys.iter().find_map(|key| Some((key, held.get(key)?.conflicting(Some(xid), shared).next()?)))
+        keys.iter().find_map(|key| Some((key, held.get(key)?.first_conflict(Some(xid), mode)?)))
     }
 
     /// Locks keys for `xid`, in shared mode or exclusively. The caller has checked that none has a conflict. Afterwards `keys`
     /// shares its allocations with the table.
-    pub(super) fn take(&mut self, resource: &str, keys: &mut Keys, shared: bool, xid: Xid) {
+    pub(super) fn take(&mut self, resource: &str, keys: &mut Keys, mode: Mode, xid: Xid) {
         if keys.is_empty() {
             return;
         }
@@ -249,18 +269,18 @@ impl Locks {
 
             // A key that is held exclusively is already this transaction's. Otherwise join the sharers, or take the key, which
             // may upgrade a shared lock.
-            match (entry, shared) {
+            match (entry, mode) {
                 (Entry::Occupied(held), _) if !held.get().is_shared() => continue,
-                (Entry::Occupied(mut held), true) => {
+                (Entry::Occupied(mut held), Mode::Shared) => {
                     if let Some(all) = held.get_mut().sharers() {
                         all.insert(xid);
                     }
                 }
-                (Entry::Vacant(free), true) => drop(free.insert(Hold::shared(xid))),
-                (Entry::Occupied(mut held), false) => drop(held.insert(exclusive.clone())),
-                (Entry::Vacant(free), false) => drop(free.insert(exclusive.clone())),
+                (Entry::Vacant(free), Mode::Shared) => drop(free.insert(Hold::shared(xid))),
+                (Entry::Occupied(mut held), Mode::Exclusive) => drop(held.insert(exclusive.clone())),
+                (Entry::Vacant(free), Mode::Exclusive) => drop(free.insert(exclusive.clone())),
             }
-            if !shared && key.index().starts_with(EXISTENCE) {
+            if mode == Mode::Exclusive && key.index().starts_with(EXISTENCE) {
                 self.existence.entry(resource.to_owned()).or_default().insert(key.clone());
             }
         }

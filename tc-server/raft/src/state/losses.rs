@@ -161,18 +161,22 @@ impl State {
     pub fn is_stale_primary(&self, lineage: Option<Lineage>, contents: &Contents) -> bool {
         let former = self.losses.databases.get(&contents.resource).into_iter().flat_map(|one| &one.former);
 
-        // `replaced` is this machine's last entry among the former primaries, with the time at which it was replaced.
-        let replaced = former.rev().find(|(server, _)| server.starts_with(&contents.machine));
-        replaced.zip(contents.progress).is_some_and(|((_, at), progress)| progress < *at) && {
-            let loss = self.compare(lineage, contents);
-            loss.is_incomplete || !loss.transactions.is_empty()
+        let Some((_, replaced_at)) = former.rev().find(|(server, _)| server.starts_with(&contents.machine))
+        else {
+            return false;
+        };
+        if contents.progress.is_none_or(|progress| progress >= *replaced_at) {
+            return false;
         }
+        let loss = self.compare(lineage, contents);
+        loss.is_incomplete || !loss.transactions.is_empty()
     }
 
     /// Compares a server's contents with the retained transactions. The result lists the committed ones that the server lacks,
     /// and that no earlier loss names. It may be empty, and is not recorded yet.
     fn compare(&self, lineage: Option<Lineage>, contents: &Contents) -> Loss {
-        let (resource, server) = (contents.resource.clone(), contents.server.clone());
+        let resource = contents.resource.clone();
+        let server = contents.server.clone();
         let mut loss = Loss { resource, server, noticed_at: self.clock, ..Loss::default() };
 
         // Without a time in `atone.progress`, nothing can be proved.
@@ -186,7 +190,8 @@ impl State {
 
         // Examine each transaction that has committed since. `kept` has the branches of which the server has a trace. `is_proven`
         // is set once an undo record or a prepared branch is missing.
-        let (kept, mut is_proven) = (BTreeSet::from_iter(&contents.branches), false);
+        let kept = BTreeSet::from_iter(&contents.branches);
+        let mut is_proven = false;
         let archived =
             self.retention.archive.iter().filter(|(_, record)| record.header().committed_at > Some(covered));
         for xid in archived.map(|(xid, _)| xid).chain(self.transactions.keys().copied()) {
@@ -203,10 +208,11 @@ impl State {
 
                 // Such a branch is lost if the server's contents lack it. A branch of `Messages` stands for rows in the outbox
                 // table. It leaves no such trace, so it counts as lost if anything else is.
-                let is_lost =
-                    is_here && (has_record && !kept.contains(&(xid, *id)) || branch.kind == Kind::Messages);
-                is_proven |= is_lost && has_record;
-                let (resource, kind) = (branch.resource.clone(), branch.kind.as_str().to_owned());
+                let lacks_record = has_record && !kept.contains(&(xid, *id));
+                let is_lost = is_here && (lacks_record || branch.kind == Kind::Messages);
+                is_proven |= is_here && lacks_record;
+                let resource = branch.resource.clone();
+                let kind = branch.kind.as_str().to_owned();
                 branches.push(BranchCopy { id: *id, resource, kind, keys: branch.registered_keys, is_lost });
             }
             if branches.iter().any(|branch| branch.is_lost) {
@@ -245,7 +251,9 @@ impl State {
         // The new primary's machine is no former one any more. The old primary becomes one, unless this is only its restart.
         let former = &mut self.losses.databases.entry(contents.resource.clone()).or_default().former;
         former.retain(|(server, _)| !server.starts_with(&contents.machine));
-        former.extend((!old.starts_with(&contents.machine)).then_some((old, self.clock)));
+        if !old.starts_with(&contents.machine) {
+            former.push((old, self.clock));
+        }
         former.drain(..former.len().saturating_sub(MAX_KEPT));
         self.record_loss(lineage, contents, effects)
     }
@@ -277,7 +285,9 @@ impl State {
             if was_undone {
                 // The transaction counts as repairable only if all its returned branches are.
                 *loss.returned.entry(*xid).or_insert(true) &= is_reopened;
-                self.losses.repairs.extend(is_reopened.then_some(*xid));
+                if is_reopened {
+                    self.losses.repairs.insert(*xid);
+                }
             }
         }
 

@@ -8,6 +8,8 @@
 //! collects what the leader must react to: the freed keys, and in `moved` the transactions whose branches have changed.
 
 use super::apply::{finished, invalid};
+use super::locks::Mode;
+use super::undo_order::Holders;
 use super::{
     Branch, BranchStatus, Decision, Effects, EventKind, Key, Keys, MAX_BRANCHES, Reply, State, Transaction,
 };
@@ -15,36 +17,48 @@ use atone_protocol::feed::Outcome;
 use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use std::sync::Arc;
 
+/// The database on which a branch runs.
+pub(super) struct Database {
+    /// Its configured name.
+    pub resource: String,
+    /// Its identity, which tells databases with one name apart.
+    pub lineage: Option<Lineage>,
+    /// The secret that signs the branch's undo record there.
+    pub undo_key: Option<UndoKey>,
+}
+
+impl Database {
+    /// A database of which only the name is known.
+    pub(super) fn named(resource: String) -> Self {
+        Self { resource, lineage: None, undo_key: None }
+    }
+}
+
 impl State {
     /// Registers a branch and takes all its locks, `keys` exclusively and `shared` in shared mode, or does neither. A repeated
     /// request gets the same reply. The reply's `sequence` is the branch's order in its transaction.
-    ///
-    /// `lineage` tells databases with one resource name apart, and `undo_key` is the secret that signs the branch's undo record.
     pub(super) fn register(
         &mut self,
         xid: Xid,
         branch: BranchId,
-        (resource, lineage, undo_key): (String, Option<Lineage>, Option<UndoKey>),
+        database: Database,
         keys: Vec<LockKey>,
         shared: Vec<LockKey>,
     ) -> Reply {
+        let Database { resource, lineage, undo_key } = database;
+
         // Check that the transaction can take this branch.
         let read_undone = self.read_undone(xid);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         if tx.decision.is_some() {
             return finished(tx);
         }
-        match tx.branches.get(&branch) {
-            Some(known)
-                if known.status == BranchStatus::Registered
-                    && (&known.resource, known.lineage) == (&resource, lineage) =>
-            {
-                return Reply::Registered(known.sequence);
-            }
-            Some(known) if known.status == BranchStatus::Registered => {
+        if let Some(known) = tx.branches.get(&branch).filter(|known| known.status == BranchStatus::Registered)
+        {
+            if known.resource != resource || known.lineage != lineage {
                 return invalid("the branch is registered on another resource");
             }
-            Some(_) | None => {}
+            return Reply::Registered(known.sequence);
         }
         if let Some(reason) = &tx.rollback_only {
             return Reply::Refused(Refusal::RollbackOnly { reason: reason.clone() });
@@ -73,13 +87,12 @@ impl State {
         }
 
         // Check the keys against the locks and fences of other transactions. A *fence* is a key that keeps others out of a whole
-        // table or database, as DDL needs. A key that is wanted in both modes is locked exclusively. The `bool` of `conflict` and
-        // `take` says that the keys are wanted in shared mode.
+        // table or database, as DDL needs. A key that is wanted in both modes is locked exclusively.
         let mut keys = Keys::new(Key::all(keys).collect());
         let shared = Key::all(shared).filter(|key| !keys.has(key));
         let mut shared = Keys::new(shared.collect());
-        let conflict = self.locks.conflict(&resource, &keys, false, xid);
-        let conflict = conflict.or_else(|| self.locks.conflict(&resource, &shared, true, xid));
+        let conflict = self.locks.conflict(&resource, &keys, Mode::Exclusive, xid);
+        let conflict = conflict.or_else(|| self.locks.conflict(&resource, &shared, Mode::Shared, xid));
         let conflict = conflict.or_else(|| self.locks.fence_against(tx, &resource, &keys, &shared));
         if let Some((key, holder)) = conflict {
             let holder_status = self.transactions.get(&holder).map_or(TxStatus::Active, |tx| tx.status());
@@ -103,15 +116,13 @@ impl State {
         }
 
         // Nothing can fail from here on.
-        self.locks.take(&resource, &mut keys, false, xid);
-        self.locks.take(&resource, &mut shared, true, xid);
+        self.locks.take(&resource, &mut keys, Mode::Exclusive, xid);
+        self.locks.take(&resource, &mut shared, Mode::Shared, xid);
         let tx = Arc::make_mut(tx);
         let sequence = tx.next_sequence;
         tx.next_sequence += 1;
         tx.record_event(self.clock, EventKind::Register, Some(branch), &resource);
         let registered_keys = (keys.len() + shared.len()) as u64;
-        let reason = String::new();
-        let (status, registered_at) = (BranchStatus::Registered, self.clock);
         let new = Branch {
             resource,
             lineage,
@@ -119,12 +130,12 @@ impl State {
             origin: None,
             kind: super::Kind::At,
             sequence,
-            status,
-            reason,
+            status: BranchStatus::Registered,
+            reason: String::new(),
             keys,
             registered_keys,
             shared,
-            registered_at,
+            registered_at: self.clock,
         };
         tx.branches.insert(branch, Box::new(new));
         self.totals.branches += 1;
@@ -226,30 +237,46 @@ pub(super) fn release(
     if let Some(order) = &mut tx.undo_order.0 {
         order.remove(branch, gone);
     }
-    let (keys, shared) = (std::mem::take(&mut gone.keys), std::mem::take(&mut gone.shared));
+    let keys = std::mem::take(&mut gone.keys);
+    let shared = std::mem::take(&mut gone.shared);
 
-    // `is_needed` returns whether another branch needs a key exclusively, and whether one needs it shared. This branch's own
-    // keys were taken out above. A large rollback has the index `undo_order`, which counts the branches that have each key.
-    let others = || tx.branches.values().filter(|other| other.resource == resource);
-    let is_needed = |key: &Key| match tx.undo_order().map(|order| order.holders(&resource, key)) {
-        Some(holders) => (holders.exclusive > 0, holders.shared > 0),
-        None => (others().any(|other| other.keys.has(key)), others().any(|other| other.shared.has(key))),
-    };
-
-    // An exclusive lock stays, becomes shared or is freed, as the other branches need it. The leader learns of both changes.
+    // An exclusive lock stays, becomes shared or is freed, as the other branches need it. The leader learns of both changes. This
+    // branch's own keys were taken out above.
     let mut freed = Vec::new();
     for key in keys {
-        let moved = match is_needed(&key) {
-            (true, _) => false,
-            (false, true) => locks.share(&resource, &key, xid),
-            (false, false) => locks.free(&resource, &key, xid),
+        let has_changed = match strongest_need(tx, &resource, &key) {
+            Some(Mode::Exclusive) => false,
+            Some(Mode::Shared) => locks.share(&resource, &key, xid),
+            None => locks.free(&resource, &key, xid),
         };
-        freed.extend(moved.then_some(key));
+        if has_changed {
+            freed.push(key);
+        }
     }
     for key in shared {
-        if is_needed(&key) == (false, false) && locks.free(&resource, &key, xid) {
+        if strongest_need(tx, &resource, &key).is_none() && locks.free(&resource, &key, xid) {
             freed.push(key);
         }
     }
     effects.free(&resource, freed);
+}
+
+/// The strongest mode in which any branch of the transaction still has this key.
+fn strongest_need(tx: &Transaction, resource: &str, key: &Key) -> Option<Mode> {
+    // A large rollback has an index, which counts the branches that have each key.
+    if let Some(order) = tx.undo_order() {
+        return match order.holders(resource, key) {
+            Holders { exclusive: 0, shared: 0 } => None,
+            Holders { exclusive: 0, .. } => Some(Mode::Shared),
+            Holders { .. } => Some(Mode::Exclusive),
+        };
+    }
+    let branches = || tx.branches.values().filter(|branch| branch.resource == resource);
+    if branches().any(|branch| branch.keys.has(key)) {
+        Some(Mode::Exclusive)
+    } else if branches().any(|branch| branch.shared.has(key)) {
+        Some(Mode::Shared)
+    } else {
+        None
+    }
 }

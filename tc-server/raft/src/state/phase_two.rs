@@ -52,7 +52,10 @@ impl State {
 
         // A transaction that has read an undone change must not commit a write. One without branches has written nothing, so it
         // still commits. The exception is one with a failed write, because that read may be why the write was refused.
-        if let Some(refusal) = read_undone.filter(|_| !tx.branches.is_empty() || unrepeated.is_some()) {
+        let has_branches = !tx.branches.is_empty();
+        if let Some(refusal) = read_undone
+            && (has_branches || unrepeated.is_some())
+        {
             self.decide_rollback(xid, refusal.to_string(), "", effects);
             return Reply::Refused(refusal);
         }
@@ -73,7 +76,7 @@ impl State {
 
         // The change that was read is still undecided, although the leader has waited as long as it may. So a transaction with
         // branches is refused.
-        if let Some(read) = read_undecided.filter(|_| !tx.branches.is_empty()) {
+        if has_branches && let Some(read) = read_undecided {
             return self.refuse_undecided_read(xid, read, effects);
         }
         let tx = Arc::make_mut(tx);
@@ -175,18 +178,15 @@ impl State {
         reason: String,
         effects: &mut Effects,
     ) -> Reply {
-        // `must_act` is the third case. `callback` exists for a TCC branch or a saga step, and `seata` for a branch of Seata's
-        // client.
         let must_act = self.must_act(xid, branch);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
-        let rolling_back = matches!(tx.decision, Some(Decision::Rollback(_)));
-        let under_way = |b: &super::Branch| b.status.is_open() && b.status != BranchStatus::Blocked;
-        let may_block = |b: &&super::Branch| {
-            must_act
-                || rolling_back
-                || tx.decision.is_some() && (b.kind.callback().is_some() || b.seata().is_some())
+        let Some(known) = tx.branch(branch) else { return Reply::Done };
+        let may_block = match tx.decision {
+            Some(Decision::Rollback(_)) => true,
+            Some(Decision::Commit) => must_act || known.kind.callback().is_some() || known.seata().is_some(),
+            None => must_act,
         };
-        if tx.branch(branch).filter(may_block).is_some_and(under_way) {
+        if may_block && known.status.is_open() && known.status != BranchStatus::Blocked {
             let tx = Arc::make_mut(tx);
             tx.record_event(self.clock, EventKind::Blocked, Some(branch), &reason);
             if let Some(branch) = tx.branches.get_mut(&branch) {

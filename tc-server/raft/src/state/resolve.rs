@@ -62,7 +62,8 @@ impl State {
 
     /// Finishes a branch without a task or a call, because its database is lost or its target keeps failing.
     fn gone(&mut self, xid: Xid, branch: BranchId, by: &str, reason: &str, effects: &mut Effects) -> Reply {
-        let (how, must_act) = (Resolution::Gone, self.must_act(xid, branch));
+        let how = Resolution::Gone;
+        let must_act = self.must_act(xid, branch);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
 
         // `must_act` says that the branch is the due step of a saga that can only go forward. That saga continues as if the

@@ -13,6 +13,7 @@
 
 use super::apply::invalid;
 use super::callbacks::PAYLOADS_EXCEEDED;
+use super::phase_one::Database;
 use super::{Branch, BranchStatus, Decision, Kind, Millis, Reply, State, Step, Transaction};
 use atone_protocol::{BranchId, LockKey, Xid};
 use serde::{Deserialize, Serialize};
@@ -86,6 +87,22 @@ impl Branch {
     pub fn seata(&self) -> Option<&SeataBranch> {
         if let Kind::Seata(branch) = &self.kind { Some(branch) } else { None }
     }
+
+    /// Who has run this branch. `None` unless it is an AT branch.
+    fn at_origin(&self) -> Option<AtOrigin> {
+        match &self.kind {
+            Kind::At => Some(AtOrigin::Proxy),
+            Kind::Seata(branch) if branch.mode == SeataMode::At => Some(AtOrigin::SeataClient),
+            Kind::Seata(_) | Kind::Tcc(_) | Kind::Saga { .. } | Kind::Messages | Kind::Xa => None,
+        }
+    }
+}
+
+/// Who has run an AT branch, and written its undo record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AtOrigin {
+    Proxy,
+    SeataClient,
 }
 
 impl Transaction {
@@ -116,14 +133,9 @@ impl Transaction {
     /// share a database unnoticed, and the newer branch may refer to rows of the older. So an AT branch waits until all newer AT
     /// branches of the other origin are undone.
     pub fn is_next_to_undo(&self, branch: &Branch) -> bool {
-        // `Some(true)` for an AT branch of Seata's client, `Some(false)` for one of a proxy, and `None` for any other kind.
-        let is_of_seata = |branch: &Branch| match branch.seata() {
-            Some(seata) => (seata.mode == SeataMode::At).then_some(true),
-            None => (branch.kind == Kind::At).then_some(false),
-        };
-        let Some(own) = is_of_seata(branch) else { return true };
+        let Some(own) = branch.at_origin() else { return true };
         let mut newer = self.branches.values().filter(|other| other.sequence > branch.sequence);
-        !newer.any(|other| other.status.is_open() && is_of_seata(other) == Some(!own))
+        !newer.any(|other| other.status.is_open() && other.at_origin().is_some_and(|origin| origin != own))
     }
 
     /// The time at which this finished transaction is reduced to its outcome, if that is earlier than usual. `finished` is the
@@ -136,9 +148,12 @@ impl Transaction {
         let only_seata =
             !self.branches.is_empty() && self.branches.values().all(|branch| branch.seata().is_some());
         let is_plain = self.decision == Some(Decision::Commit) && self.tenant.is_empty();
-        // Rounded, so that one log write expires many.
-        (only_seata && is_plain && finished >= MANY_FINISHED)
-            .then(|| now.saturating_add(BRIEF_RETENTION_MS) / 1000 * 1000)
+        if !only_seata || !is_plain || finished < MANY_FINISHED {
+            return None;
+        }
+
+        // Round it down to a whole second, so that one log write expires many.
+        Some(now.saturating_add(BRIEF_RETENTION_MS) / 1000 * 1000)
     }
 }
 
@@ -154,7 +169,7 @@ impl State {
         }
 
         // Such a branch has no lineage of its database, no key that signs an undo record, and no shared locks.
-        let reply = self.register(xid, id, (new.resource, None, None), new.keys, Vec::new());
+        let reply = self.register(xid, id, Database::named(new.resource), new.keys, Vec::new());
         if is_new && let Some(branch) = self.branch_mut(xid, id) {
             branch.kind = Kind::Seata(Box::new(new.branch));
         }

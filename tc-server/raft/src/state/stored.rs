@@ -11,6 +11,7 @@
 //! the same name in `State`.
 
 use super::callbacks::{CallbackData, StoredKinds};
+use super::locks::Mode;
 use super::losses::Restores;
 use super::retention::Retention;
 use super::{
@@ -157,8 +158,8 @@ fn rebuild_locks(transactions: &mut BTreeMap<Xid, Arc<Transaction>>) -> Locks {
         }
         for branch in Arc::make_mut(tx).branches.values_mut() {
             // The `bool` says whether the keys are locked in shared mode.
-            locks.take(&branch.resource, &mut branch.keys, false, *xid);
-            locks.take(&branch.resource, &mut branch.shared, true, *xid);
+            locks.take(&branch.resource, &mut branch.keys, Mode::Exclusive, *xid);
+            locks.take(&branch.resource, &mut branch.shared, Mode::Shared, *xid);
         }
     }
     locks

@@ -14,7 +14,7 @@
 //! * The lock checks of local transactions, and the reads that wait for a decision. Both are in `Graph`.
 //! * The *yielding* waits, such as that of a commit for the transactions whose undecided rows it has read. In a cycle they give
 //!   way without an error.
-//! * The row-lock waits inside databases, which `Graph` calls `stuck`.
+//! * The row-lock waits inside databases.
 //!
 //! A cycle is a list of parties in which each waits for the next, and the last for the first. `Held` gives read access to the
 //! global locks. Its `others(want, None)` lists the holders that conflict with the request of a local transaction.
@@ -43,10 +43,10 @@ const MAX_BLOCKERS: usize = 64;
 #[derive(Debug, Default)]
 pub(in crate::leader) struct Graph {
     /// Statements that wait for row locks in their databases.
-    stuck: BTreeMap<Connection, RowWait>,
-    /// The connections in `stuck`, by global transaction.
+    row_waits: BTreeMap<Connection, RowWait>,
+    /// The connections in `row_waits`, by global transaction.
     row_waits_by_xid: BTreeMap<Xid, BTreeSet<Connection>>,
-    /// The connections that the statements in `stuck` wait for, each with its number of waiters.
+    /// The connections that the statements in `row_waits` wait for, each with its number of waiters.
     awaited: BTreeMap<Connection, usize>,
     /// Local transactions that wait for a global lock while holding row locks.
     locals: BTreeMap<Connection, (LockRequest, Arc<Wakeup>)>,
@@ -89,7 +89,7 @@ struct RowWait {
 
 impl Graph {
     pub(crate) fn has_row_lock_waits(&self) -> bool {
-        !self.stuck.is_empty()
+        !self.row_waits.is_empty()
     }
 
     /// Records that a connection's branch is queued for a global lock. Any report of its wait in the database is stale, and is
@@ -140,7 +140,7 @@ impl Graph {
     }
 
     /// Whether `who` has a waiting read that takes no locks. It may have other waits too.
-    fn only_reads(&self, who: &Party) -> bool {
+    fn has_plain_read(&self, who: &Party) -> bool {
         self.readers.get(who).is_some_and(|readings| readings.values().any(|reading| !reading.locks))
     }
 
@@ -155,26 +155,30 @@ impl Graph {
 
     /// Records a proxy's report of a row-lock wait. If the statement waits, returns the node from which to
     /// search for a cycle.
-    pub(crate) fn report_row_wait(&mut self, reporter: SessionId, stuck: RowLockWait) -> Option<Party> {
-        let connection = Connection::new(&*stuck.resource, stuck.session)?;
+    pub(crate) fn report_row_wait(&mut self, reporter: SessionId, report: RowLockWait) -> Option<Party> {
+        let connection = Connection::new(&*report.resource, report.session)?;
         // Another proxy may see the same wait without knowing its transaction. Its report must not replace one that names the
         // transaction.
-        let known = self.stuck.get(&connection);
-        if known.is_some_and(|known| known.reporter != reporter && known.xid.is_some() && stuck.xid.is_none())
+        let known = self.row_waits.get(&connection);
+        if known
+            .is_some_and(|known| known.reporter != reporter && known.xid.is_some() && report.xid.is_none())
         {
             return None;
         }
         let since = known.map_or_else(Instant::now, |known| known.since);
-        let by = stuck.by.iter().take(MAX_BLOCKERS);
-        let by: Vec<_> = by.filter_map(|number| Connection::new(&*stuck.resource, *number)).collect();
+        let by = report.by.iter().take(MAX_BLOCKERS);
+        let by: Vec<_> = by.filter_map(|number| Connection::new(&*report.resource, *number)).collect();
         self.remove(&connection);
 
         // A report without blockers says that the wait has ended. A wait beyond the limit is not tracked.
-        if by.is_empty() || self.stuck.len() >= MAX_ROW_LOCK_WAITS {
+        if by.is_empty() || self.row_waits.len() >= MAX_ROW_LOCK_WAITS {
             self.forget_bound();
             return None;
         }
-        self.insert(connection.clone(), RowWait { xid: stuck.xid, by, reporter, since, interrupting: false });
+        self.insert(
+            connection.clone(),
+            RowWait { xid: report.xid, by, reporter, since, interrupting: false },
+        );
         self.forget_bound();
 
         // Ask the proxies which global transactions the blocking connections belong to.
@@ -182,19 +186,19 @@ impl Graph {
         Some(self.owner(&connection))
     }
 
-    fn insert(&mut self, connection: Connection, stuck: RowWait) {
-        for other in &stuck.by {
+    fn insert(&mut self, connection: Connection, wait: RowWait) {
+        for other in &wait.by {
             *self.awaited.entry(other.clone()).or_default() += 1;
         }
-        if let Some(xid) = stuck.xid {
+        if let Some(xid) = wait.xid {
             self.row_waits_by_xid.entry(xid).or_default().insert(connection.clone());
         }
-        self.stuck.insert(connection, stuck);
+        self.row_waits.insert(connection, wait);
     }
 
     fn remove(&mut self, connection: &Connection) {
-        let Some(stuck) = self.stuck.remove(connection) else { return };
-        for other in &stuck.by {
+        let Some(wait) = self.row_waits.remove(connection) else { return };
+        for other in &wait.by {
             if let Some(count) = self.awaited.get_mut(other) {
                 *count -= 1;
                 if *count == 0 {
@@ -202,8 +206,7 @@ impl Graph {
                 }
             }
         }
-        if let Some((xid, all)) = stuck.xid.and_then(|xid| Some((xid, self.row_waits_by_xid.get_mut(&xid)?)))
-        {
+        if let Some((xid, all)) = wait.xid.and_then(|xid| Some((xid, self.row_waits_by_xid.get_mut(&xid)?))) {
             all.remove(connection);
             if all.is_empty() {
                 self.row_waits_by_xid.remove(&xid);
@@ -213,7 +216,7 @@ impl Graph {
 
     /// The connections that block others and are not reported as waiting themselves.
     pub(in crate::leader) fn awaited(&self) -> impl Iterator<Item = &Connection> {
-        self.awaited.keys().filter(|connection| !self.stuck.contains_key(connection))
+        self.awaited.keys().filter(|connection| !self.row_waits.contains_key(connection))
     }
 
     /// Whether any statement is reported to wait for this connection.
@@ -229,28 +232,28 @@ impl Graph {
 
     /// Marks a statement as being interrupted. It leaves the graph until it is reported again.
     pub(in crate::leader) fn interrupting(&mut self, connection: &Connection) {
-        if let Some(stuck) = self.stuck.get_mut(connection) {
-            stuck.interrupting = true;
+        if let Some(wait) = self.row_waits.get_mut(connection) {
+            wait.interrupting = true;
         }
     }
 
     /// A transaction's statements that wait in their databases, each with the proxy that reported it.
     pub(in crate::leader) fn row_waits_of(&self, xid: Xid) -> impl Iterator<Item = (&Connection, SessionId)> {
         let own = self.row_waits_by_xid.get(&xid).into_iter().flatten();
-        let own = own.filter_map(|connection| Some((connection, self.stuck.get(connection)?)));
-        own.filter(|(connection, stuck)| self.counts(connection, stuck)).map(|(c, stuck)| (c, stuck.reporter))
+        let own = own.filter_map(|connection| Some((connection, self.row_waits.get(connection)?)));
+        own.filter(|(connection, wait)| self.is_current(connection, wait)).map(|(c, wait)| (c, wait.reporter))
     }
 
     /// The connections that this one waits for in its database, if any.
     pub(in crate::leader) fn database_blockers(&self, connection: &Connection) -> Option<&[Connection]> {
-        let stuck = self.stuck.get(connection).filter(|stuck| self.counts(connection, stuck));
-        stuck.map(|stuck| stuck.by.as_slice())
+        let wait = self.row_waits.get(connection).filter(|wait| self.is_current(connection, wait));
+        wait.map(|wait| wait.by.as_slice())
     }
 
     /// Whether the report of a wait is still valid, as far as the leader knows. It is not if the statement is being interrupted,
     /// or if its connection has since come to wait at the leader.
-    fn counts(&self, connection: &Connection, stuck: &RowWait) -> bool {
-        !stuck.interrupting && !self.waits_for_global_lock(connection)
+    fn is_current(&self, connection: &Connection, wait: &RowWait) -> bool {
+        !wait.interrupting && !self.waits_for_global_lock(connection)
     }
 
     /// The statements that wait in their databases, for operators.
@@ -263,21 +266,21 @@ impl Graph {
                 connection: Some(connection.number).filter(|number| RowLockWait::is_connection(*number)),
             }
         };
-        let current = self.stuck.iter().filter(|(connection, stuck)| self.counts(connection, stuck));
-        let wait = |(connection, stuck): (&Connection, &RowWait)| Wait {
+        let current = self.row_waits.iter().filter(|(connection, wait)| self.is_current(connection, wait));
+        let describe = |(connection, wait): (&Connection, &RowWait)| Wait {
             kind: WaitKind::RowLock,
             resource: connection.resource.to_string(),
             waiter: actor(connection),
             lock: None,
-            waited: stuck.since.elapsed(),
-            blockers: stuck.by.iter().map(actor).collect(),
+            waited: wait.since.elapsed(),
+            blockers: wait.by.iter().map(actor).collect(),
         };
-        current.map(wait).collect()
+        current.map(describe).collect()
     }
 
     /// Drops the reports of a disconnected proxy.
     pub(crate) fn forget(&mut self, reporter: SessionId) {
-        let reported = self.stuck.iter().filter(|(_, stuck)| stuck.reporter == reporter);
+        let reported = self.row_waits.iter().filter(|(_, wait)| wait.reporter == reporter);
         for connection in reported.map(|(connection, _)| connection.clone()).collect::<Vec<_>>() {
             self.remove(&connection);
         }
@@ -287,7 +290,7 @@ impl Graph {
     /// The party that a connection belongs to: its global transaction if any report names one, and otherwise the connection
     /// itself.
     pub(in crate::leader) fn owner(&self, connection: &Connection) -> Party {
-        let reported = self.stuck.get(connection).and_then(|stuck| stuck.xid);
+        let reported = self.row_waits.get(connection).and_then(|wait| wait.xid);
         let queued = || self.queued.get(connection).copied();
         match reported.or_else(queued).or_else(|| self.queries.bound(connection)) {
             Some(xid) => Party::Global(xid),
@@ -305,6 +308,16 @@ impl Graph {
         }
         true
     }
+}
+
+/// How readily a member of a cycle is failed. The greatest rank is the victim's. An xid begins with its time, so among global
+/// transactions of one kind that is the youngest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum VictimRank {
+    WaitsInDatabase(Xid),
+    WaitsAtLeader(Xid),
+    Local,
+    PlainRead,
 }
 
 impl Waiters {
@@ -375,29 +388,32 @@ impl Waiters {
     ) -> Option<(Party, Vec<Party>)> {
         let reserves = |who: &Party| self.reservations.waits_for(who, held).next().is_some();
 
-        // The highest rank becomes the victim. A party without a rank has no wait that can be failed.
-        let rank = |who: &Party| match who {
-            // It has a waiting plain read.
-            _ if self.graph.only_reads(who) => Some((3, None)),
-            Party::Local(connection) => {
+        // A party without a rank has no wait that can be failed.
+        let rank = |who: &Party| {
+            if self.graph.has_plain_read(who) {
+                return Some(VictimRank::PlainRead);
+            }
+            match who {
                 // A session outside any global transaction can be failed only in a lock check or a reservation.
-                (self.graph.locals.contains_key(connection) || reserves(who)).then_some((2, None))
+                Party::Local(connection) if self.graph.locals.contains_key(connection) || reserves(who) => {
+                    Some(VictimRank::Local)
+                }
+                Party::Local(_) => None,
+                // It waits in a locking read, in the lock queue (`is_blocked`) or for a reservation.
+                Party::Global(xid)
+                    if self.graph.readers.contains_key(who)
+                        || self.is_blocked(*xid, held)
+                        || reserves(who) =>
+                {
+                    Some(VictimRank::WaitsAtLeader(*xid))
+                }
+                Party::Global(xid) => {
+                    self.graph.row_waits_of(*xid).next().map(|_| VictimRank::WaitsInDatabase(*xid))
+                }
             }
-            Party::Global(xid)
-                if self.graph.readers.contains_key(who) || self.is_blocked(*xid, held) || reserves(who) =>
-            {
-                // It waits at the leader: in a locking read, in the lock queue (`is_blocked`) or for a reservation. An xid begins
-                // with its time, so the greatest one is the youngest.
-                Some((1, Some(*xid)))
-            }
-            // It waits only in a database.
-            Party::Global(xid) => self.graph.row_waits_of(*xid).next().map(|_| (0, Some(*xid))),
         };
-        let (at, _) = cycle
-            .iter()
-            .enumerate()
-            .filter_map(|(at, who)| Some((at, rank(who)?)))
-            .max_by(|a, b| a.1.cmp(&b.1))?;
+        let ranked = cycle.iter().enumerate().filter_map(|(at, who)| Some((at, rank(who)?)));
+        let (at, _) = ranked.max_by_key(|(_, rank)| *rank)?;
         cycle.rotate_left(at);
         Some((cycle[0].clone(), cycle))
     }

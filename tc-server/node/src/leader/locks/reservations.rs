@@ -164,9 +164,25 @@ impl Reservation {
         Changed { position, stream: self.stream, resource: Arc::clone(&self.connection.resource) }
     }
 
+    /// The holders of a conflicting global lock on one of its keys.
+    fn lock_holders<'a>(&self, want: &LockRequest, held: Held<'_>) -> Vec<Blocker<'a>> {
+        let holders = held.others(want, self.xid).into_iter();
+        if !self.parents.contains(&want.lock) {
+            return holders.map(|(xid, status)| Blocker::Lock(xid, status)).collect();
+        }
+
+        // The holder of a parent row is not awaited by a reservation that overtakes, or if its rollback is blocked.
+        if self.stage == Stage::Overtaking {
+            return Vec::new();
+        }
+        let awaited = holders.filter(|(_, status)| *status != TxStatus::Blocked);
+        awaited.map(|(xid, status)| Blocker::Passable(xid, status)).collect()
+    }
+
     /// Whether both belong to one global transaction, or to one connection.
     fn has_same_owner(&self, other: &Self) -> bool {
-        self.xid.is_some() && self.xid == other.xid || self.connection == other.connection
+        let is_same_transaction = self.xid.is_some() && self.xid == other.xid;
+        is_same_transaction || self.connection == other.connection
     }
 }
 
@@ -354,17 +370,9 @@ impl Reservations {
         let own = &self.all[&position];
         let queue = &self.by_lock[&want.lock];
 
-        // First the holders of the global lock. The holder of a parent row is not awaited by a reservation that overtakes, or if
-        // its rollback is blocked.
-        let blocker = |(xid, status)| match own.parents.contains(&want.lock) {
-            true => (own.stage != Stage::Overtaking && status != TxStatus::Blocked)
-                .then_some(Blocker::Passable(xid, status)),
-            false => Some(Blocker::Lock(xid, status)),
-        };
-        let mut found: Vec<_> = match own.is_ddl() {
-            true => self.users_of(own, want, held),
-            false => held.others(want, own.xid).into_iter().filter_map(blocker).collect(),
-        };
+        // First the holders of the global lock.
+        let mut found =
+            if own.is_ddl() { self.users_of(own, want, held) } else { own.lock_holders(want, held) };
         if own.stage == Stage::Overtaking {
             return found;
         }
@@ -373,14 +381,16 @@ impl Reservations {
         // comparison of the xids also exempts two local transactions, for which both are `None`.
         let conflicting = |(other, shared): (&Position, &bool)| {
             let other = &self.all[other];
-            (own.xid != other.xid && !own.has_same_owner(other) && !(want.shared && *shared))
-                .then_some((other, *shared))
+            let are_both_shared = want.shared && *shared;
+            if own.xid == other.xid || own.has_same_owner(other) || are_both_shared {
+                return None;
+            }
+            Some((other, *shared))
         };
 
         // A transaction passes all reservations of a key that it holds already. It also passes DDL that waits for it to finish.
-        if own.xid.is_some_and(|xid| held.holds(&want.lock, xid))
-            || want.lock.key.is_fence() && self.is_awaited_by_ddl(own, queue, held)
-        {
+        let holds_key = own.xid.is_some_and(|xid| held.holds(&want.lock, xid));
+        if holds_key || (want.lock.key.is_fence() && self.is_awaited_by_ddl(own, queue, held)) {
             return found;
         }
         found.extend(queue.granted.iter().filter_map(conflicting).map(|(other, _)| Blocker::Granted(other)));
@@ -449,11 +459,14 @@ impl Reservations {
 
     /// Whether the DDL in a fence key's queue needs this reservation's transaction to finish.
     fn is_awaited_by_ddl(&self, own: &Reservation, queue: &Queue, held: Held<'_>) -> bool {
-        let ddl = queue.granted.keys().filter(|position| own.xid.is_some() && self.ddl.contains(position));
-        let wants = ddl
-            .map(|position| &self.all[position])
-            .flat_map(|ddl| ddl.wants.iter().map(move |want| (ddl, want)));
-        wants.flat_map(|(ddl, want)| self.users_of(ddl, want, held)).any(|user| user.party() == own.party())
+        if own.xid.is_none() {
+            return false;
+        }
+        let granted_ddl = queue.granted.keys().filter(|position| self.ddl.contains(position));
+        granted_ddl.map(|position| &self.all[position]).any(|ddl| {
+            let mut users = ddl.wants.iter().flat_map(|fence| self.users_of(ddl, fence, held));
+            users.any(|user| user.party() == own.party())
+        })
     }
 
     /// Each resource whose DDL has changed since the last call, with its closed tables.
@@ -496,12 +509,12 @@ impl Reservations {
     ) -> Option<Refusal> {
         self.blockers(position, held).find_map(|(want, blocker)| {
             let Blocker::Lock(holder, status) = blocker else { return None };
-            is_meant(status).then(|| {
-                let rows =
-                    if self.all[&position].is_ddl() { held.holders_in(&want.lock) } else { Vec::new() };
-                let row = rows.iter().find(|(xid, ..)| *xid == holder);
-                conflict(row.map_or(&want.lock, |(_, _, lock)| lock), holder, status)
-            })
+            if !is_meant(status) {
+                return None;
+            }
+            let rows = if self.all[&position].is_ddl() { held.holders_in(&want.lock) } else { Vec::new() };
+            let row = rows.iter().find(|(xid, ..)| *xid == holder);
+            Some(conflict(row.map_or(&want.lock, |(_, _, lock)| lock), holder, status))
         })
     }
 
@@ -565,19 +578,23 @@ impl Reservations {
 
         // Look for three members in a row: one waits at a fence, whose migration waits for the third.
         let victim = (0..cycle.len()).find_map(|at| {
-            let (migration, _) = self
-                .edge(member(at + 1), member(at + 2), held)
-                .filter(|(next, _)| self.all[next].is_ddl())?;
+            let (migration, _) = self.edge(member(at + 1), member(at + 2), held)?;
+            if !self.all[&migration].is_ddl() {
+                return None;
+            }
             let (waiter, _) = self.edge(member(at), member(at + 1), held)?;
-            let (lock, (holder, status)) = self.all[&waiter].wants.iter().find_map(|want| {
+            let mut fences = self.all[&waiter].wants.iter().filter(|want| want.lock.key.is_fence());
+            let refusal = fences.find_map(|fence| {
                 // A raised fence is a shared global lock, so only an exclusive request shows its holder.
-                let fence = LockRequest { shared: false, ..want.clone() };
-                Some((&want.lock, held.others(&fence, None).pop().filter(|_| want.lock.key.is_fence())?))
+                let exclusive = LockRequest { shared: false, ..fence.clone() };
+                let (holder, status) = held.others(&exclusive, None).pop()?;
+                Some(conflict(&fence.lock, holder, status))
             })?;
 
             // The DDL's wait is optional if it wants the key of the whole resource.
             let is_optional = self.all[&migration].wants[0].lock.key.table() == FENCE;
-            Some((if is_optional { migration } else { waiter }, conflict(lock, holder, status)))
+            let victim = if is_optional { migration } else { waiter };
+            Some((victim, refusal))
         });
         let Some((position, refusal)) = victim else { return false };
         self.all[&position].wakeup.fail(with_cycle(refusal, cycle));

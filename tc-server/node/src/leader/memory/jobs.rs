@@ -12,7 +12,7 @@
 
 use crate::leader::proxies::{SessionId, TaskTarget};
 use atone_protocol::{BranchId, TaskId, TaskKind, Xid};
-use atone_tc_server_raft::state::{BranchStatus, Decision, Kind, Transaction};
+use atone_tc_server_raft::state::{Branch, BranchStatus, Decision, Kind, Transaction};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,19 +83,15 @@ pub(in crate::leader) fn wanted(
     committing: bool,
     is_committed: impl Fn(BranchId, &str) -> bool,
 ) -> BTreeMap<BranchId, (TaskKind, TaskTarget)> {
-    let target = |b: &atone_tc_server_raft::state::Branch| TaskTarget::of(tx, b);
-    let task = |kind: TaskKind| {
-        move |(id, b): (BranchId, &atone_tc_server_raft::state::Branch)| (id, (kind, target(b)))
-    };
+    let target = |b: &Branch| TaskTarget::of(tx, b);
+    let task = |kind: TaskKind| move |(id, b): (BranchId, &Branch)| (id, (kind, target(b)));
 
     // `registered` leaves out the branches that are finished, failed or blocked, or that an operator is resolving.
     let of = |kind: Kind| tx.registered().filter(move |(_, b)| b.kind == kind);
 
     // A prepared XA branch may hold the row locks that an undo needs, or the rows of messages. So those tasks wait until their
     // resource has no unfinished XA branch.
-    let after_xa = |(_, b): &(BranchId, &atone_tc_server_raft::state::Branch)| {
-        of(Kind::Xa).all(|(_, xa)| xa.resource != b.resource)
-    };
+    let after_xa = |(_, b): &(BranchId, &Branch)| of(Kind::Xa).all(|(_, xa)| xa.resource != b.resource);
 
     // The rollback of a transaction with many branches has an index that names the next ones to undo. It exists only while all
     // unfinished branches wait for an ordinary undo.
@@ -143,8 +139,8 @@ fn undo(status: BranchStatus) -> Option<TaskKind> {
 
 /// The newest unfinished AT branch of each resource. A resource is undone one branch at a time, newest first, so a blocked branch
 /// keeps the older ones waiting.
-fn newest_of_each_resource(tx: &Transaction) -> Vec<(BranchId, &atone_tc_server_raft::state::Branch)> {
-    let mut newest: BTreeMap<&str, (BranchId, &atone_tc_server_raft::state::Branch)> = BTreeMap::new();
+fn newest_of_each_resource(tx: &Transaction) -> Vec<(BranchId, &Branch)> {
+    let mut newest: BTreeMap<&str, (BranchId, &Branch)> = BTreeMap::new();
     for (id, branch) in &tx.branches {
         let open = branch.status.is_open() && branch.kind == Kind::At;
         let newer = newest.get(branch.resource.as_str()).is_none_or(|(_, b)| b.sequence < branch.sequence);
@@ -179,8 +175,9 @@ impl Jobs {
         let last = (xid, BranchId::new(u64::MAX));
         let mut gone = Vec::new();
         for (key, job) in self.table.range(first..=last) {
-            if wanted.get(&key.1).is_some_and(|(kind, _)| *kind == job.kind) {
-                wanted.remove(&key.1);
+            let (_, branch) = key;
+            if wanted.get(branch).is_some_and(|(kind, _)| *kind == job.kind) {
+                wanted.remove(branch);
             } else {
                 gone.push(*key);
             }
@@ -243,7 +240,8 @@ impl Jobs {
     fn set(&mut self, key: Key, phase: Phase, due: Option<Instant>) {
         self.unschedule(key);
         let Some(job) = self.table.get_mut(&key) else { return };
-        (job.phase, job.due) = (phase, due);
+        job.phase = phase;
+        job.due = due;
         if let Some(at) = due {
             self.due.insert((at, key));
         }

@@ -136,7 +136,10 @@ impl OpenTable {
         self.branches.retain(|key, open| open.reporter != id || listed.contains(key));
 
         // A listed branch that is new here counts as awaited, because an earlier leader may have had a commit request.
-        branches.into_iter().for_each(|branch| self.insert(id, branch, true));
+        let awaited = true;
+        for branch in branches {
+            self.insert(id, branch, awaited);
+        }
     }
 
     fn insert(&mut self, reporter: u64, branch: OpenBranch, awaited: bool) {
@@ -148,7 +151,8 @@ impl OpenTable {
     pub(crate) fn open(&mut self, session: SessionId, branch: OpenBranch) {
         if let Some((&id, proxy)) = self.proxies.iter_mut().find(|(_, proxy)| proxy.is_on(session)) {
             proxy.last_open = Instant::now();
-            self.insert(id, branch, false);
+            let awaited = false;
+            self.insert(id, branch, awaited);
         }
     }
 
@@ -206,7 +210,9 @@ impl OpenTable {
         }
 
         // Only an inherited transaction can have branches that this leader has not been told of.
-        self.inherited.get(&xid)?;
+        if !self.inherited.contains(&xid) {
+            return None;
+        }
         self.unheard().find(|proxy| proxy.reporter.tenant == tenant).map(Proxy::silence)
     }
 
@@ -251,12 +257,16 @@ impl OpenTable {
                     let idle = proxy.last_open.elapsed() >= LINGER;
 
                     // Its next open branch must log it again.
-                    *logged &= !idle;
+                    if idle {
+                        *logged = false;
+                    }
                     idle
                 }
                 Link::Disconnected(_) => true,
             };
-            retired.extend((idle && state.topology().reporters.contains_key(id)).then_some(*id));
+            if idle && state.topology().reporters.contains_key(id) {
+                retired.push(*id);
+            }
         }
 
         // A proxy that is gone is kept with the number of its latest stream, so that `replace` ignores an older list that arrives

@@ -28,7 +28,9 @@ impl<T> Replies<T> {
     /// proxy, the receiver fails at once.
     pub(crate) fn expect(&mut self, proxy: SessionId, is_sent: bool) -> oneshot::Receiver<T> {
         let (reply, replied) = oneshot::channel();
-        self.pending.extend(is_sent.then_some(((proxy, self.last), reply)));
+        if is_sent {
+            self.pending.insert((proxy, self.last), reply);
+        }
         replied
     }
 

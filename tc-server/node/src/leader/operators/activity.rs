@@ -45,22 +45,24 @@ fn blockers_of<'a>(
     // The blockers come key by key, and for each key the holders of the global lock come first. Only those as strong as the first
     // are shown. A global lock is the strongest. Next are a granted reservation and a blocker that can be overtaken (`Passable`),
     // such as a global lock on a parent row. A waiting reservation is the weakest.
-    let by_key = all.chunk_by(|one, next| one.0 == next.0).take(MAX_KEYS_SHOWN);
-    by_key
-        .map(|of_key| {
-            let strongest =
-                of_key.iter().take_while(|(_, blocker)| blocker.strength() == of_key[0].1.strength());
-            (&of_key[0].0.lock, strongest.map(actor).collect())
-        })
-        .collect()
+    let mut shown = Vec::new();
+    for of_key in all.chunk_by(|(one, _), (next, _)| one == next).take(MAX_KEYS_SHOWN) {
+        let (want, first) = of_key[0];
+        let strongest = of_key.iter().take_while(|(_, blocker)| blocker.strength() == first.strength());
+        shown.push((&want.lock, strongest.map(actor).collect()));
+    }
+    shown
 }
 
-/// Shows a wait to operators until it is dropped. The number is the wait's id.
-pub(in crate::leader) struct ShownWait<'a>(&'a Leader, u64);
+/// Shows a wait to operators until it is dropped.
+pub(in crate::leader) struct ShownWait<'a> {
+    leader: &'a Leader,
+    id: u64,
+}
 
 impl Drop for ShownWait<'_> {
     fn drop(&mut self) {
-        self.0.activity().end_wait(self.1, self.0.now());
+        self.leader.activity().end_wait(self.id, self.leader.now());
     }
 }
 
@@ -93,7 +95,8 @@ impl Leader {
     ) -> ShownWait<'_> {
         let waiter = Actor { xid, connection: connection.map(|one| one.number) };
         let since = self.now();
-        ShownWait(self, self.activity().begin_wait(CurrentWait { kind, waiter, want, position, since }))
+        let id = self.activity().begin_wait(CurrentWait { kind, waiter, want, position, since });
+        ShownWait { leader: self, id }
     }
 
     /// Records the origin of a branch, or of the transaction's begin if `branch` is `None`. It ignores an unknown transaction:
@@ -217,8 +220,10 @@ impl Leader {
         let Some(exporter) = self.inbox.exporter.get() else { return };
         let origins = &mut self.activity().origins;
         for &xid in effects.decided.iter().chain(&effects.moved) {
-            let finished = state.transaction(xid).filter(|tx| tx.finished_at.is_some());
-            let Some(tx) = finished.filter(|_| !origins.of(xid).exported) else { continue };
+            let Some(tx) = state.transaction(xid) else { continue };
+            if tx.finished_at.is_none() || origins.of(xid).exported {
+                continue;
+            }
 
             // `grow` gives the record, and creates it if there is none. The 0 is the number of bytes of text that are added to
             // it.

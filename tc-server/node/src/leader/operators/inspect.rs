@@ -69,7 +69,8 @@ impl Leader {
         task: Task,
         target: &TaskTarget,
     ) -> Result<TaskOutcome, InspectError> {
-        let (resource, id) = (&target.resource, task.id);
+        let resource = &target.resource;
+        let id = task.id;
         let (reply, answer) = oneshot::channel();
         self.assign_inspection(task, target, reply)?;
         let _guard = InspectionGuard(self, id);

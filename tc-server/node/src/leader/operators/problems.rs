@@ -22,6 +22,15 @@ const LOST_COMMITS: &str = "lost_commits";
 /// others of that kind: its transaction, proxy or table, or the message of a loss.
 pub(in crate::leader) type Logged = BTreeSet<(String, Option<String>, Option<String>)>;
 
+/// A branch for which its transaction has waited too long.
+struct Stall {
+    xid: Xid,
+    branch: BranchId,
+    age: Duration,
+    /// The cause, for the operator.
+    why: String,
+}
+
 impl Leader {
     /// All current problems. A table has *two writers* if a proxy writes it, and so does an application that uses the client
     /// library of Seata, another transaction coordinator.
@@ -42,11 +51,11 @@ impl Leader {
             // A database may have several losses.
             let which =
                 if kind == LOST_COMMITS { Some(message.clone()) } else { xid.clone().or(proxy).or(table) };
-            let key = (kind, resource, which);
+            let key = (kind.clone(), resource.clone(), which);
             if !before.contains(&key) {
-                tracing::warn!(kind = key.0, resource = key.1, xid, "{message}");
-                if key.0 == LOST_COMMITS {
-                    self.log_half_done(key.1.as_deref());
+                tracing::warn!(kind, resource, xid, "{message}");
+                if kind == LOST_COMMITS {
+                    self.log_half_done(resource.as_deref());
                 }
             }
             logged.insert(key);
@@ -99,13 +108,10 @@ impl Leader {
                 jobs.map(|(key, job)| (*key, job.created.elapsed())).filter(|(_, age)| *age >= STALLED_AFTER);
             (jobs.take(MAX_STALLED).collect(), memory.proxies.in_phase_one().collect())
         };
-        let explain = |((xid, id), age): ((Xid, BranchId), Duration)| {
-            (
-                xid,
-                id,
-                age,
-                self.delay_reason(xid, id).unwrap_or_else(|| "its proxy has not reported yet".to_owned()),
-            )
+        let explain = |((xid, branch), age): ((Xid, BranchId), Duration)| {
+            let why =
+                self.delay_reason(xid, branch).unwrap_or_else(|| "its proxy has not reported yet".to_owned());
+            Stall { xid, branch, age, why }
         };
         let jobs = Vec::from_iter(jobs.into_iter().map(explain));
         let now = self.now();
@@ -115,38 +121,35 @@ impl Leader {
             let in_commit = committing.into_iter().filter_map(|(xid, id)| {
                 let branch = state.transaction(xid)?.branch(id)?;
                 let age = Duration::from_millis(now.saturating_sub(branch.registered_at));
-                let session = origins
-                    .of(xid)
-                    .origin(id, branch)
-                    .map(|origin| format!("connection {}", origin.connection));
-                let session = session.unwrap_or_else(|| "its session".to_owned());
+                if age < STALLED_AFTER {
+                    return None;
+                }
+                let session = match origins.of(xid).origin(id, branch) {
+                    Some(origin) => format!("connection {}", origin.connection),
+                    None => "its session".to_owned(),
+                };
                 let why = format!(
                     "{session} is still in COMMIT; the database may be waiting for a synchronous standby"
                 );
-                (age >= STALLED_AFTER).then_some((xid, id, age, why))
+                Some(Stall { xid, branch: id, age, why })
             });
 
             // Describe the first cause for each transaction.
             let mut found = BTreeMap::new();
-            for (xid, id, age, why) in in_commit.chain(jobs) {
-                let Some((tx, branch)) = state.transaction(xid).and_then(|tx| Some((tx, tx.branch(id)?)))
-                else {
-                    continue;
-                };
+            for Stall { xid, branch, age, why } in in_commit.chain(jobs) {
+                let Some(tx) = state.transaction(xid) else { continue };
+                let Some(branch) = tx.branch(branch) else { continue };
                 let status = tx.status().as_str();
                 let resource = &branch.resource;
-                let message =
-                    format!("{xid} ({status}) has waited {} s on '{resource}': {why}", age.as_secs());
-                let resource = Some(resource.clone());
-                let named = Some(xid.to_string());
                 found.entry(xid).or_insert(Problem {
                     kind: "stalled".to_owned(),
-                    resource,
-                    xid: named,
-                    proxy: None,
-                    cause: None,
-                    table: None,
-                    message,
+                    resource: Some(resource.clone()),
+                    xid: Some(xid.to_string()),
+                    message: format!(
+                        "{xid} ({status}) has waited {} s on '{resource}': {why}",
+                        age.as_secs()
+                    ),
+                    ..Problem::default()
                 });
             }
             found.into_values().take(MAX_STALLED).collect()
@@ -171,7 +174,10 @@ impl Leader {
 
     /// The problem that this host's wall clock differs from the *cluster's clock*, which is the time that `Leader::now` gives.
     fn clock_problem(&self) -> Option<Problem> {
-        let skew = Some(self.clock_skew()).filter(|skew| *skew != 0)?;
+        let skew = self.clock_skew();
+        if skew == 0 {
+            return None;
+        }
         let message = format!(
             "the wall clock of the leader's host is {} s {} the cluster's clock; transactions are not affected. Check NTP",
             skew.unsigned_abs() / 1000,

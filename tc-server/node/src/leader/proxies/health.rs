@@ -169,7 +169,8 @@ impl Health {
     /// For a proxy without peers. No other could take over its work, so this clears its episodes and it counts as healthy.
     /// Returns the number of a ping, if one is due.
     pub(crate) fn ping_alone(&mut self, now: Instant) -> Option<u64> {
-        (self.of_stream, self.of_databases) = (None, BTreeMap::new());
+        self.of_stream = None;
+        self.of_databases = BTreeMap::new();
         (now - self.judged_at >= LONE_PING_INTERVAL).then(|| {
             self.judged_at = now;
             self.ping(now)

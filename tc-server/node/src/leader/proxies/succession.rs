@@ -71,7 +71,7 @@ pub(in crate::leader) struct Succession {
     /// new primary may lack that commit.
     pub round: u64,
     /// When the current round began, if there is one.
-    contested: Option<Instant>,
+    round_started_at: Option<Instant>,
     /// Whether a proxy has reported the primary to this leader. Until then no result from that server counts.
     reported: bool,
     /// The server that an operator has chosen, or empty. It is accepted even if it is a former primary that lacks later commits.
@@ -96,7 +96,7 @@ impl Succession {
             logged,
             views: BTreeMap::new(),
             round,
-            contested: None,
+            round_started_at: None,
             reported: false,
             chosen: String::new(),
             progress: KnownProgress::default(),
@@ -146,11 +146,12 @@ impl Succession {
         let Some(view) = self.views.get_mut(&id).filter(|_| !server.is_empty()) else { return };
         let was_primary = view.server == self.primary.server;
         let is_primary = server == self.primary.server;
-        let is_in_round = self.contested.is_some() && evidence.round == self.round;
+        let is_in_round = self.round_started_at.is_some() && evidence.round == self.round;
 
         // The address may have led away from the primary and back. This report is then newer than the same proxy's report of the
         // other server, so it counts without the round's number.
-        view.answered = is_in_round || is_primary && view.follows_primary;
+        let is_back_at_primary = is_primary && view.follows_primary;
+        view.answered = is_in_round || is_back_at_primary;
 
         // Both `follows` flags stay set until the address leads to the primary again.
         view.follows_primary = !is_primary && (view.follows_primary || was_primary);
@@ -159,7 +160,10 @@ impl Succession {
         let is_copy = evidence.round == self.round && self.primary.copies.contains(&server);
         view.follows_copy = !is_primary && (view.follows_copy || is_copy);
         let changed = view.server != server;
-        (view.server, view.unusable, view.fresh) = (server, evidence.unusable, true);
+        view.server = server;
+        view.unusable = evidence.unusable;
+        view.fresh = true;
+
         // Even if the new server is unusable, the primary may be gone.
         if changed && (was_primary || self.views.get(&id).is_some_and(|view| self.is_candidate(view))) {
             self.start_round();
@@ -244,9 +248,12 @@ impl Succession {
     /// Starts a round, and discards the answers so far. A running round gets a new number too, because a probe that is under way
     /// may predate the news. It keeps its start time.
     fn start_round(&mut self) {
-        self.contested.get_or_insert_with(Instant::now);
+        self.round_started_at.get_or_insert_with(Instant::now);
         self.round = self.round.wrapping_add(1);
-        self.views.values_mut().for_each(|view| (view.answered, view.contents) = (false, None));
+        for view in self.views.values_mut() {
+            view.answered = false;
+            view.contents = None;
+        }
     }
 
     /// Whether this view's server may succeed the primary. It must be writable, and must not be the primary itself. The view must
@@ -258,37 +265,18 @@ impl Succession {
     fn is_candidate(&self, view: &View) -> bool {
         let Primary { server, addresses, copies } = &self.primary;
         let is_copy = view.follows_copy || copies.contains(&view.server);
-        let in_its_place = view.fresh && (server.is_empty() || addresses.contains(&view.address) && !is_copy);
+        let is_at_its_address = addresses.contains(&view.address) && !is_copy;
+        let in_its_place = view.fresh && (server.is_empty() || is_at_its_address);
         !view.unusable && view.server != *server && (view.follows_primary || in_its_place)
     }
 
     /// Starts or ends a round, as the views and the time demand.
     pub(crate) fn decide(&mut self) {
-        if self.contested.is_none() && self.views.values().any(|view| self.is_candidate(view)) {
+        if self.round_started_at.is_none() && self.views.values().any(|view| self.is_candidate(view)) {
             self.start_round();
         }
-        if let Some(start) = self.contested {
-            // End the round. The primary stays if a proxy has found it writable again. Otherwise a proven candidate succeeds,
-            // once no proxy is left at the primary, or the time is up. `first` says that there is no primary yet. `incumbents`
-            // are the views that still show a writable primary.
-            let first = self.primary.server.is_empty();
-            let incumbents = || {
-                self.views
-                    .values()
-                    .filter(|view| !first && view.server == self.primary.server && !view.unusable)
-            };
-
-            // A candidate that is merely at an address of the primary may come from an old report, so it needs a probe in this
-            // round.
-            let proven =
-                |view: &&View| self.is_candidate(view) && (first || view.follows_primary || view.answered);
-            if incumbents().any(|view| view.answered) {
-                self.refuse_candidates();
-            } else if (incumbents().next().is_none() || start.elapsed() >= ROUND)
-                && let Some(successor) = self.views.values().find(proven)
-            {
-                self.promote(successor.server.clone());
-            }
+        if let Some(start) = self.round_started_at {
+            self.try_to_end_round(start);
         }
 
         // Remember the addresses that lead to the primary. A server that appears at one of them later is a candidate.
@@ -297,6 +285,27 @@ impl Succession {
             if !self.primary.addresses.contains(&view.address) && self.primary.addresses.len() < MAX_KEPT {
                 self.primary.addresses.push(view.address.clone());
             }
+        }
+    }
+
+    /// The primary stays if a proxy has found it writable again. Otherwise a proven candidate succeeds, once no proxy is left at
+    /// the primary, or the time is up.
+    fn try_to_end_round(&mut self, start: Instant) {
+        let has_primary = !self.primary.server.is_empty();
+        let shows_writable_primary =
+            |view: &View| has_primary && view.server == self.primary.server && !view.unusable;
+        if self.views.values().any(|view| shows_writable_primary(view) && view.answered) {
+            return self.refuse_candidates();
+        }
+        if self.views.values().any(shows_writable_primary) && start.elapsed() < ROUND {
+            return;
+        }
+
+        // A candidate that is merely at an address of the primary may come from an old report, so it needs a probe in this round.
+        let is_proven =
+            |view: &&View| self.is_candidate(view) && (!has_primary || view.follows_primary || view.answered);
+        if let Some(successor) = self.views.values().find(is_proven) {
+            self.promote(successor.server.clone());
         }
     }
 
@@ -313,13 +322,14 @@ impl Succession {
             );
 
             // The address counts as that of a copy only if a probe in this round has confirmed the server.
-            (view.follows_primary, view.follows_copy) = (false, view.answered);
+            view.follows_copy = view.answered;
+            view.follows_primary = false;
             let copies = &mut self.primary.copies;
             copies.retain(|copy| *copy != view.server);
             copies.push(view.server.clone());
             copies.drain(..copies.len().saturating_sub(MAX_KEPT));
         }
-        self.contested = None;
+        self.round_started_at = None;
     }
 
     /// Ends the round with this server as the new primary.
@@ -335,15 +345,18 @@ impl Succession {
 
         // The views of other servers predate the succession, so their proxies must probe again.
         for view in self.views.values_mut() {
-            (view.follows_primary, view.fresh) = (false, view.server == server);
+            view.follows_primary = false;
+            view.fresh = view.server == server;
         }
         self.primary.copies.retain(|copy| *copy != server);
-        (self.primary.server, self.primary.addresses, self.contested) = (server, Vec::new(), None);
+        self.primary.server = server;
+        self.primary.addresses = Vec::new();
+        self.round_started_at = None;
     }
 
     /// Whether no round is running, the primary is logged, and no restore is being checked.
     pub(crate) fn is_settled(&self) -> bool {
-        self.contested.is_none()
+        self.round_started_at.is_none()
             && self.logged.server == self.primary.server
             && self.progress.check == RestoreCheck::None
     }
@@ -363,11 +376,10 @@ impl Succession {
     /// It is undecided if the view is not fresh, or if the server is the primary or a candidate while the database is not
     /// settled. The proxy then probes again, and reports with the given round.
     pub(crate) fn standing(&self, view: &View) -> Standing {
+        let may_become_primary = || view.server == self.primary.server || self.is_candidate(view);
         if self.is_primary(&view.server) {
             Standing::Primary
-        } else if !view.fresh
-            || !self.is_settled() && (view.server == self.primary.server || self.is_candidate(view))
-        {
+        } else if !view.fresh || (!self.is_settled() && may_become_primary()) {
             Standing::Undecided(self.round)
         } else {
             Standing::Refused(self.refusal(view))

@@ -293,7 +293,8 @@ impl Leader {
             let declined = failure.kind == FailureKind::Declined;
             let exhausted = policy.gives_up(&failure, attempts);
             let forward_only = self.node.read(|state| state.is_forward_only(xid));
-            if acts && (declined || exhausted && !forward_only) {
+            let gives_up_saga = exhausted && !forward_only;
+            if acts && (declined || gives_up_saga) {
                 let reason = truncate_reason(format!("step {} on {name} failed: {why}", branch.as_u64()));
                 return Some(if forward_only {
                     Entry::Declined { xid, branch, reason }

@@ -24,13 +24,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// After the decision, the answer may wait for phase two until `RESOLVE` is over. It gets at least this long for that.
-const PHASE_TWO: Duration = Duration::from_secs(3);
+/// After the decision, the answer may wait for phase two until `COMMIT_WAIT` is over. It gets at least this long for that.
+const MIN_PHASE_TWO_WAIT: Duration = Duration::from_secs(3);
 /// How long to wait for open branches before rolling back, and for unreported ones before answering that the outcome is
 /// unknown.
-const RESOLVE: Duration = Duration::from_secs(10);
+const COMMIT_WAIT: Duration = Duration::from_secs(10);
 /// How much of that time a live session gets to report its branch. The rest is for the guard insert.
-const PHASE_ONE: Duration = Duration::from_secs(5);
+const REPORT_WAIT: Duration = Duration::from_secs(5);
 
 /// While this value lives, the transaction's unreported branches get Resolve tasks.
 struct Committing {
@@ -53,11 +53,9 @@ impl Committing {
 impl Drop for Committing {
     fn drop(&mut self) {
         self.leader.with(|state, memory| {
-            let left = memory.committing.get_mut(&self.xid).map(|count| {
-                *count -= 1;
-                *count
-            });
-            if left == Some(0) {
+            let Some(count) = memory.committing.get_mut(&self.xid) else { return };
+            *count -= 1;
+            if *count == 0 {
                 memory.committing.remove(&self.xid);
                 memory.refresh(state, self.xid);
             }
@@ -67,18 +65,21 @@ impl Drop for Committing {
 
 /// While this value lives, the transaction is in `proposed_commits`. The leader usually refuses a Seata branch whose key is held,
 /// without logging it. It does not do so for this holder, whose commit is ahead of that branch in the log and will free the key.
-struct Proposed<'a>(&'a Leader, Xid);
+struct Proposed<'a> {
+    leader: &'a Leader,
+    xid: Xid,
+}
 
 impl<'a> Proposed<'a> {
     fn new(leader: &'a Leader, xid: Xid) -> Self {
         leader.memory().proposed_commits.insert(xid);
-        Self(leader, xid)
+        Self { leader, xid }
     }
 }
 
 impl Drop for Proposed<'_> {
     fn drop(&mut self) {
-        self.0.memory().proposed_commits.remove(&self.1);
+        self.leader.memory().proposed_commits.remove(&self.xid);
     }
 }
 
@@ -93,8 +94,16 @@ enum Known {
     Open(String),
     /// A live session is about to commit a registered branch.
     InPhaseOne,
-    /// The unresolved branches, each with its resource and the reason for the delay.
-    Unknown(Vec<(BranchId, String, String)>),
+    /// The local outcome of these branches is not known.
+    Unknown(Vec<Unresolved>),
+}
+
+/// A branch whose local outcome is not known.
+struct Unresolved {
+    branch: BranchId,
+    resource: String,
+    /// The reason for the delay.
+    why: String,
 }
 
 impl Leader {
@@ -109,9 +118,9 @@ impl Leader {
         // From now on the transaction is not rolled back if the process that has begun it disappears.
         self.memory().owners.commit_requested(xid);
         let mut watch = Watch::new(self, xid);
-        let deadline = Instant::now() + RESOLVE;
+        let deadline = Instant::now() + COMMIT_WAIT;
         let answer = self.decide_commit(xid, by, &mut watch, deadline).await;
-        let deadline = deadline.max(Instant::now() + PHASE_TWO);
+        let deadline = deadline.max(Instant::now() + MIN_PHASE_TWO_WAIT);
         // If it was rolled back instead, wait for the undo with `undone`, so that the caller usually finds the rows restored.
         match answer {
             Answer::Refused(Refusal::Finished { .. }) => match self.undone(xid, &mut watch, deadline).await {
@@ -149,8 +158,10 @@ impl Leader {
         self.node.read(|state| {
             // The rows are visible as soon as a proxy reports the commit. If that report is never logged, the task only runs again.
             let is_awaited = |(id, branch): (BranchId, &Branch)| {
-                branch.kind == Kind::Xa && !self.memory().jobs.is_reported((xid, id), TaskKind::CommitXa)
-                    || branch.seata().is_some_and(|seata| seata.mode != SeataMode::At)
+                if branch.kind == Kind::Xa {
+                    return !self.memory().jobs.is_reported((xid, id), TaskKind::CommitXa);
+                }
+                branch.seata().is_some_and(|seata| seata.mode != SeataMode::At)
             };
             state.transaction(xid).is_some_and(|tx| tx.registered().any(is_awaited))
         })
@@ -165,12 +176,12 @@ impl Leader {
         watch: &mut Watch,
         deadline: Instant,
     ) -> Answer {
-        // While `asking` is set, the unreported branches get Resolve tasks.
-        let mut asking: Option<Committing> = None;
+        // While `resolving` is set, the unreported branches get Resolve tasks.
+        let mut resolving: Option<Committing> = None;
         let mut has_awaited_dependencies = false;
         loop {
-            // Until `guard_at`, which is `PHASE_ONE` after the request, live sessions may report their branches themselves.
-            let guard_at = deadline - (RESOLVE - PHASE_ONE);
+            // Until `guard_at`, which is `REPORT_WAIT` after the request, live sessions may report their branches themselves.
+            let guard_at = deadline - (COMMIT_WAIT - REPORT_WAIT);
             let unknown = match self.known(xid, Instant::now() < guard_at) {
                 // Wait for the dependencies, once. A transaction without branches has only read, and never waits. Branches may
                 // register during the wait, so the loop then starts over.
@@ -209,7 +220,7 @@ impl Leader {
                 },
                 Known::Open(reason) => {
                     // Stop the Resolve tasks, because their guard insert would stop a branch that is about to commit.
-                    asking = None;
+                    resolving = None;
                     if tokio::time::timeout_at(deadline, watch.changed()).await.is_ok() {
                         continue;
                     }
@@ -227,7 +238,7 @@ impl Leader {
                     };
                 }
                 Known::InPhaseOne => {
-                    asking = None;
+                    resolving = None;
                     // Whether the branch reports or the time is up, the next pass reads its state again.
                     let _ = tokio::time::timeout_at(guard_at, watch.changed()).await;
                     continue;
@@ -236,8 +247,8 @@ impl Leader {
             };
 
             // Some branches have no report and no live session. Have Resolve tasks find out, and wait for them.
-            match &asking {
-                None => asking = Some(Committing::new(self, xid)),
+            match &resolving {
+                None => resolving = Some(Committing::new(self, xid)),
                 // A branch may have registered, or the primary may have changed, since resolution began.
                 Some(_) => {
                     self.with(|state, memory| memory.refresh(state, xid));
@@ -259,11 +270,10 @@ impl Leader {
                 // Its begin may be `accepted`, which means answered but not logged yet, and will then be logged just before the
                 // commit. It has no registered branch, but may have an open one. Only such a begin has a `tenant` here, which is
                 // the group of proxies that may use the transaction.
-                let tenant = self.accepted.tenant_of(xid);
-                return match tenant.map(|tenant| memory.open.request_commit(xid, &tenant)) {
-                    Some(Some(reason)) => Known::Open(reason),
-                    Some(None) => Known::All(Vec::new()),
-                    None => Known::Absent,
+                let Some(tenant) = self.accepted.tenant_of(xid) else { return Known::Absent };
+                return match memory.open.request_commit(xid, &tenant) {
+                    Some(reason) => Known::Open(reason),
+                    None => Known::All(Vec::new()),
                 };
             };
             // Already decided or rollback-only: the state replies without looking at the branches.
@@ -289,11 +299,10 @@ impl Leader {
                 .map(|(id, branch)| {
                     let job = memory.jobs.table.get(&(xid, id));
                     let unreached = memory.proxies.unreached(&TaskTarget::of(tx, branch));
-                    let why = match job.map(|job| job.why.clone()).filter(|why| !why.is_empty()) {
-                        Some(why) if unreached.is_none() => why,
-                        Some(_) | None => unreached.unwrap_or_else(|| "no proxy has reported yet".to_owned()),
-                    };
-                    (id, branch.resource.clone(), why)
+                    let postponed = job.map(|job| job.why.clone()).filter(|why| !why.is_empty());
+                    let why =
+                        unreached.or(postponed).unwrap_or_else(|| "no proxy has reported yet".to_owned());
+                    Unresolved { branch: id, resource: branch.resource.clone(), why }
                 })
                 .collect();
             if unknown.is_empty() {
@@ -305,11 +314,10 @@ impl Leader {
     }
 }
 
-/// The error for a commit whose time is up. `unknown` is as in `Known::Unknown`.
-fn not_known(unknown: &[(BranchId, String, String)]) -> String {
-    let (branch, resource, why) = match unknown {
-        [first, ..] => first,
-        [] => return "commit timed out before a decision; retry".to_owned(),
+/// The error for a commit whose time is up.
+fn not_known(unknown: &[Unresolved]) -> String {
+    let Some(Unresolved { branch, resource, why }) = unknown.first() else {
+        return "commit timed out before a decision; retry".to_owned();
     };
     format!(
         "commit not decided: the local outcome of branch {branch} on {resource} ({why}) and of {} other \

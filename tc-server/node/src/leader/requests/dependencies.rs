@@ -256,20 +256,21 @@ impl Leader {
             // A wait whose last writer has finished just at the deadline does not count as timed out.
             has_timed_out &= !remaining.is_empty();
             let is_in_cycle = decisions.undecided.iter().any(|writer| !remaining.contains(writer));
-            if has_timed_out
-                || remaining.is_empty()
-                || wait.before == NextStep::FirmCommit && is_in_cycle
-                || wait.before.is_commit() && has_rollback(&decisions)
-            {
+            let commit_fails = (wait.before == NextStep::FirmCommit && is_in_cycle)
+                || (wait.before.is_commit() && has_rollback(&decisions));
+            if has_timed_out || remaining.is_empty() || commit_fails {
                 break decisions;
             }
 
             // An undo may need the waiter's row locks, so it is awaited only for `UNDO_WAIT`.
             let may_block_undo = wait.before == NextStep::ReadWithRowLocks
                 && decisions.rolling_back.iter().any(|writer| remaining.contains(writer));
-            undo_deadline =
-                may_block_undo.then(|| undo_deadline.unwrap_or_else(|| Instant::now() + UNDO_WAIT));
-            let deadline = undo_deadline.map_or(wait.deadline, |undo: Instant| undo.min(wait.deadline));
+            let deadline = if may_block_undo {
+                wait.deadline.min(*undo_deadline.get_or_insert_with(|| Instant::now() + UNDO_WAIT))
+            } else {
+                undo_deadline = None;
+                wait.deadline
+            };
             has_timed_out = timeout_at(deadline, wakeup.woken()).await.is_err();
         };
 

@@ -51,8 +51,9 @@ impl Leader {
     /// Removes an open branch that a commit need not wait for any longer.
     pub fn report_completed(&self, key: OpenKey) {
         let mut memory = self.memory();
+        let (xid, _) = key;
         memory.open.remove(key);
-        memory.notify(key.0);
+        memory.notify(xid);
     }
 
     /// Notes that phase one of this branch has ended without a report of its local commit. A global commit then stops waiting for
@@ -66,7 +67,7 @@ impl Leader {
     /// Adds an open branch. Returns whether [`Self::confirm_open`] would answer at once, as it does under steady traffic. That is
     /// so if this leader has logged the branch's proxy as a reporter, and knows its transaction.
     pub(in crate::leader) fn open_branch(&self, stream: SessionId, branch: &OpenBranch) -> bool {
-        let xid = branch.key.0;
+        let (xid, _) = branch.key;
         let is_reporter_logged = {
             let mut memory = self.memory();
             memory.open.open(stream, branch.clone());
@@ -97,7 +98,8 @@ impl Leader {
             }
             return answer;
         }
-        if self.has_begun_here(key.0) {
+        let (xid, _) = key;
+        if self.has_begun_here(xid) {
             return Answer::Done;
         }
         // The transaction is unknown here. This node may have been deposed without knowing it, and its successor may have begun
@@ -113,7 +115,7 @@ impl Leader {
     /// Ends a branch whose writes are gone: it has rolled back, or with `lost` its connection or proxy has failed. If that makes
     /// its transaction rollback-only, the branch stays open until the log has that.
     pub(in crate::leader) async fn close_branch(&self, key: OpenKey, lost: bool) -> Answer {
-        let xid = key.0;
+        let (xid, _) = key;
         let failure = self.with(|state, memory| {
             let (open, proxy) = memory.open.get(key)?;
 
@@ -168,7 +170,8 @@ impl Leader {
             // an earlier leader in which a reporter that stays silent may have had a branch.
             let (lost, unaccounted) =
                 self.with(|state, memory| (memory.open.lost(), memory.open.unaccounted(state)));
-            join_all(lost.into_iter().map(|key| self.close_branch(key, true))).await;
+            let is_lost = true;
+            join_all(lost.into_iter().map(|key| self.close_branch(key, is_lost))).await;
             let failures = unaccounted.into_iter().map(|(xid, reason)| async move {
                 if self.proposer.propose(Entry::RollbackOnly { xid, reason }).await.is_ok() {
                     let mut memory = self.memory();

@@ -50,7 +50,8 @@ impl BlockedUndo {
             let mut waiting = Vec::from_iter(open().filter(|(_, other)| other.resource == blocked.resource));
             waiting.sort_by_key(|(_, branch)| Reverse(branch.sequence));
             let waiting = waiting.into_iter().take_while(|(_, branch)| tx.is_next_to_undo(branch));
-            let (mut branches, mut tables) = (Vec::new(), Vec::new());
+            let mut branches = Vec::new();
+            let mut tables = Vec::new();
             for (id, branch) in waiting.take(MAX_BRANCHES) {
                 branches.push((*id, branch.undo_key));
                 tables.extend(branch.keys.tables().map(str::to_owned));
