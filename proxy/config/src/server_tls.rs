@@ -99,11 +99,13 @@ fn mode(url: &Url) -> Result<SslMode, String> {
         Some("false" | "0" | "off" | "no") => Ok(Some(false)),
         Some(_) => Err("a TLS switch must be true or false; sslmode has more choices".to_owned()),
     };
-    let (verify_ca, verify_identity) = (flag(Key::VerifyCa)?, flag(Key::VerifyIdentity)?);
+    let verify_ca = flag(Key::VerifyCa)?;
+    let verify_identity = flag(Key::VerifyIdentity)?;
+
     // Drivers that have a switch instead of a mode verify unless they are told not to.
     let switched = match (flag(Key::Encrypt), verify_ca, verify_identity) {
         // The switch is no boolean, so it must name a mode, as in `tls=skip-verify`.
-        (Err(_), ..) => Some(named(url.get(Key::Encrypt).unwrap_or_default())?),
+        (Err(_), ..) => Some(parse_mode(url.get(Key::Encrypt).unwrap_or_default())?),
         (Ok(Some(false)), ..) => Some(SslMode::Disable),
         // A check of the host name implies TLS and a check of the CA.
         (_, _, Some(true)) => Some(SslMode::VerifyFull),
@@ -114,16 +116,18 @@ fn mode(url: &Url) -> Result<SslMode, String> {
         (Ok(Some(true)), ..) => Some(SslMode::VerifyFull),
         (Ok(None), ..) => None,
     };
-    let mode = url.get(Key::SslMode).map(named).transpose()?;
+    let mode = url.get(Key::SslMode).map(parse_mode).transpose()?;
 
-    // The mode and the switches contradict each other in two cases. They differ, and one of them allows plain text. Or a switch
-    // explicitly asks for more verification than the mode gives.
-    if let (Some(mode), Some(switched)) = (mode, switched)
-        && (mode.min(switched) < SslMode::Require && mode != switched
-            || (verify_ca == Some(true) || verify_identity == Some(true)) && mode < switched)
-    {
-        return Err("sslmode contradicts another TLS parameter; keep only sslmode".into());
+    // The mode and the switches must not contradict each other.
+    if let (Some(mode), Some(switched)) = (mode, switched) {
+        let one_allows_plain_text = mode != switched && mode.min(switched) < SslMode::Require;
+        let asks_to_verify = verify_ca == Some(true) || verify_identity == Some(true);
+        let mode_verifies_less = asks_to_verify && mode < switched;
+        if one_allows_plain_text || mode_verifies_less {
+            return Err("sslmode contradicts another TLS parameter; keep only sslmode".into());
+        }
     }
+
     // As in libpq and mysql, a CA turns verification on.
     Ok(match (mode.or(switched), url.get(Key::Authority)) {
         (None | Some(SslMode::Prefer | SslMode::Require), Some("system")) => SslMode::VerifyFull,
@@ -133,7 +137,7 @@ fn mode(url: &Url) -> Result<SslMode, String> {
 }
 
 /// Parses a mode in the spelling of any common driver.
-fn named(mode: &str) -> Result<SslMode, String> {
+fn parse_mode(mode: &str) -> Result<SslMode, String> {
     match normalized(mode).as_str() {
         "disable" | "disabled" => Ok(SslMode::Disable),
         "allow" | "prefer" | "preferred" => Ok(SslMode::Prefer),

@@ -113,8 +113,8 @@ impl WriteRules {
         }
         let refuse_or = |refuses: bool, other: &str| if refuses { "refuse" } else { other }.to_owned();
         let required = |one: &Required| {
-            let (account, table) =
-                (one.account().unwrap_or("any account"), one.table().unwrap_or("any table"));
+            let account = one.account().unwrap_or("any account");
+            let table = one.table().unwrap_or("any table");
             format!("{account} in {table}")
         };
 

@@ -365,7 +365,8 @@ impl Client {
     /// disconnected: the coordinator resolves an unreported branch through its database.
     pub fn report_committed(&self, xid: Xid, branch: BranchId, resource: &str, primary: &str) {
         if self.connected() {
-            let (resource, primary) = (resource.to_owned(), primary.to_owned());
+            let resource = resource.to_owned();
+            let primary = primary.to_owned();
             let report = FromProxy::BranchReport { xid, branch, resource, primary };
             self.send_or_drop(report);
         }

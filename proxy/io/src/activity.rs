@@ -87,7 +87,8 @@ impl State {
     fn end_local_transaction(&mut self) {
         self.origin.statements.clear();
         self.origin.traceparent.clear();
-        (self.origin.statement_count, self.started) = (0, None);
+        self.origin.statement_count = 0;
+        self.started = None;
     }
 }
 
@@ -129,7 +130,8 @@ impl Activity {
             // A new statement begins, so `atone_own` is no longer the last one.
             state.has_announced = false;
         }
-        (state.phase, state.xid) = (phase, xid);
+        state.phase = phase;
+        state.xid = xid;
         state.busy_since = (phase != Phase::Idle).then(|| state.busy_since.unwrap_or_else(Instant::now));
         if phase != Phase::Active {
             state.running = None;
@@ -188,8 +190,8 @@ impl Activity {
     /// Describes the branch whose local transaction has just ended.
     pub fn describe_branch(&self, xid: Xid, branch: BranchId) -> Details {
         let mut state = self.state();
-        let (statements, elapsed) =
-            (std::mem::take(&mut state.origin.statements), state.started.map(|at| at.elapsed()));
+        let statements = std::mem::take(&mut state.origin.statements);
+        let elapsed = state.started.map(|at| at.elapsed());
         let origin = Origin { statements, ..state.origin.clone() };
         state.end_local_transaction();
         Details { xid, branch: Some(branch), origin, elapsed: elapsed.unwrap_or_default() }

@@ -83,7 +83,8 @@ impl Coordinators {
 
         // Operators ask through the coordinator for three things: the client sessions, the counts of writes for `atone coverage`,
         // and the undelivered messages in the databases' outbox tables.
-        let (sessions, own) = (self.sessions.clone(), now.clone());
+        let sessions = self.sessions.clone();
+        let own = now.clone();
         client.set_session_handler(Box::new(move |request| {
             sessions.answer(request, |resource| own.borrow().contains_key(resource))
         }));
@@ -97,7 +98,8 @@ impl Coordinators {
         }));
 
         // The client owns this handler, so the handler gets a weak handle that does not keep the connection open.
-        let (coordinator, own) = (client.downgrade(), now.clone());
+        let coordinator = client.downgrade();
+        let own = now.clone();
         client.set_outbox_handler(Box::new(move |request| {
             if let Some(coordinator) = coordinator() {
                 tasks::spawn(

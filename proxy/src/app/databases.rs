@@ -32,7 +32,7 @@ use atone_proxy_config::{Account, Database, same_server};
 use atone_proxy_database::{Backend, keep};
 use atone_proxy_io::{metrics::sessions::SessionCounter, tasks};
 use atone_proxy_isolation::{ddl_queue::DdlWatch, deadlock::DeadlockMonitor, undecided::UndecidedRows};
-use atone_proxy_phase_two::{Backends, RollbackSignals, await_deletions};
+use atone_proxy_phase_two::{Backends, RollbackSignals, await_deletions, outbox};
 use futures_util::future::join_all;
 use std::{
     collections::BTreeMap,
@@ -270,12 +270,12 @@ impl Databases {
     ) -> Result<Opened, String> {
         let account = config.account()?;
         let served = self.databases.get(&config.name).map(|one| &one.ready);
-        if self
-            .waiting
-            .get(&config.name)
-            .is_some_and(|(known, _)| known.config == *config && known.account == account)
-            || served.is_some_and(|known| known.config == *config && known.account == account)
-        {
+        let waiting = self.waiting.get(&config.name).map(|(database, _)| database);
+        let is_served_as_wanted =
+            served.is_some_and(|known| known.config == *config && known.account == account);
+        let waits_as_wanted =
+            waiting.is_some_and(|known| known.config == *config && known.account == account);
+        if is_served_as_wanted || waits_as_wanted {
             return Ok(Opened::Unchanged);
         }
 
@@ -390,7 +390,8 @@ impl Databases {
     ) -> Result<Reconfiguration, String> {
         let config = &database.config;
         let waits = self.waiting.get(&config.name).filter(|(known, _)| Arc::ptr_eq(known, database));
-        let socket = waits.ok_or("it is no longer configured")?.1.upgrade();
+        let (_, socket) = waits.ok_or("it is no longer configured")?;
+        let socket = socket.upgrade();
         host_rules::check(config, &database.account).await?;
         let primary = backend.primary_info().primary;
         if let Some(other) = self.databases.values().find(|one| {
@@ -481,8 +482,10 @@ impl Databases {
         connection: Arc<TenantConnection>,
     ) -> ServedDatabase {
         let shared = &self.shared;
-        let (closing, stop) = (shared.accepting.child_token(), shared.stop.child_token());
-        let (backend, sessions) = (ready.backend.clone(), Arc::new(SessionCounter::default()));
+        let closing = shared.accepting.child_token();
+        let stop = shared.stop.child_token();
+        let backend = ready.backend.clone();
+        let sessions = Arc::new(SessionCounter::default());
         let monitor = Arc::new(DeadlockMonitor::new(backend.name(), connection.client.clone()));
         let resource = Arc::new(Resource {
             backend: backend.clone(),
@@ -501,62 +504,8 @@ impl Databases {
             monitor: monitor.clone(),
         });
 
-        // Start the background tasks. Each ends at `stop`, and is restarted after a panic. The first holds a lease on the list of
-        // enlisted tables, so that local writes to other tables need no lock check.
-        let leasing = resource.clone();
-        keep_running("lease", &stop, move || leasing.clone().keep_lease());
-
-        // This one caches the undo records of undecided branches, whose images statements may ask for.
-        let reading = resource.clone();
-        keep_running("records of rollbacks", &stop, move || reading.clone().keep_records());
-
-        // From here on, each new primary is reported to the coordinator before the proxy uses it. The next tasks, from `monitor`,
-        // watch which server is the primary, whether the database was restored, and whether only this proxy is cut off from the
-        // leader.
-        if !backend.is_read_only() {
-            backend.announce_to(connection.client.clone());
-        }
-        let (served, client, bound) = (backend.clone(), connection.client.clone(), monitor.clone());
-        let claims = shared.embedded && !backend.is_read_only();
-        keep_running("primary monitor", &stop, move || {
-            watch(served.clone(), client.clone(), bound.clone(), claims)
-        });
-        let served = backend.clone();
-        let client = connection.client.clone();
-        keep_running("restore monitor", &stop, move || watch_progress(served.clone(), client.clone()));
-        let served = backend.clone();
-        let client = connection.client.clone();
-        keep_running("peer monitor", &stop, move || watch_peers(served.clone(), client.clone()));
-        if ready.config.also_serve.is_some() {
-            let served = backend.clone();
-            let discovery = shared.listeners.discovery.clone();
-            keep_running("database discovery", &stop, move || discovery.clone().run(served.clone()));
-        }
-
-        // Notice DDL that has bypassed the proxy.
-        let served = backend.clone();
-        keep_running("catalog monitor", &stop, move || watch_catalog(served.clone()));
-        let (served, client) = (backend.clone(), connection.client.clone());
-
-        // Deliver the messages that transactions have left in the *outbox* table. The health page counts panics by the task name,
-        // so this name must stay.
-        keep_running("outbox", &stop, move || {
-            let (served, client) = (served.clone(), client.clone());
-            async move {
-                served
-                    .on_each_primary(|| atone_proxy_phase_two::outbox::run(served.clone(), client.clone()))
-                    .await
-            }
-        });
-
-        // Keep the lock that `claim` has taken.
-        if claims {
-            let served = backend.clone();
-            keep_running("embedded coordinator claim", &stop, move || keep(served.clone()));
-        }
-        let (served, waits) = (backend.clone(), monitor.clone());
-        keep_running("deadlock monitor", &stop, move || waits.clone().watch(served.clone()));
-        connection.watch(monitor, backend.clone());
+        self.start_tasks(&ready.config, &resource, &stop);
+        connection.watch(monitor, backend);
 
         // Accept clients. The `None` says that this listener replaces no earlier one.
         let accepting =
@@ -564,6 +513,57 @@ impl Databases {
         let weak_listener = downgrade(&listener);
         let accepting = accept(accepting, listener, &stop);
         ServedDatabase { ready, accepting, listener: weak_listener, connection, sessions, closing, stop }
+    }
+
+    /// Starts the background tasks of a database. Each ends at `stop`, and is restarted after a panic. The health page counts
+    /// panics by task name, so the names must stay.
+    fn start_tasks(&self, config: &Database, resource: &Arc<Resource>, stop: &CancellationToken) {
+        let backend = &resource.backend;
+        let tasks = Tasks { resource, stop };
+
+        // Hold a lease on the list of enlisted tables, so that local writes to other tables need no lock check.
+        tasks.start("lease", |resource| resource.keep_lease());
+
+        // Cache the undo records of undecided branches, whose images statements may ask for.
+        tasks.start("records of rollbacks", |resource| resource.keep_records());
+
+        // From here on, each new primary is reported to the coordinator before the proxy uses it.
+        if !backend.is_read_only() {
+            backend.announce_to(resource.coordinator.clone());
+        }
+
+        // Watch which server is the primary, whether the database was restored, and whether only this proxy is cut off from the
+        // leader.
+        let claims = self.shared.embedded && !backend.is_read_only();
+        tasks.start("primary monitor", move |resource| {
+            watch(resource.backend.clone(), resource.coordinator.clone(), resource.monitor.clone(), claims)
+        });
+        tasks.start("restore monitor", |resource| {
+            watch_progress(resource.backend.clone(), resource.coordinator.clone())
+        });
+        tasks.start("peer monitor", |resource| {
+            watch_peers(resource.backend.clone(), resource.coordinator.clone())
+        });
+        if config.also_serve.is_some() {
+            let discovery = self.shared.listeners.discovery.clone();
+            tasks
+                .start("database discovery", move |resource| discovery.clone().run(resource.backend.clone()));
+        }
+
+        // Notice DDL that has bypassed the proxy.
+        tasks.start("catalog monitor", |resource| watch_catalog(resource.backend.clone()));
+
+        // Deliver the messages that transactions have left in the *outbox* table.
+        tasks.start("outbox", |resource| async move {
+            let backend = &resource.backend;
+            backend.on_each_primary(|| outbox::run(backend.clone(), resource.coordinator.clone())).await
+        });
+
+        // Keep the lock that `claim` has taken.
+        if claims {
+            tasks.start("embedded coordinator claim", |resource| keep(resource.backend.clone()));
+        }
+        tasks.start("deadlock monitor", |resource| resource.monitor.clone().watch(resource.backend.clone()));
     }
 
     /// ` name=address` for each database, in the order of the configuration file. The proxy prints that when it is ready.
@@ -594,9 +594,27 @@ impl Databases {
     }
 }
 
+/// Starts the background tasks of one database.
+struct Tasks<'a> {
+    resource: &'a Arc<Resource>,
+    stop: &'a CancellationToken,
+}
+
+impl Tasks<'_> {
+    /// Runs the task that `make` returns until `stop`, and makes a new one after a panic.
+    fn start<F>(&self, name: &'static str, make: impl Fn(Arc<Resource>) -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let resource = self.resource.clone();
+        keep_running(name, self.stop, move || make(resource.clone()));
+    }
+}
+
 /// Accepts clients on the socket, if there is one, until the returned guard is dropped.
 fn accept(listener: Arc<Listener>, socket: Socket, stop: &CancellationToken) -> (Arc<Listener>, DropGuard) {
-    let (serving, stop) = (listener.clone(), stop.child_token());
+    let serving = listener.clone();
+    let stop = stop.child_token();
     if let Some(socket) = socket {
         keep_running("listener", &stop, move || serving.clone().serve(socket.clone()));
     }
@@ -617,8 +635,10 @@ impl ServedDatabase {
     /// Gives the running database the credentials, certificates and limits with which `tried` has connected. Its sessions go on.
     fn renew(&mut self, config: Database, tried: &Backend) {
         self.ready.backend.reconnect_like(tried);
-        self.accepting = accept(self.accepting.0.renewed(&config), self.listener.upgrade(), &self.stop);
-        (self.ready.config, self.ready.account) = (config, Account::clone(&tried.account()));
+        let (listener, _) = &self.accepting;
+        self.accepting = accept(listener.renewed(&config), self.listener.upgrade(), &self.stop);
+        self.ready.config = config;
+        self.ready.account = Account::clone(&tried.account());
     }
 
     /// Drains the sessions, leaves phase two to other proxies, and closes the service connections.

@@ -198,7 +198,9 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
     let status_view = page.status_view.borrow().clone();
     let coordinator_connected = !page.is_starting() && status_view.coordinators.iter().all(Client::connected);
     let coordinator_trouble = status_view.coordinators.iter().find_map(Client::trouble);
-    let (mut primaries, mut refused, mut listening) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+    let mut primaries = BTreeMap::new();
+    let mut refused = BTreeMap::new();
+    let mut listening = BTreeMap::new();
     for (backend, address) in &status_view.backends {
         listening.insert(backend.name().to_owned(), *address);
         let primary_info = backend.primary_info();

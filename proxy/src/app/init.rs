@@ -77,7 +77,8 @@ fn create(file: &Path, text: &str) -> io::Result<()> {
 
 /// Prints what the database's backups need, and returns the missing grants.
 async fn examine(database: &Database) -> Result<Vec<String>, String> {
-    let (name, account) = (&database.name, database.account()?);
+    let name = &database.name;
+    let account = database.account()?;
     if let Some(note) = backup_note(name, &account).await.map_err(|error| error.to_string())? {
         println!("note: {note}");
     }

@@ -64,18 +64,18 @@ async fn keep_caches_within_budget() {
 
 /// Runs the proxy until a signal stops it. Its configuration file is read again on SIGHUP.
 pub async fn run(mut config: Config) -> Result<(), String> {
-    // Set up what all databases share. `certificate` identifies this proxy to the coordinators, and `metrics` counts the open
-    // sessions. `status_view` carries the status to the HTTP pages. `listings` changes with the names of the databases on the
-    // servers that have an `also_serve`.
+    // Set up what all databases share. `certificate` identifies this proxy to the coordinators. `status_view` carries the status
+    // to the HTTP pages. `listings` changes with the names of the databases on the servers that have an `also_serve`.
     let mut signals = Signals::new()?;
     let certificate = config.certificate()?;
-    let (accepting, stop) = (CancellationToken::new(), CancellationToken::new());
+    let accepting = CancellationToken::new();
+    let stop = CancellationToken::new();
     BUDGET.set_limit((config.memory_mib as usize) << 20);
     tasks::spawn("memory budget", until(stop.clone(), keep_caches_within_budget()));
-    let (metrics, rollback_signals) =
-        (Arc::new(SessionCounter::default()), Arc::new(RollbackSignals::default()));
+    let open_sessions = Arc::new(SessionCounter::default());
+    let rollback_signals = Arc::new(RollbackSignals::default());
     let (status_view, page) = watch::channel(http::Status::default());
-    let listeners = Arc::new(Listeners::new(&config, metrics.clone())?);
+    let listeners = Arc::new(Listeners::new(&config, open_sessions.clone())?);
     let (arrivals, mut arrived) = mpsc::channel(MAX_ARRIVALS);
     let mut listings = listeners.discovery.listings.subscribe();
     let mut served = Databases::new(SharedState {
@@ -98,7 +98,7 @@ pub async fn run(mut config: Config) -> Result<(), String> {
     let ending = CancellationToken::new();
     let page = http::HttpState {
         status_view: page,
-        metrics: metrics.clone(),
+        metrics: open_sessions.clone(),
         client_tls: listeners.tls.clone(),
         coordinator_tls: certificate.clone(),
         gateways: Arc::default(),
@@ -162,36 +162,22 @@ pub async fn run(mut config: Config) -> Result<(), String> {
     // tasks.
     let shutdown = async {
         ending.cancel();
-        if failed.is_none() && config.shutdown_delay_s > 0 {
-            tracing::info!("shutting down: not ready, but serving for {} s more", config.shutdown_delay_s);
-            tokio::time::sleep(Duration::from_secs(config.shutdown_delay_s)).await;
-        }
-        if failed.is_none() && config.client_wait_s > 0 {
-            // Wait for the applications' pools to close their connections, which they replace by age. If the proxy closed one,
-            // that could race with its next statement.
-            tracing::info!(
-                sessions = metrics.open(),
-                "shutting down: waiting up to {} s for clients to leave",
-                config.client_wait_s
-            );
-
-            // An *owner*, a process that decides transactions, keeps one connection open to show that it lives. That connection
-            // never leaves by itself, and is opened again after the drain. `announcing` counts those connections.
-            let deadline = Instant::now() + Duration::from_secs(config.client_wait_s);
-            while metrics.open() > coordinators.sessions.announcing() && Instant::now() < deadline {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
+        if failed.is_none() {
+            let_clients_leave(&config, &open_sessions, &coordinators).await;
         }
         let limit = Duration::from_secs(config.drain_timeout_s);
-        tracing::info!(sessions = metrics.open(), "shutting down: draining sessions (timeout {limit:?})");
+        tracing::info!(
+            sessions = open_sessions.open(),
+            "shutting down: draining sessions (timeout {limit:?})"
+        );
         let deadline = Instant::now() + limit;
         // The gateways drain first, because their requests still need the databases. They get four fifths of the time, so that an
         // endless response leaves the sessions some.
         gateways.drain(limit - limit / 5).await;
         accepting.cancel();
-        if !metrics.wait_for_sessions(deadline.saturating_duration_since(Instant::now())).await {
+        if !open_sessions.wait_for_sessions(deadline.saturating_duration_since(Instant::now())).await {
             tracing::warn!(
-                sessions = metrics.open(),
+                sessions = open_sessions.open(),
                 "drain timeout: the databases will roll back the open transactions"
             );
         }
@@ -210,9 +196,35 @@ pub async fn run(mut config: Config) -> Result<(), String> {
     tokio::select! {
         () = shutdown => {}
         // Nothing is lost: the databases roll back what is uncommitted, and everything else is on disk.
-        () = signals.end() => tracing::warn!(sessions = metrics.open(), "second signal: shutting down immediately"),
+        () = signals.end() => tracing::warn!(sessions = open_sessions.open(), "second signal: shutting down immediately"),
     }
     failed.map_or(Ok(()), Err)
+}
+
+/// Goes on serving while load balancers notice the shutdown, and while the clients close their connections.
+async fn let_clients_leave(config: &Config, open_sessions: &SessionCounter, coordinators: &Coordinators) {
+    if config.shutdown_delay_s > 0 {
+        tracing::info!("shutting down: not ready, but serving for {} s more", config.shutdown_delay_s);
+        tokio::time::sleep(Duration::from_secs(config.shutdown_delay_s)).await;
+    }
+    if config.client_wait_s == 0 {
+        return;
+    }
+
+    // Wait for the applications' pools to close their connections, which they replace by age. If the proxy closed one, that could
+    // race with its next statement.
+    tracing::info!(
+        sessions = open_sessions.open(),
+        "shutting down: waiting up to {} s for clients to leave",
+        config.client_wait_s
+    );
+
+    // An *owner*, a process that decides transactions, keeps one connection open to show that it lives. That connection never
+    // leaves by itself, and is opened again after the drain. `announcing` counts those connections.
+    let deadline = Instant::now() + Duration::from_secs(config.client_wait_s);
+    while open_sessions.open() > coordinators.sessions.announcing() && Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }
 
 /// Collects the waiting databases that come up at about the same time.

@@ -120,11 +120,17 @@ pub(crate) async fn watch(
     sessions: Arc<DeadlockMonitor>,
     claims: bool,
 ) {
-    let (name, address) = (backend.name(), backend.address());
-    let (mut last_activity, mut maintainer) = (Instant::now(), Maintainer::Unassigned);
+    let name = backend.name();
+    let address = backend.address();
+    let mut last_activity = Instant::now();
+    let mut maintainer = Maintainer::Unassigned;
 
-    // `last` and `round` are the time and the round of the last probe. `running` has the work that follows probes.
-    let (mut last, mut round, mut running) = (Instant::now(), 0, tokio::task::JoinSet::new());
+    // The time and the round of the last probe.
+    let mut last_probe = Instant::now();
+    let mut round = 0;
+
+    // The `after_probe` tasks.
+    let mut running = tokio::task::JoinSet::new();
     loop {
         backend.close_idle();
 
@@ -185,7 +191,7 @@ pub(crate) async fn watch(
 
         // Skip the probe if the database is in order and the last probe is recent. It falls dormant once it has been idle for the
         // service account's idle timeout.
-        if is_in_order && last.elapsed() < IDLE_PROBE_INTERVAL {
+        if is_in_order && last_probe.elapsed() < IDLE_PROBE_INTERVAL {
             backend.metrics().reached(true);
             coordinator.probe_answered(name);
             if last_activity.elapsed() >= backend.account().idle_timeout
@@ -196,7 +202,8 @@ pub(crate) async fn watch(
                 continue;
             }
         } else {
-            (last, round) = (Instant::now(), coordinator.probe_round(name));
+            last_probe = Instant::now();
+            round = coordinator.probe_round(name);
             if !probe(&backend, &coordinator).await {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
@@ -205,8 +212,9 @@ pub(crate) async fn watch(
 
         // Start the work that follows, unless the server is a replica, or is *refused* because it cannot be this database's primary.
         let is_needed = backend.is_used() || sessions.has_bound_sessions();
-        if (is_needed || !is_in_order) && !backend.is_read_only() && backend.primary_info().refused.is_none()
-        {
+        let may_be_primary = || !backend.is_read_only() && backend.primary_info().refused.is_none();
+        if (is_needed || !is_in_order) && may_be_primary() {
+            // Forget the tasks that have finished.
             while running.try_join_next().is_some() {}
             if running.len() < MAX_RUNNING {
                 running.spawn(after_probe(backend.clone(), coordinator.clone(), is_needed));

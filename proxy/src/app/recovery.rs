@@ -73,7 +73,8 @@ async fn open(database: &Database) -> Result<Option<Backend>> {
     let reader = Backend::open(database, Account { read_only: true, ..database.account()? }).await?;
     let stored = reader.stored_name().await;
     reader.close().await;
-    let (Some(name), mut database) = (stored?, database.clone()) else { return Ok(None) };
+    let Some(name) = stored? else { return Ok(None) };
+    let mut database = database.clone();
     database.name = name;
     Ok(Some(Backend::open(&database, database.account()?).await?))
 }
@@ -81,7 +82,8 @@ async fn open(database: &Database) -> Result<Option<Backend>> {
 /// Gives a copy its new name and lineage, after a confirmation. It refuses if any cluster serves the copy, or it has
 /// prepared branches.
 async fn adopt(config: &Config, backend: &Backend, name: &str, confirmation: &Confirmation) -> Result<()> {
-    let (address, old) = (backend.address(), backend.name());
+    let address = backend.address();
+    let old = backend.name();
 
     // No cluster has an empty id, so this finds any cluster whose proxy serves the database.
     if let Some(cluster) = backend.other_cluster("").await? {
@@ -163,8 +165,9 @@ async fn find<'a>(
     backends: &'a [Backend],
     only: Option<Xid>,
 ) -> Result<BTreeMap<Xid, Orphan<'a>>> {
-    let (coordinator, mut orphans) = (invocation.coordinator()?, BTreeMap::new());
+    let coordinator = invocation.coordinator()?;
     let ours = coordinator.cluster()?;
+    let mut orphans = BTreeMap::new();
     for backend in backends {
         if let Some(other) = backend.other_cluster(&ours).await? {
             return Err(format!("a proxy serves '{}' with cluster {other}, but --server is in cluster {ours}. Give the right server, or \
@@ -178,16 +181,17 @@ async fn find<'a>(
             .into_iter()
             .filter(|branch| only.is_none_or(|xid| xid == branch.xid))
         {
-            let (status, open) = coordinator.transaction(branch.xid)?.unzip();
-            if !open.unwrap_or_default().contains(&(backend.name().to_owned(), branch.id)) {
-                unknown.push((branch, status));
+            match coordinator.transaction(branch.xid)? {
+                Some((_, open)) if open.contains(&(backend.name().to_owned(), branch.id)) => {}
+                Some((status, _)) => unknown.push((branch, Some(status))),
+                None => unknown.push((branch, None)),
             }
         }
         // A branch whose phase two has finished since the first listing is no orphan either. It is gone from a second listing.
-        let left: BTreeSet<_> =
+        let still_stored: BTreeSet<_> =
             StoredBranch::all(backend).await?.iter().map(|branch| (branch.xid, branch.id)).collect();
         for (branch, status) in
-            unknown.into_iter().filter(|(branch, _)| left.contains(&(branch.xid, branch.id)))
+            unknown.into_iter().filter(|(branch, _)| still_stored.contains(&(branch.xid, branch.id)))
         {
             orphans
                 .entry(branch.xid)
@@ -217,7 +221,8 @@ fn list(orphans: &BTreeMap<Xid, Orphan<'_>>, as_json: bool) {
 async fn show(orphan: &Orphan<'_>, rows: u32, as_json: bool) -> Result<()> {
     let mut shown = Vec::new();
     for branch in &orphan.branches {
-        let (resource, id) = (branch.backend.name(), branch.id);
+        let resource = branch.backend.name();
+        let id = branch.id;
         match (branch.is_prepared, as_json) {
             (true, true) => {
                 shown.push(json!({"branch": id.to_string(), "resource": resource, "status": "prepared"}))

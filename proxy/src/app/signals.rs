@@ -21,7 +21,8 @@ impl Signals {
     /// Installs the handlers. From then on these signals no longer kill the process.
     pub(crate) fn new() -> Result<Self, String> {
         let listen = |kind| signal(kind).map_err(|error| format!("signals: {error}"));
-        let (terminate, interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+        let terminate = listen(SignalKind::terminate())?;
+        let interrupt = listen(SignalKind::interrupt())?;
         Ok(Self { terminate, interrupt, hangup: listen(SignalKind::hangup())? })
     }
 

@@ -61,10 +61,8 @@ impl TableVerdict {
         let proofs = entry.reasons_for_proof();
         let (verdict, reasons) = if !gaps.is_empty() {
             let is_refused = coverage.gaps.iter().any(|gap| gap.table == entry.name);
-            (
-                if is_refused { Verdict::Refused } else { Verdict::Xa },
-                gaps.iter().map(|gap| gap.reason.clone()).collect(),
-            )
+            let verdict = if is_refused { Verdict::Refused } else { Verdict::Xa };
+            (verdict, gaps.iter().map(|gap| gap.reason.clone()).collect())
         } else if coverage.excluded.contains(&entry.name) || coverage.sequence_tables.contains(&entry.name) {
             (Verdict::Excluded, Vec::new())
         } else if mode == Mode::Xa {
@@ -314,83 +312,8 @@ pub(crate) async fn report(
     let by_name: BTreeMap<&str, &Entry> = entries.iter().map(|entry| (entry.name.as_str(), entry)).collect();
     let catalog = Catalog { by_name, functions, dialect: account.dialect, rules };
 
-    // Judge each table by the catalog and the configuration.
-    let names = || catalog.by_name.keys();
-    let is_unknown = |listed: &&str| !names().any(|name| WriteRules::names(listed, name));
-
-    // Where XA is allowed, a write that cannot be captured becomes an XA branch, unless not even XA can take its table.
-    let needs_capture = |entry: &&&Entry| !account.mode.may_prepare() || entry.non_transactional;
-
-    // `excludes` also covers PostgreSQL's `hibernate_sequences`, which is reported as a sequence table and not as listed.
-    let is_listed = |name: &str| rules.excludes(name) && !rules.excludes_as_sequence_table(name);
-    let is_sequence_table = |name: &str| {
-        rules.excludes_as_sequence_table(name)
-            || rules.excludes_sequence_tables && catalog.by_name[name].is_sequence_table()
-    };
-    let scans =
-        Vec::from_iter(catalog.by_name.values().filter(needs_capture).flat_map(|entry| catalog.scans(entry)));
-    let scanned = BTreeSet::from_iter(scans.iter().map(|scan| scan.written_by.clone()));
-    let mut coverage = Coverage {
-        account: None,
-        verdicts: Vec::new(),
-        tables: entries.len(),
-        scanned: scanned.into_iter().collect(),
-        scans,
-        invalid_counters: catalog.invalid_counters(),
-        sequence_tables: names()
-            .filter(|name| is_sequence_table(name) && !is_listed(name))
-            .map(|name| (*name).to_owned())
-            .collect(),
-        possible_sequence_tables: catalog
-            .by_name
-            .values()
-            .filter(|entry| account.dialect == Dialect::Postgres && entry.looks_like_sequence_table())
-            .filter(|entry| !rules.excludes(&entry.name) && Suggestion::of(entry).is_none())
-            .map(|entry| entry.name.clone())
-            .collect(),
-        invalid_version_columns: catalog.invalid_version_columns(),
-        suggested_version_columns: catalog
-            .by_name
-            .values()
-            .flat_map(|entry| catalog.suggested_version_columns(entry))
-            .collect(),
-        conditional_triggers: catalog
-            .by_name
-            .values()
-            .filter(needs_capture)
-            .flat_map(|entry| catalog.conditional_triggers(entry))
-            .collect(),
-        conditional_tables: catalog
-            .by_name
-            .values()
-            .filter(|entry| entry.depends_on_session() && entry.table.is_ok() && !rules.excludes(&entry.name))
-            .filter(|entry| {
-                account.dialect == Dialect::Postgres
-                    || entry.zoned_expressions().iter().any(|one| one.reads_zone())
-            })
-            .map(|entry| ConditionalTable::of(entry))
-            .collect(),
-        gaps: catalog.by_name.values().filter(needs_capture).flat_map(|entry| catalog.gaps(entry)).collect(),
-        excluded: names().filter(|name| is_listed(name)).map(|name| (*name).to_owned()).collect(),
-        suggested_excluded: names()
-            .filter(|name| !rules.excludes(name) && !is_sequence_table(name))
-            .filter_map(|name| Suggestion::of(catalog.by_name[name]))
-            .collect(),
-        unknown_excluded: rules
-            .excluded()
-            .iter()
-            .map(String::as_str)
-            .filter(is_unknown)
-            .map(str::to_owned)
-            .collect(),
-        unknown_required: rules.required_tables().filter(is_unknown).map(str::to_owned).collect(),
-        unknown_required_accounts,
-    };
-    coverage.verdicts = entries
-        .iter()
-        .map(|entry| TableVerdict::of(entry, &catalog.gaps(entry), &coverage, account.mode))
-        .collect();
-    coverage.verdicts.sort_by(|one, other| one.table.cmp(&other.table));
+    let mut coverage = catalog.coverage(account.mode);
+    coverage.unknown_required_accounts = unknown_required_accounts;
 
     // Then take the rights of the application's account into account.
     let Some(application) = application else { return Ok(coverage) };
@@ -464,6 +387,83 @@ struct Catalog<'a> {
 }
 
 impl Catalog<'_> {
+    /// Judges each table by the catalog and the configuration.
+    fn coverage(&self, mode: Mode) -> Coverage {
+        let rules = self.rules;
+        let entries = || self.by_name.values().copied();
+
+        // Where XA is allowed, a write that cannot be captured becomes an XA branch, unless not even XA can take its table.
+        let captured = || entries().filter(|entry| !mode.may_prepare() || entry.non_transactional);
+        let names_no_table = |listed: &&str| !entries().any(|entry| WriteRules::names(listed, &entry.name));
+        let unknown_excluded = rules.excluded().iter().map(String::as_str).filter(names_no_table);
+        let unknown_required = rules.required_tables().filter(names_no_table);
+        let protected =
+            entries().filter(|entry| !rules.excludes(&entry.name) && !self.is_sequence_table(entry));
+        let scans = Vec::from_iter(captured().flat_map(|entry| self.scans(entry)));
+        let scanned = BTreeSet::from_iter(scans.iter().map(|scan| scan.written_by.clone()));
+        let mut coverage = Coverage {
+            account: None,
+            verdicts: Vec::new(),
+            tables: self.by_name.len(),
+            scanned: scanned.into_iter().collect(),
+            scans,
+            invalid_counters: self.invalid_counters(),
+            sequence_tables: self
+                .names_where(|entry| self.is_sequence_table(entry) && !self.is_listed(entry)),
+            possible_sequence_tables: self.names_where(|entry| self.may_be_sequence_table(entry)),
+            invalid_version_columns: self.invalid_version_columns(),
+            suggested_version_columns: entries()
+                .flat_map(|entry| self.suggested_version_columns(entry))
+                .collect(),
+            conditional_triggers: captured().flat_map(|entry| self.conditional_triggers(entry)).collect(),
+            conditional_tables: entries()
+                .filter(|entry| self.is_conditional(entry))
+                .map(ConditionalTable::of)
+                .collect(),
+            gaps: captured().flat_map(|entry| self.gaps(entry)).collect(),
+            excluded: self.names_where(|entry| self.is_listed(entry)),
+            suggested_excluded: protected.filter_map(Suggestion::of).collect(),
+            unknown_excluded: unknown_excluded.map(str::to_owned).collect(),
+            unknown_required: unknown_required.map(str::to_owned).collect(),
+            unknown_required_accounts: Vec::new(),
+        };
+        coverage.verdicts =
+            entries().map(|entry| TableVerdict::of(entry, &self.gaps(entry), &coverage, mode)).collect();
+        coverage
+    }
+
+    fn names_where(&self, is_wanted: impl Fn(&Entry) -> bool) -> Vec<String> {
+        self.by_name.values().filter(|entry| is_wanted(entry)).map(|entry| entry.name.clone()).collect()
+    }
+
+    /// Whether `exclude_tables` covers the table. `excludes` alone also covers PostgreSQL's `hibernate_sequences`, which is
+    /// reported as a sequence table.
+    fn is_listed(&self, entry: &Entry) -> bool {
+        self.rules.excludes(&entry.name) && !self.rules.excludes_as_sequence_table(&entry.name)
+    }
+
+    /// Whether the table is excluded as a sequence table, by its name or by its definition.
+    fn is_sequence_table(&self, entry: &Entry) -> bool {
+        self.rules.excludes_as_sequence_table(&entry.name)
+            || (self.rules.excludes_sequence_tables && entry.is_sequence_table())
+    }
+
+    /// Whether the table belongs in `Coverage::possible_sequence_tables`.
+    fn may_be_sequence_table(&self, entry: &Entry) -> bool {
+        self.dialect == Dialect::Postgres
+            && entry.looks_like_sequence_table()
+            && !self.rules.excludes(&entry.name)
+            && Suggestion::of(entry).is_none()
+    }
+
+    /// Whether the table belongs in `Coverage::conditional_tables`.
+    fn is_conditional(&self, entry: &Entry) -> bool {
+        if !entry.depends_on_session() || entry.table.is_err() || self.rules.excludes(&entry.name) {
+            return false;
+        }
+        self.dialect == Dialect::Postgres || entry.zoned_expressions().iter().any(|one| one.reads_zone())
+    }
+
     fn invalid_counters(&self) -> Vec<InvalidCounter> {
         let problems = |counter: &Counter| {
             self.invalid(&counter.table, &counter.column, |entry| {
@@ -601,28 +601,37 @@ impl Catalog<'_> {
     fn cascade(&self, entry: &Entry, deletes: bool) -> Option<String> {
         // Walk down the foreign keys. `open` has the tables still to visit, each with whether its rows are deleted or only
         // updated.
-        let (mut open, mut seen) = (vec![(entry, deletes)], BTreeSet::new());
+        let mut open = vec![(entry, deletes)];
+        let mut seen = BTreeSet::new();
         while let Some((parent, deletes)) = open.pop() {
             let acts = |key: &&Reference| if deletes { key.on_delete } else { key.on_update };
             for key in parent.cascades.iter().filter(acts) {
-                let name = format!("{}.{}", key.child.0, key.child.1);
+                let (schema, table) = &key.child;
+                let name = format!("{schema}.{table}");
                 let child = self.by_name.get(name.as_str()).copied();
 
                 // Whether the child's rows are deleted. Otherwise they are updated.
-                let next = deletes && !key.sets_null;
+                let deletes_child = deletes && !key.sets_null;
 
                 // On MySQL the proxy must follow the cascade itself, and the child's triggers must allow it. Otherwise it is
                 // enough that the child is protected.
-                let why = match (self.dialect, &parent.table) {
-                    (Dialect::MySql, Ok(table)) => key.unfollowable(table, child).or_else(|| {
-                        Some(key.unprotected(self.triggers(child?, &Firing::of_cascade(next)).first()?))
-                    }),
-                    _ => child.and_then(|child| self.refusal(child)).map(|why| key.unprotected(&why)),
-                };
+                let why =
+                    match (self.dialect, &parent.table) {
+                        (Dialect::MySql, Ok(table)) => key.unfollowable(table, child).or_else(|| {
+                            Some(key.unprotected(
+                                self.triggers(child?, &Firing::of_cascade(deletes_child)).first()?,
+                            ))
+                        }),
+                        _ => child.and_then(|child| self.refusal(child)).map(|why| key.unprotected(&why)),
+                    };
                 if why.is_some() {
                     return why;
                 }
-                open.extend(child.filter(|_| seen.insert((name, next))).map(|child| (child, next)));
+                if let Some(child) = child
+                    && seen.insert((name, deletes_child))
+                {
+                    open.push((child, deletes_child));
+                }
             }
         }
         None

@@ -168,7 +168,8 @@ impl Connection {
         loop {
             // Try each address once, and follow redirects. `learned` adds the cluster's other members, which a leader has named,
             // to the configured addresses. `taken` means that a coordinator has found a database's name in use.
-            let (mut hops, mut taken) = (0, false);
+            let mut hops = 0;
+            let mut taken = false;
             let mut rest = VecDeque::from(self.shared.learned.addresses(&self.options.coordinators));
             while let Some(address) = rest.pop_front() {
                 let why = match self.run_stream(&address, &mut backoff, &mut logged).await {
@@ -246,7 +247,8 @@ impl Connection {
         tracing::info!(%address, "connected to the coordinator");
         *backoff = Backoff::default();
         logged.clear();
-        (self.known, self.rejected) = (true, false);
+        self.known = true;
+        self.rejected = false;
         let shared = Arc::clone(&self.shared);
         let _open = OpenGuard::new(&shared);
 
@@ -446,7 +448,8 @@ fn unanswered_begins(waiting: &Calls) -> Vec<Xid> {
 /// The first message of a stream. A *tenant* is a group of proxies that sees only its own global transactions. An empty `tenant`
 /// means none.
 pub(super) fn hello(proxy: &str, resources: Vec<Resource>, tenant: &str) -> wire::ProxyMessage {
-    let (proxy, tenant) = (proxy.to_owned(), tenant.to_owned());
+    let proxy = proxy.to_owned();
+    let tenant = tenant.to_owned();
     proxy_to_wire(FromProxy::Hello { version: VERSION, proxy, resources, tenant })
 }
 

@@ -99,9 +99,12 @@ impl Holds {
         let mut keys = 0;
         for entry in held {
             keys += keys_of(&entry.request).count();
-            let fits = keys <= MAX_RESENT_KEYS;
-            entry.known_to = if fits { KnownTo::Leader } else { KnownTo::ThisProxy };
-            requests.extend(fits.then(|| entry.request.clone()));
+            if keys <= MAX_RESENT_KEYS {
+                entry.known_to = KnownTo::Leader;
+                requests.push(entry.request.clone());
+            } else {
+                entry.known_to = KnownTo::ThisProxy;
+            }
         }
         registry.unsent = registry.all.values().filter(|entry| entry.known_to == KnownTo::ThisProxy).count();
         requests
@@ -145,7 +148,9 @@ impl Registry {
             self.note_hot(&request);
         }
         self.by_key.insert(request.ticket, keys_of(&request));
-        self.unsent += usize::from(known_to == KnownTo::ThisProxy);
+        if known_to == KnownTo::ThisProxy {
+            self.unsent += 1;
+        }
         self.all.insert(request.ticket, Entry { request, known_to, is_hot });
     }
 
@@ -153,7 +158,10 @@ impl Registry {
     fn remove(&mut self, ticket: Ticket) -> Option<KnownTo> {
         let Entry { request, known_to, is_hot } = self.all.remove(&ticket)?;
         self.by_key.remove(ticket, keys_of(&request));
-        self.unsent -= usize::from(known_to == KnownTo::ThisProxy);
+        if known_to == KnownTo::ThisProxy {
+            self.unsent -= 1;
+        }
+
         // A key with a long queue would otherwise go cold while its last users wait.
         if is_hot {
             self.note_hot(&request);
@@ -198,13 +206,14 @@ impl Client {
         let has_rival = rivalry.may_be_wanted_elsewhere || holds.is_contended(&request);
         // A hot key is reserved at the leader even without a known rival. It is free for a moment whenever its queue is empty,
         // and two proxies might then both take it as a hold.
-        let prefers_leader = rivalry.prefers_leader || rivalry.has_peers && holds.is_hot(&request);
-        if has_rival || prefers_leader && self.connected() {
+        let prefers_leader = rivalry.prefers_leader || (rivalry.has_peers && holds.is_hot(&request));
+        let is_hot = has_rival && rivalry.has_peers;
+        if has_rival || (prefers_leader && self.connected()) {
             holds.send_users_of(self, &request);
-            holds.insert(request.clone(), KnownTo::Queue, has_rival && rivalry.has_peers);
+            holds.insert(request.clone(), KnownTo::Queue, is_hot);
             return Some(request);
         }
-        holds.insert(request, KnownTo::ThisProxy, false);
+        holds.insert(request, KnownTo::ThisProxy, is_hot);
         None
     }
 

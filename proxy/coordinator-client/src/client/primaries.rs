@@ -73,7 +73,8 @@ impl Primaries {
 
     /// Replaces all resources with these, which were just probed. A database keeps its history at a new address.
     pub(super) fn serve(&self, resources: &[Resource]) {
-        let (now, mut all) = (Instant::now(), self.served());
+        let now = Instant::now();
+        let mut all = self.served();
         let mut before = std::mem::take(&mut *all);
         for mut resource in resources.iter().cloned() {
             // The *lineage* is a database's random identity, which its replicas and backups inherit. With another lineage, the

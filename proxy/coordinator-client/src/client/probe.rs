@@ -102,7 +102,8 @@ async fn send_hello(
         }
         Ok(Err(status)) => match status.metadata().get(LEADER).and_then(|leader| leader.to_str().ok()) {
             Some(leader) => {
-                let (leader, ahead) = (Some(leader.to_owned()), ahead(status.metadata()));
+                let leader = Some(leader.to_owned());
+                let ahead = ahead(status.metadata());
                 Ok(Probed { leader, ahead, log: None, blocked: 0 })
             }
             None if matches!(

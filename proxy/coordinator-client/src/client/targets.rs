@@ -47,7 +47,8 @@ impl Client {
 
     /// Returns a weak handle, which does not keep the connection open. Calling it gives the client, or `None` once that is gone.
     pub fn downgrade(&self) -> impl Fn() -> Option<Self> + Send + Sync + use<> {
-        let (shared, queue) = (std::sync::Arc::downgrade(&self.shared), self.queue.downgrade());
+        let shared = std::sync::Arc::downgrade(&self.shared);
+        let queue = self.queue.downgrade();
         move || Some(Self { shared: shared.upgrade()?, queue: queue.upgrade()? })
     }
 

@@ -374,12 +374,14 @@ impl Database {
             let mut keys = self.holders_in(table, check.xid).flat_map(|branch| keys_in(&branch.keys, table));
             keys.any(|key| key.index().starts_with(EXISTENCE))
         };
-        let is_held = with_modes(&check.keys, &check.shared)
-            .any(|(key, mode)| self.is_locked(key, mode, check.xid))
-            || check.tables.iter().any(|table| self.holders_in(table, check.xid).next().is_some())
-            || check.referred.iter().any(may_remove_parent)
-            || check.everything && self.branches.keys().any(|(holder, _)| Some(*holder) != check.xid);
-        !is_held
+        if with_modes(&check.keys, &check.shared).any(|(key, mode)| self.is_locked(key, mode, check.xid)) {
+            return false;
+        }
+        if check.everything && self.has_other_branches(check.xid) {
+            return false;
+        }
+        !check.tables.iter().any(|table| self.has_holders(table, check.xid))
+            && !check.referred.iter().any(may_remove_parent)
     }
 
     /// Whether the leader might make a reservation wait, or refuse it. The leader refuses one whose transaction is rolling back.
@@ -396,7 +398,7 @@ impl Database {
     /// Whether the history `undone` is complete for a statement that took its snapshot within `window`, not whether there were
     /// any undos. It is complete if it has every undone branch whose changes that snapshot may show. Only the tables for which
     /// `is_meant` holds count.
-    fn has_undos_of(&self, window: Window, is_meant: impl Fn(&str) -> bool) -> bool {
+    fn has_complete_history(&self, window: Window, is_meant: impl Fn(&str) -> bool) -> bool {
         // A branch that came and went in a gap is missing from the history. Whether that matters depends on when the gap ended:
         // * By `since`: the branch was undone before the snapshot, which does not show it.
         // * After `until`: the view was current at `until`, so the gap also began later. The branch is too new for the snapshot.

@@ -28,7 +28,8 @@ impl Replay {
     /// Reads the body into memory. If it exceeds `limit` bytes or has trailers, the part that was read and the rest are streamed,
     /// and the request can be sent only once.
     pub(crate) async fn read(request: Request<Body>, limit: usize) -> Result<Self, axum::Error> {
-        let ((head, mut body), mut read) = (request.into_parts(), Vec::new());
+        let (head, mut body) = request.into_parts();
+        let mut read = Vec::new();
         while let Some(frame) = body.frame().await.transpose()? {
             match frame.data_ref().filter(|data| read.len() + data.len() <= limit) {
                 Some(data) => read.extend_from_slice(data),

@@ -34,7 +34,8 @@ pub(crate) enum ResponseVerdict {
 /// Judges a response, and takes the decision header out. A decompressed body may have `limit` bytes.
 pub(crate) async fn of(complete: &mut Complete, rules: &[Success], limit: usize) -> ResponseVerdict {
     let Complete { response, grpc_status, body } = complete;
-    let (status, headers) = (response.status(), response.headers_mut());
+    let status = response.status();
+    let headers = response.headers_mut();
 
     // Any value of the header other than `commit` asks for a rollback.
     let decision = headers

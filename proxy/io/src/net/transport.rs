@@ -38,7 +38,8 @@ impl Transport {
     /// Compresses from now on. `received` has the compressed bytes that were read from the socket already.
     pub(crate) fn compress(&mut self, algorithm: Algorithm, received: BytesMut) -> io::Result<()> {
         let codec = Codec::new(algorithm)?;
-        let (plain, unsent) = (Bytes::new(), Bytes::new());
+        let plain = Bytes::new();
+        let unsent = Bytes::new();
         self.compression = Some(Box::new(Compression { codec, received, plain, unsent }));
         Ok(())
     }
@@ -88,7 +89,8 @@ impl AsyncWrite for Transport {
         let Some(compression) = &mut this.compression else {
             return Pin::new(&mut this.socket).poll_write(cx, buf);
         };
-        let (taken, mut packets) = (buf.len().min(WRITE_SIZE), Vec::new());
+        let taken = buf.len().min(WRITE_SIZE);
+        let mut packets = Vec::new();
         compression.codec.encode(&buf[..taken], &mut packets);
         compression.unsent = packets.into();
         Poll::Ready(Ok(taken))

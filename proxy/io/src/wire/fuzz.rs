@@ -22,7 +22,8 @@ use crate::wire::{
 /// The MySQL decoders. The first two bytes select a command, capabilities and a parameter count.
 pub fn mysql_wire(input: &[u8]) {
     let [command, flags, payload @ ..] = input else { return };
-    let (attributes, count) = (flags & 1 != 0, usize::from(flags >> 4));
+    let attributes = flags & 1 != 0;
+    let count = usize::from(flags >> 4);
     if let Some(greeting) = Greeting::read(payload.to_vec()) {
         assert!(Greeting::read(greeting.for_client(attributes)).is_some());
     }
@@ -72,7 +73,8 @@ pub fn mysql_wire(input: &[u8]) {
 
 /// Where a reply ends if it arrives in pieces of this size.
 fn end_of_reply(expect: Expect, capabilities: u32, bytes: &[u8], piece: usize) -> Option<Progress> {
-    let (mut tracker, mut at) = (Tracker::new(expect, capabilities), 0);
+    let mut tracker = Tracker::new(expect, capabilities);
+    let mut at = 0;
     for end in (piece..bytes.len()).step_by(piece).chain([bytes.len()]) {
         match tracker.advance(&bytes[at..end]) {
             Progress::More(used) => at += used,

@@ -143,9 +143,14 @@ impl Branch {
         let written = if rows.table == ANY_TABLE { &self.keys[..] } else { keys_in(&self.keys, rows.table) };
         let first = written.first()?;
         let overlaps = |changed: &TableColumns| {
-            let both = changed.columns.as_ref().zip(rows.columns);
-            (changed.table == rows.table || rows.table == ANY_TABLE)
-                && both.is_none_or(|(changed, wanted)| changed.iter().any(|one| wanted.contains(one)))
+            if changed.table != rows.table && rows.table != ANY_TABLE {
+                return false;
+            }
+            match (&changed.columns, rows.columns) {
+                (Some(changed), Some(wanted)) => changed.iter().any(|column| wanted.contains(column)),
+                // `None` stands for all columns.
+                (None, _) | (_, None) => true,
+            }
         };
 
         // A branch hides rows only if it has deleted some, or changed a column that matters. One that has not reported its
@@ -219,16 +224,26 @@ impl Database {
             return false;
         }
 
-        // Otherwise there are five ways, in this order: a gap may hide a branch, a name may mean any table, a table has an
-        // undecided branch, a table has an undone branch, or the history has forgotten such a branch. `table_names` gives the
-        // tables with undecided branches that a name may mean.
+        // A gap may hide a branch on any table.
         let names = names();
-        let is_named = |table: &str| may_name(names, table);
+        if has_gap && !names.is_empty() {
+            return true;
+        }
+
+        // A name may mean any table.
+        if names.iter().any(|name| name == ANY_TABLE || is_garbled(name)) {
+            return true;
+        }
+
+        // A table that a name may mean has an undecided branch.
         let mut tables = names.iter().filter_map(|name| self.table_names.get(name)).flatten();
-        has_gap && !names.is_empty()
-            || names.iter().any(|name| name == ANY_TABLE || is_garbled(name))
-            || tables.any(|table| self.has_holders(table, xid))
-            || undone.any(|branch| Some(branch.xid) != xid && branch.written_tables().any(is_named))
+        if tables.any(|table| self.has_holders(table, xid)) {
+            return true;
+        }
+
+        // Such a table has an undone branch, or the history may have forgotten one.
+        let is_named = |table: &str| may_name(names, table);
+        undone.any(|branch| Some(branch.xid) != xid && branch.written_tables().any(is_named))
             || !self.undone.has_all_after(since, is_named)
     }
 
@@ -274,10 +289,9 @@ impl Database {
         let rows = rows.clone().map(R::into);
         let is_meant = |table: &str| rows.clone().any(|one| one.table == table || one.table == ANY_TABLE);
 
-        // Give up if the view may lack an undone branch, or a commit where split commits matter. `has_undos_of` says whether the
-        // history is complete for this window.
+        // Give up if the view may lack an undone branch, or a commit where split commits matter.
         let may_lack_commit = changes == Changes::Visible && self.unseen_end > window.since;
-        if may_lack_commit || !self.has_undos_of(window, is_meant) {
+        if may_lack_commit || !self.has_complete_history(window, is_meant) {
             return Seen::Incomplete;
         }
 
@@ -342,8 +356,10 @@ impl Database {
         let tables = BTreeSet::from_iter(
             branches.filter(|branch| branch.registered_at <= window.until).flat_map(Branch::written_tables),
         );
-        self.has_undos_of(window, is_named)
-            .then(|| tables.into_iter().filter(|table| is_named(table)).map(str::to_owned).collect())
+        if !self.has_complete_history(window, is_named) {
+            return None;
+        }
+        Some(tables.into_iter().filter(|table| is_named(table)).map(str::to_owned).collect())
     }
 
     /// For how long this transaction has had an undecided branch here. `None` if it has none.

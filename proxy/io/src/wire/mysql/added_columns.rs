@@ -36,7 +36,10 @@ pub fn split_off_columns(frames: &[u8], count: usize, is_binary: bool, deprecate
     // The number of columns.
     let mut first = PayloadReader(next_payload(&mut rest)?);
     let total = usize::try_from(first.lenenc()?).ok()?;
-    let kept = total.checked_sub(count).filter(|_| first.0.is_empty())?;
+    if !first.0.is_empty() {
+        return None;
+    }
+    let kept = total.checked_sub(count)?;
     split.push(|payload| put_lenenc(payload, kept as u64));
 
     // Their definitions. Only a binary row needs the types. The type is the sixth byte from the end of a definition.

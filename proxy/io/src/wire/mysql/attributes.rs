@@ -113,7 +113,8 @@ fn values<'a>(reader: &mut PayloadReader<'a>, count: usize, long: &[bool]) -> Op
     reader.byte().filter(|with_types| *with_types == 1)?;
     let mut values = Vec::new();
     for at in 0..count {
-        let (kind, name) = ([reader.byte()?, reader.byte()?], reader.lenenc_bytes()?);
+        let kind = [reader.byte()?, reader.byte()?];
+        let name = reader.lenenc_bytes()?;
         values.push(Value { kind, name, null: nulls[at / 8] >> (at % 8) & 1 == 1, encoded: &[], bytes: &[] });
     }
     for (at, value) in values.iter_mut().enumerate() {

@@ -206,7 +206,9 @@ impl Incoming {
                 self.file = (length > 0 || self.continued).then_some(number.wrapping_add(1));
             }
             self.reply_frame = Some(byte.wrapping_add(1));
-            (self.header_bytes, self.left, self.continued) = (0, length, length == MAX_PAYLOAD);
+            self.header_bytes = 0;
+            self.left = length;
+            self.continued = length == MAX_PAYLOAD;
         }
     }
 }
@@ -235,7 +237,8 @@ impl Outgoing {
                     break;
                 }
                 incoming.reply_frame = None;
-                (self.next_packet, self.next_frame) = (incoming.reply_packet, incoming.reply_packet);
+                self.next_packet = incoming.reply_packet;
+                self.next_frame = incoming.reply_packet;
             } else if end == 0 && self.between_results && here == HEADER + length {
                 // The server flushes between two results, after which its frames continue with the number of the packet. Some
                 // clients expect that numbering.

@@ -129,7 +129,8 @@ impl Answer {
         let own = reader.number(4)? as u32;
         let mariadb_capabilities = if capabilities & LONG_PASSWORD == 0 { own } else { 0 };
         let tls_request = reader.0.is_empty();
-        let (mut schema, mut plugin) = (None, None);
+        let mut schema = None;
+        let mut plugin = None;
         if !tls_request {
             // The user name is followed by the authentication data, which is skipped. The flags say how its length is given.
             account.extend(reader.until_zero()?);

@@ -13,8 +13,7 @@
 //! 5. If so, two bytes for each value's type. With query attributes, a name follows each type.
 //! 6. The values, except for NULLs and *long data*, which the client has sent ahead with COM_STMT_SEND_LONG_DATA.
 //!
-//! The limit 9e15 recurs below. It is just under 2^53, so a `f64` holds each whole number up to it exactly. A `lenenc` is a
-//! length-encoded integer.
+//! A `lenenc` is a length-encoded integer.
 
 use super::{
     command::STMT_EXECUTE,
@@ -22,6 +21,12 @@ use super::{
 };
 use atone_sql::mysql::sql::hex;
 use atone_undo_log::images::mysql::KeyValue;
+
+/// Just under 2^53. A `f64` holds each whole number up to it exactly.
+const EXACT_LIMIT: f64 = 9e15;
+
+/// The byte after the NULL bitmap, if types follow it. Otherwise that byte is 0.
+const TYPES_FOLLOW: u8 = 1;
 
 /// A parameter's value.
 #[derive(Debug, Clone, PartialEq)]
@@ -70,7 +75,7 @@ impl Param {
         match self {
             Self::Null => true,
             Self::Number(digits) => !digits.contains(['.', 'e', 'E']),
-            Self::Double(number) => number.fract() == 0.0 && number.abs() < 9e15,
+            Self::Double(number) => number.fract() == 0.0 && number.abs() < EXACT_LIMIT,
             // A string with a dot or a colon may be a fraction or a time.
             Self::Text(bytes) | Self::Blob(bytes) => !bytes.iter().any(|byte| b".:".contains(byte)),
             Self::Temporal(..) | Self::DateWithTime(_) => false,
@@ -108,7 +113,7 @@ impl Param {
     pub fn count(&self, charset: &str) -> String {
         let digits = match self {
             Self::Text(bytes) | Self::Blob(bytes) => std::str::from_utf8(bytes).ok().map(str::trim),
-            Self::Double(number) if number.fract() == 0.0 && (0.0..9e15).contains(number) => {
+            Self::Double(number) if number.fract() == 0.0 && (0.0..EXACT_LIMIT).contains(number) => {
                 return format!("{number:.0}");
             }
             _ => None,
@@ -123,7 +128,7 @@ impl Param {
             Self::Null => None,
             Self::Number(digits) => Some(KeyValue::Number(digits.clone())),
             // Drivers for languages without integers send whole numbers this way.
-            Self::Double(number) if number.fract() == 0.0 && number.abs() < 9e15 => {
+            Self::Double(number) if number.fract() == 0.0 && number.abs() < EXACT_LIMIT => {
                 Some(KeyValue::Number(format!("{number:.0}")))
             }
             Self::Double(number) => Some(KeyValue::Number(format!("{number:e}"))),
@@ -165,7 +170,7 @@ pub fn execute(
     types: &mut Vec<ParamType>,
     long: &[Option<Vec<u8>>],
 ) -> Option<Vec<Param>> {
-    let (mut reader, sent) = sent(payload, count, attributes)?;
+    let (mut reader, sent) = read_value_count(payload, count, attributes)?;
     let mut params = values(&mut reader, sent, attributes, types, long)?;
     params.truncate(count);
     (params.len() == count).then_some(params)
@@ -173,7 +178,7 @@ pub fn execute(
 
 /// Reads parts 1 and 2 of a COM_STMT_EXECUTE. Returns a reader at its NULL bitmap, and its number of values, which includes query
 /// attributes.
-fn sent(payload: &[u8], count: usize, attributes: bool) -> Option<(PayloadReader<'_>, usize)> {
+fn read_value_count(payload: &[u8], count: usize, attributes: bool) -> Option<(PayloadReader<'_>, usize)> {
     // With this flag, the number of values is sent even if the statement has no parameters.
     const COUNT_AVAILABLE: u8 = 8;
     let mut reader = PayloadReader(payload.get(5..)?);
@@ -188,29 +193,30 @@ fn sent(payload: &[u8], count: usize, attributes: bool) -> Option<(PayloadReader
 
 /// Remembers the types that an execution binds, without reading its values.
 pub fn note_types(payload: &[u8], count: usize, attributes: bool, types: &mut Vec<ParamType>) -> Option<()> {
-    let (mut reader, sent) = sent(payload, count, attributes)?;
-    head(&mut reader, sent, attributes, types).map(drop)
+    let (mut reader, sent) = read_value_count(payload, count, attributes)?;
+    read_nulls_and_types(&mut reader, sent, attributes, types).map(drop)
 }
 
 /// Whether an execution has its parameter types, or needs none.
 pub fn has_types(payload: &[u8], count: usize, attributes: bool) -> bool {
-    sent(payload, count, attributes)
-        .is_some_and(|(reader, sent)| sent == 0 || reader.0.get(sent.div_ceil(8)) == Some(&1))
+    let Some((reader, sent)) = read_value_count(payload, count, attributes) else { return false };
+    let bitmap_length = sent.div_ceil(8);
+    sent == 0 || reader.0.get(bitmap_length) == Some(&TYPES_FOLLOW)
 }
 
 /// The same execution with explicit parameter types, if it relies on those of an earlier one. None if it has
 /// them or needs none.
 pub fn with_types(payload: &[u8], count: usize, attributes: bool, types: &[ParamType]) -> Option<Vec<u8>> {
-    let (reader, sent) = sent(payload, count, attributes)?;
+    let (reader, sent) = read_value_count(payload, count, attributes)?;
     // Query attributes would need their names too.
     if sent == 0 || sent != count || types.len() < sent {
         return None;
     }
 
     // Split after the NULL bitmap. The next byte must be 0, and becomes a 1 that is followed by the types.
-    let (head, values) = payload.split_at_checked(payload.len() - reader.0.len() + sent.div_ceil(8))?;
-    let (0, values) = values.split_first().map(|(bound, values)| (*bound, values))? else { return None };
-    let mut whole = [head, &[1]].concat();
+    let bitmap_end = payload.len() - reader.0.len() + sent.div_ceil(8);
+    let (head, [0, values @ ..]) = payload.split_at_checked(bitmap_end)? else { return None };
+    let mut whole = [head, &[TYPES_FOLLOW]].concat();
     for kind in &types[..sent] {
         whole.extend_from_slice(kind);
         if attributes {
@@ -232,13 +238,13 @@ pub fn selection(
     chosen: &[usize],
 ) -> Option<Vec<u8>> {
     // Find the bytes of each value. A NULL has none.
-    let (mut reader, sent) = sent(payload, count, attributes)?;
-    let nulls = head(&mut reader, sent, attributes, &mut types)?;
+    let (mut reader, sent) = read_value_count(payload, count, attributes)?;
+    let nulls = read_nulls_and_types(&mut reader, sent, attributes, &mut types)?;
     let is_long = |at: usize| long.get(at).is_some_and(Option::is_some);
     let mut values = Vec::with_capacity(count);
     for at in 0..count.min(sent) {
         let rest = reader.0;
-        let is_null = nulls[at / 8] >> (at % 8) & 1 == 1;
+        let is_null = has_bit(nulls, at);
         if !is_null && !is_long(at) {
             value(&mut reader, *types.get(at)?)?;
         }
@@ -251,16 +257,21 @@ pub fn selection(
         put_lenenc(&mut start, chosen.len() as u64);
     }
     let mut nulls = vec![0; chosen.len().div_ceil(8)];
-    // The first byte says that types follow.
-    let mut kinds = vec![1];
+    let mut kinds = vec![TYPES_FOLLOW];
     let mut bytes = Vec::new();
     for (place, &at) in chosen.iter().enumerate() {
-        kinds.extend(types.get(at).filter(|_| !is_long(at))?);
+        if is_long(at) {
+            return None;
+        }
+        kinds.extend(types.get(at)?);
+
         // With query attributes, each type has a name, which is empty for a parameter.
-        kinds.extend(attributes.then_some(0));
+        if attributes {
+            kinds.push(0);
+        }
         match values.get(at)? {
             Some(value) => bytes.extend_from_slice(value),
-            None => nulls[place / 8] |= 1 << (place % 8),
+            None => set_bit(&mut nulls, place),
         }
     }
     Some([start, nulls, kinds, bytes].concat())
@@ -276,9 +287,14 @@ pub fn bulk_rows(payload: &[u8], count: usize, types: &mut Vec<ParamType>) -> Op
         0 => {}
         _ => return None,
     }
-    let (types, mut rows) = (types.get(..count).filter(|_| count > 0)?, Vec::new());
+    if count == 0 {
+        return None;
+    }
+    let types = types.get(..count)?;
+    let mut rows = Vec::new();
     while !reader.0.is_empty() {
-        let (mut nulls, mut values) = (vec![0; count.div_ceil(8)], Vec::new());
+        let mut nulls = vec![0; count.div_ceil(8)];
+        let mut values = Vec::new();
 
         // An indicator byte precedes each value: 0 for a value, and 1 for NULL.
         for (at, kind) in types.iter().enumerate() {
@@ -288,17 +304,24 @@ pub fn bulk_rows(payload: &[u8], count: usize, types: &mut Vec<ParamType>) -> Op
                     value(&mut reader, *kind)?;
                     values.extend(&rest[..rest.len() - reader.0.len()]);
                 }
-                1 => nulls[at / 8] |= 1 << (at % 8),
+                1 => set_bit(&mut nulls, at),
                 _ => return None,
             }
         }
 
-        // The execution has the same statement id, no flags, and an iteration count of 1. The 1 after the bitmap says
-        // that types follow.
+        // The execution has the same statement id, no flags, and an iteration count of 1.
         let head = [&[STMT_EXECUTE], &payload[1..5], &[0, 1, 0, 0, 0]].concat();
-        rows.push([head, nulls, vec![1], types.concat(), values].concat());
+        rows.push([head, nulls, vec![TYPES_FOLLOW], types.concat(), values].concat());
     }
     (!rows.is_empty()).then_some(rows)
+}
+
+fn has_bit(bitmap: &[u8], index: usize) -> bool {
+    bitmap[index / 8] & (1 << (index % 8)) != 0
+}
+
+fn set_bit(bitmap: &mut [u8], index: usize) {
+    bitmap[index / 8] |= 1 << (index % 8);
 }
 
 /// The offset of the SQL in a COM_QUERY, after its attributes.
@@ -324,25 +347,25 @@ fn values(
     types: &mut Vec<ParamType>,
     long: &[Option<Vec<u8>>],
 ) -> Option<Vec<Param>> {
-    let nulls = head(reader, count, named, types)?;
+    let nulls = read_nulls_and_types(reader, count, named, types)?;
     if types.len() < count {
         return None;
     }
     let mut params = Vec::with_capacity(count);
-    for at in 0..count {
+    for (at, kind) in types[..count].iter().enumerate() {
         params.push(if let Some(Some(data)) = long.get(at) {
             Param::Text(data.clone())
-        } else if nulls[at / 8] >> (at % 8) & 1 == 1 {
+        } else if has_bit(nulls, at) {
             Param::Null
         } else {
-            value(reader, types[at])?
+            value(reader, *kind)?
         });
     }
     Some(params)
 }
 
 /// Reads the NULL bitmap, and returns it. If this execution binds types, it also reads those into `types`.
-fn head<'a>(
+fn read_nulls_and_types<'a>(
     reader: &mut PayloadReader<'a>,
     count: usize,
     named: bool,
@@ -355,7 +378,7 @@ fn head<'a>(
         return None;
     }
     let nulls = reader.take(count.div_ceil(8))?;
-    if reader.byte()? == 1 {
+    if reader.byte()? == TYPES_FOLLOW {
         types.clear();
         for _ in 0..count {
             types.push([reader.byte()?, reader.byte()?]);
@@ -415,20 +438,25 @@ fn date(reader: &mut PayloadReader<'_>, only_date: bool) -> Option<Param> {
         _ => return None,
     };
     let mut text = format!("{year:04}-{month:02}-{day:02}");
-    if !(only_date && parts.0.is_empty()) {
-        let clock = if parts.0.is_empty() { [0; 3] } else { [parts.byte()?, parts.byte()?, parts.byte()?] };
-        text += &format!(" {:02}:{:02}:{:02}", clock[0], clock[1], clock[2]);
+    let has_time = !only_date || !parts.0.is_empty();
+    if has_time {
+        let [hour, minute, second] =
+            if parts.0.is_empty() { [0; 3] } else { [parts.byte()?, parts.byte()?, parts.byte()?] };
+        text += &format!(" {hour:02}:{minute:02}:{second:02}");
         if !parts.0.is_empty() {
             text += &format!(".{:06}", parts.number(4)?);
         }
     }
 
     // A typed literal cannot hold a zero date; a string is read as one. A text of 10 characters has no time.
-    let keyword = match (month == 0 || day == 0, text.len() == 10) {
-        (true, _) => "",
-        (false, true) => "DATE",
-        (false, false) if only_date => return Some(Param::DateWithTime(text)),
-        (false, false) => "TIMESTAMP",
+    let keyword = if month == 0 || day == 0 {
+        ""
+    } else if text.len() == 10 {
+        "DATE"
+    } else if only_date {
+        return Some(Param::DateWithTime(text));
+    } else {
+        "TIMESTAMP"
     };
     Some(Param::Temporal(keyword, text))
 }
@@ -441,7 +469,9 @@ fn time(reader: &mut PayloadReader<'_>) -> Option<Param> {
     }
     let negative = parts.byte()? == 1;
     let days = parts.number(4)?;
-    let (hours, minutes, seconds) = (parts.byte()?, parts.byte()?, parts.byte()?);
+    let hours = parts.byte()?;
+    let minutes = parts.byte()?;
+    let seconds = parts.byte()?;
     let sign = if negative { "-" } else { "" };
     let mut text = format!("{sign}{:02}:{minutes:02}:{seconds:02}", days * 24 + u64::from(hours));
     if !parts.0.is_empty() {

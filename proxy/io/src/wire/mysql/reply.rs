@@ -373,9 +373,11 @@ impl OkPacket {
     pub fn read(body: &[u8]) -> Option<Self> {
         let mut reader = PayloadReader(body);
         reader.byte()?;
-        let (affected, last_insert_id) = (reader.lenenc()?, reader.lenenc()?);
+        let affected = reader.lenenc()?;
+        let last_insert_id = reader.lenenc()?;
         let status_at = body.len() - reader.0.len();
-        let (status, warnings) = (reader.number(2)? as u16, reader.number(2)? as u16);
+        let status = reader.number(2)? as u16;
+        let warnings = reader.number(2)? as u16;
         // The manual says "rest of packet" for sessions without state tracking; servers send a length all the same.
         let rest = reader.0;
         let info = reader.lenenc_bytes().unwrap_or(rest);

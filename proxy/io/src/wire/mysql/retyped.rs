@@ -70,7 +70,8 @@ impl Retyper {
         }
 
         // The count and the definitions come from the original. The EOF after them, if there is one, comes from the answer.
-        if !std::mem::replace(&mut self.has_sent_head, true) {
+        if !self.has_sent_head {
+            self.has_sent_head = true;
             converted.extend(
                 whole_frames(&self.original)
                     .take(count + 1)
@@ -82,10 +83,17 @@ impl Retyper {
         // Convert the rows that have arrived completely.
         let mut length = 0;
         for frame in whole_frames(arrived) {
-            let row = Some(&frame[HEADER..]).filter(|row| row.len() < MAX_PAYLOAD)?;
-            let payload = converted_row(&given, row, &wanted.columns, self.format)
-                .filter(|payload| payload.len() < MAX_PAYLOAD)?;
-            converted.extend(packet::frames(&payload, frame[HEADER - 1]).0);
+            let row = &frame[HEADER..];
+            if row.len() >= MAX_PAYLOAD {
+                return None;
+            }
+            let payload = converted_row(&given, row, &wanted.columns, self.format)?;
+            if payload.len() >= MAX_PAYLOAD {
+                return None;
+            }
+            let sequence_id = frame[HEADER - 1];
+            let (frames, _) = packet::frames(&payload, sequence_id);
+            converted.extend(frames);
             length += frame.len();
         }
         arrived.drain(..length);
@@ -127,7 +135,9 @@ fn converted_row(
         row.get(..if is_binary { 1 + (wanted.len() + UNUSED_BITS).div_ceil(8) } else { 0 })?.to_vec();
     for ((value, from), to) in given.values(row, format)?.into_iter().zip(&given.columns).zip(wanted) {
         let Some(value) = value else {
-            payload.extend((!is_binary).then_some(NULL));
+            if !is_binary {
+                payload.push(NULL);
+            }
             continue;
         };
 

@@ -20,11 +20,11 @@ pub fn names_schema(text: &[u8]) -> bool {
         return true;
     }
     stream(text, SqlMode::default()).any(|token| {
-        let Ok(t) = token else { return true };
-        let word = t.text(text);
-        let bare = word.strip_prefix(b"`").and_then(|w| w.strip_suffix(b"`")).unwrap_or(word);
-        let quoted = word.strip_prefix(b"\"").and_then(|w| w.strip_suffix(b"\"")).unwrap_or(bare);
-        matches!(t.kind, Kind::Word | Kind::Quoted | Kind::String) && quoted.eq_ignore_ascii_case(b"atone")
+        let Ok(token) = token else { return true };
+        let word = token.text(text);
+        let word = word.strip_prefix(b"`").and_then(|inner| inner.strip_suffix(b"`")).unwrap_or(word);
+        let word = word.strip_prefix(b"\"").and_then(|inner| inner.strip_suffix(b"\"")).unwrap_or(word);
+        matches!(token.kind, Kind::Word | Kind::Quoted | Kind::String) && word.eq_ignore_ascii_case(b"atone")
     })
 }
 
@@ -115,7 +115,8 @@ fn wraps_quiet_statement(text: &[u8]) -> bool {
     let Some(at) = places(text, FOR).next() else { return false };
 
     // After a quote or a comment, that word may be no keyword.
-    let (settings, inner) = (&text[..at], &text[at + FOR.len()..]);
+    let settings = &text[..at];
+    let inner = &text[at + FOR.len()..];
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b" _=.,".contains(byte);
     settings.iter().all(is_plain) && is_quiet(first_word(inner))
 }
@@ -126,12 +127,12 @@ fn holds_semicolon(text: &[u8]) -> bool {
     if !text.contains(&b';') {
         return false;
     }
-    let mut quoted = false;
-    let outside = |b: &u8| {
-        quoted ^= *b == b'\'';
-        *b == b';' && !quoted
-    };
-    text.iter().any(|b| b"\\\"`#-/".contains(b)) || text.iter().any(outside)
+    if text.iter().any(|byte| b"\\\"`#-/".contains(byte)) {
+        return true;
+    }
+
+    // Every second piece between single quotes lies outside a string.
+    text.split(|byte| *byte == b'\'').step_by(2).any(|outside| outside.contains(&b';'))
 }
 
 /// Whether it is a SET of only the setting `what`, for the session or the next transaction. A text with a comma, a quote or a
