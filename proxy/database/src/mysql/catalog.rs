@@ -3,9 +3,7 @@
 //! `read` builds a table's `Entry` from its columns, unique keys, triggers and foreign keys. After a second, an unchanged schema
 //! version (`super::version`) renews the cached entry without reading all that again.
 //!
-//! A `ColumnRow` is a row of `information_schema.COLUMNS`. Its fields are the name (0), `DATA_TYPE` (1), the character set (2),
-//! `EXTRA` (3), `IS_NULLABLE` (4), the default (5), `COLUMN_TYPE` (6) and the generation expression (7). A *derived* key is one
-//! on a generated column or an expression: see `super::derived`.
+//! A *derived* key is one on a generated column or an expression: see `super::derived`.
 
 use super::catalog_rows::{ColumnRow, KeyRow, locked_as};
 use super::text_query::with_values;
@@ -69,11 +67,14 @@ pub struct Catalog {
 
 /// The key of a table in the cache, without a copy of its schema and name. It hashes as the pair of strings does.
 #[derive(Hash)]
-struct NameRef<'a>(&'a str, &'a str);
+struct NameRef<'a> {
+    schema: &'a str,
+    table: &'a str,
+}
 
 impl quick_cache::Equivalent<(String, String)> for NameRef<'_> {
     fn equivalent(&self, (schema, name): &(String, String)) -> bool {
-        self.0 == schema && self.1 == name
+        self.schema == schema && self.table == name
     }
 }
 
@@ -98,28 +99,26 @@ impl Catalog {
     #[dyn_future]
     pub(super) async fn unchanged(&self, conn: &mut Conn, entry: &Entry) -> Result<bool, mysql_async::Error> {
         let Ok(table) = &entry.table else { return Ok(false) };
-        let named = (table.schema.as_str(), table.name.as_str());
-        if created(conn, named).await? != entry.as_mysql().created
-            || !Definition::all_of(conn, named)
-                .await?
-                .iter()
-                .map(Definition::fingerprint)
-                .eq(entry.triggers.iter().cloned())
-        {
+        let table_name = (table.schema.as_str(), table.name.as_str());
+        if show_create_table(conn, table_name).await? != entry.as_mysql().created {
+            return Ok(false);
+        }
+        let triggers = Definition::all_of(conn, table_name).await?;
+        if !triggers.iter().map(Definition::fingerprint).eq(entry.triggers.iter().cloned()) {
             return Ok(false);
         }
 
         // SHOW CREATE TABLE does not show the foreign keys of other tables, so read those again and compare what follows from
-        // them. `link` handles those on stored columns, and `has_links` checks that the description has those on generated ones.
-        let keys = of_table(conn, self.mariadb, named).await?;
+        // them. `add_foreign_keys` handles those on stored columns, and `has_links` checks that the description has those on generated ones.
+        let keys = of_table(conn, self.mariadb, table_name).await?;
         let mut now = table.clone();
-        link(&mut now, &keys);
+        add_foreign_keys(&mut now, &keys);
         Ok(now == *table && derived::has_links(table, &keys) && cascades(&keys) == entry.cascades)
     }
 
     /// The cached entry, if it was read or renewed within the last second.
     pub(super) fn recent(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
-        self.tables.recent(&NameRef(schema, table))
+        self.tables.recent(&NameRef { schema, table })
     }
 
     /// Whether an unchanged schema version may renew the cached entry. The entry of a table whose writes are refused is read
@@ -188,55 +187,32 @@ pub(super) async fn read(
     schema: &str,
     table: &str,
 ) -> Result<Option<Entry>, mysql_async::Error> {
-    let named = (schema, table);
+    let table_name = (schema, table);
     let found: Option<(String, String, String, Option<String>)> = conn
         .query_first(with_values(
             "SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE, ENGINE FROM information_schema.TABLES \
              WHERE TABLE_SCHEMA = ? AND TABLE_NAME = ?",
-            named,
+            table_name,
         ))
         .await?;
     let Some((schema, table, kind, engine)) = found else { return Ok(None) };
-    let named = (schema.as_str(), table.as_str());
+    let table_name = (schema.as_str(), table.as_str());
     // Read this first, so that a change during the other queries is detected later.
     let created = match engine.as_deref() {
-        Some("InnoDB") => created(conn, named).await?,
+        Some("InnoDB") => show_create_table(conn, table_name).await?,
         Some(_) | None => String::new(),
     };
 
-    // Read the columns, the unique keys, the triggers and the foreign keys. `keys_across` has the foreign keys from and to the
-    // table.
-    let described: Vec<(_, _, _, _, _, _, _, _, Option<String>)> = conn
-        .query(with_values(
-            "SELECT COLUMN_NAME, DATA_TYPE, CHARACTER_SET_NAME, EXTRA, IS_NULLABLE, COLUMN_DEFAULT, COLUMN_TYPE, \
-             GENERATION_EXPRESSION, COLLATION_NAME FROM information_schema.COLUMNS \
-             WHERE TABLE_SCHEMA = ? AND TABLE_NAME = ? ORDER BY ORDINAL_POSITION",
-            named,
-        ))
-        .await?;
-    let mut columns: Vec<ColumnRow> = Vec::new();
-    let mut collations = BTreeMap::new();
-    for (name, data_type, charset, extra, nullable, default, full_type, generation, collation) in described {
-        collations.extend(collation.map(|collation| (String::clone(&name), collation)));
-        columns.push((name, data_type, charset, extra, nullable, default, full_type, generation));
-    }
-    let expression = if mariadb { "NULL" } else { "EXPRESSION" };
-    let keys: Vec<KeyRow> = conn
-        .query(with_values(
-            format!(
-                "SELECT INDEX_NAME, COLUMN_NAME, SUB_PART, {expression} FROM information_schema.STATISTICS WHERE TABLE_SCHEMA = ? \
-                 AND TABLE_NAME = ? AND NON_UNIQUE = 0 ORDER BY INDEX_NAME = 'PRIMARY' DESC, INDEX_NAME, SEQ_IN_INDEX"
-            ),
-            named,
-        ))
-        .await?;
-    let triggers = Definition::all_of(conn, named).await?;
+    // Read the columns, the unique keys, the triggers, and the foreign keys from and to the table.
+    let (columns, collations) = read_columns(conn, table_name).await?;
+    let keys = read_unique_keys(conn, mariadb, table_name).await?;
+    let triggers = Definition::all_of(conn, table_name).await?;
     let mut analyzed_triggers = Vec::new();
     for trigger in &triggers {
         analyzed_triggers.extend(trigger.analyze(conn, &schema).await?);
     }
-    let keys_across = of_table(conn, mariadb, named).await?;
-    let cascades = cascades(&keys_across);
+    let foreign_keys = of_table(conn, mariadb, table_name).await?;
+    let cascades = cascades(&foreign_keys);
 
     // Describe the table, or find the reason why it cannot be captured.
     let name = format!("{schema}.{table}");
@@ -255,8 +231,8 @@ pub(super) async fn read(
 
     // Add the foreign keys. A cascade from a generated column rules the table out, because images do not contain that column.
     if let Ok(described) = &mut table {
-        link(described, &keys_across);
-        described.derived.extend(derived::links(described, &keys_across, &columns));
+        add_foreign_keys(described, &foreign_keys);
+        described.derived.extend(derived::links(described, &foreign_keys, &columns));
         if let Some(why) = cascades.iter().find_map(|reference| reference.unseen(described)) {
             table = Err(why);
         }
@@ -272,19 +248,17 @@ pub(super) async fn read(
         zoned = expressions.zoned(mariadb);
         Ok(table)
     });
-    let limits = |(name, data_type, charset, _, is_nullable, _, full_type, _): &ColumnRow| {
-        (
-            name.to_lowercase(),
-            ColumnLimits::of(data_type, full_type, charset.as_deref(), is_nullable == "YES"),
-        )
-    };
-    let limits: BTreeMap<String, ColumnLimits> = columns.iter().map(limits).collect();
+    let mut limits = BTreeMap::new();
+    for ColumnRow { name, data_type, full_type, charset, is_nullable, .. } in &columns {
+        let column_limits = ColumnLimits::of(data_type, full_type, charset.as_deref(), is_nullable == "YES");
+        limits.insert(name.to_lowercase(), column_limits);
+    }
 
     // `locked_as` gives a parent table's name as lock keys have it.
-    let parents = keys_across.parents.iter().map(locked_as).collect();
+    let parents = foreign_keys.parents.iter().map(locked_as).collect();
     // An undo can check only those foreign keys itself whose columns are in its images.
     let checkable =
-        table.as_ref().is_ok_and(|table| derived::links(table, &keys_across, &columns).is_empty());
+        table.as_ref().is_ok_and(|table| derived::links(table, &foreign_keys, &columns).is_empty());
     let mut entry = Entry {
         non_transactional,
         name,
@@ -293,7 +267,7 @@ pub(super) async fn read(
         triggers: triggers.iter().map(Definition::fingerprint).collect(),
         cascades,
         parents,
-        suppressible_foreign_keys: checkable.then_some(keys_across),
+        suppressible_foreign_keys: checkable.then_some(foreign_keys),
         // The caller sets the schema version in `confirmed`. The first undo record of the table fills in `shape`.
         confirmed: Default::default(),
         shape: Default::default(),
@@ -318,6 +292,70 @@ pub(super) async fn read(
     Ok(Some(entry))
 }
 
+/// A table's columns in their order, and the collation of each column that has one, by its name.
+async fn read_columns(
+    conn: &mut Conn,
+    table_name: (&str, &str),
+) -> Result<(Vec<ColumnRow>, BTreeMap<String, String>), mysql_async::Error> {
+    let rows: Vec<(String, _, _, _, _, _, _, _, Option<String>)> = conn
+        .query(with_values(
+            "SELECT COLUMN_NAME, DATA_TYPE, CHARACTER_SET_NAME, EXTRA, IS_NULLABLE, COLUMN_DEFAULT, COLUMN_TYPE, \
+             GENERATION_EXPRESSION, COLLATION_NAME FROM information_schema.COLUMNS \
+             WHERE TABLE_SCHEMA = ? AND TABLE_NAME = ? ORDER BY ORDINAL_POSITION",
+            table_name,
+        ))
+        .await?;
+    let mut columns = Vec::new();
+    let mut collations = BTreeMap::new();
+    for (
+        name,
+        data_type,
+        charset,
+        extra,
+        is_nullable,
+        default,
+        full_type,
+        generation_expression,
+        collation,
+    ) in rows
+    {
+        if let Some(collation) = collation {
+            collations.insert(name.clone(), collation);
+        }
+        columns.push(ColumnRow {
+            name,
+            data_type,
+            full_type,
+            charset,
+            extra,
+            is_nullable,
+            default,
+            generation_expression,
+        });
+    }
+    Ok((columns, collations))
+}
+
+/// The parts of a table's unique keys, key by key. The primary key comes first.
+async fn read_unique_keys(
+    conn: &mut Conn,
+    mariadb: bool,
+    table_name: (&str, &str),
+) -> Result<Vec<KeyRow>, mysql_async::Error> {
+    let expression = if mariadb { "NULL" } else { "EXPRESSION" };
+    let rows: Vec<(_, _, _, _)> = conn
+        .query(with_values(
+            format!(
+                "SELECT INDEX_NAME, COLUMN_NAME, SUB_PART, {expression} FROM information_schema.STATISTICS WHERE TABLE_SCHEMA = ? \
+                 AND TABLE_NAME = ? AND NON_UNIQUE = 0 ORDER BY INDEX_NAME = 'PRIMARY' DESC, INDEX_NAME, SEQ_IN_INDEX"
+            ),
+            table_name,
+        ))
+        .await?;
+    let key_row = |(index, column, prefix, expression)| KeyRow { index, column, prefix, expression };
+    Ok(rows.into_iter().map(key_row).collect())
+}
+
 /// The foreign keys of other tables to which a DELETE or UPDATE of this table cascades.
 fn cascades(keys: &ForeignKeys) -> Vec<Reference> {
     keys.children.iter().filter(|r| r.on_delete || r.on_update).cloned().collect()
@@ -325,38 +363,54 @@ fn cascades(keys: &ForeignKeys) -> Vec<Reference> {
 
 /// Adds the keys that foreign keys need locks on: `referenced` for those that reference this table, and `parents` for its own.
 /// [`derived::links`] handles those on generated columns.
-fn link(table: &mut Table, keys: &ForeignKeys) {
-    let place = |own: &String| table.columns.iter().position(|c| c.name.to_lowercase() == own.to_lowercase());
+fn add_foreign_keys(table: &mut Table, keys: &ForeignKeys) {
+    let mut referenced_keys = Vec::new();
+    for child in &keys.children {
+        // This table is the parent, so the referenced columns are its own.
+        let pairs = child.columns.iter().map(|(_, referenced)| (referenced, referenced));
+        referenced_keys.extend(foreign_key_end(table, pairs));
+    }
+    referenced_keys.sort_by(|a, b| a.name.cmp(&b.name));
+    referenced_keys.dedup();
 
-    // Builds a key from pairs of a referenced column's name and the column of this table that holds its value. Both ends name the
-    // key by the referenced columns, so that they take the same lock. `true` makes the case of those names irrelevant.
-    let key = |pairs: &mut dyn Iterator<Item = (&String, &String)>| {
-        let columns = pairs.map(|(referenced, own)| Some((referenced.clone(), place(own)?)));
-        Some(referenced_key(columns.collect::<Option<_>>()?, true))
-    };
-    let here = keys.children.iter().filter_map(|r| key(&mut r.columns.iter().map(|(_, own)| (own, own))));
-    let mut referenced: Vec<Key> = here.collect();
-    let parent = |p: &crate::Parent| {
-        let key = key(&mut p.columns.iter().map(|(own, referenced)| (referenced, own)))?;
-        Some(Parent { table: locked_as(p).into(), key })
-    };
-    let parents = keys.parents.iter().filter_map(parent).collect();
-    referenced.sort_by(|a, b| a.name.cmp(&b.name));
-    referenced.dedup();
-    (table.referenced, table.parents) = (referenced, parents);
+    let mut parents = Vec::new();
+    for parent in &keys.parents {
+        let pairs = parent.columns.iter().map(|(own, referenced)| (referenced, own));
+        if let Some(key) = foreign_key_end(table, pairs) {
+            parents.push(Parent { table: locked_as(parent).into(), key });
+        }
+    }
+    table.referenced = referenced_keys;
+    table.parents = parents;
+}
+
+/// This table's end of a foreign key. Each pair has a referenced column's name and the column of this table that holds its value.
+/// Both ends name the key by the referenced columns, so that they take the same lock. `None` if a column is not a stored one.
+fn foreign_key_end<'n>(table: &Table, pairs: impl Iterator<Item = (&'n String, &'n String)>) -> Option<Key> {
+    let mut parts = Vec::new();
+    for (referenced, own) in pairs {
+        let column =
+            table.columns.iter().position(|column| column.name.to_lowercase() == own.to_lowercase())?;
+        parts.push((referenced.clone(), column));
+    }
+    let ignore_case = true;
+    Some(referenced_key(parts, ignore_case))
 }
 
 /// SHOW CREATE TABLE without the AUTO_INCREMENT counter. It gives columns, keys and options in one cheap
 /// query that does not wait for an ALTER TABLE.
-async fn created(conn: &mut Conn, (schema, table): (&str, &str)) -> Result<String, mysql_async::Error> {
+async fn show_create_table(
+    conn: &mut Conn,
+    (schema, table): (&str, &str),
+) -> Result<String, mysql_async::Error> {
     let query = format!("SHOW CREATE TABLE {}.{}", identifier(schema), identifier(table));
     // MariaDB shows the default of a binary column as raw bytes.
     let (_, text): (String, Vec<u8>) = conn.query_first(query).await?.unwrap_or_default();
-    Ok(without_next(String::from_utf8_lossy(&text).into_owned()))
+    Ok(without_auto_increment(String::from_utf8_lossy(&text).into_owned()))
 }
 
 /// Removes `AUTO_INCREMENT=n` from a definition, because it changes with each insert.
-fn without_next(mut text: String) -> String {
+fn without_auto_increment(mut text: String) -> String {
     const NEXT: &str = " AUTO_INCREMENT=";
     // Columns are on their own lines, and the table comment follows the counter.
     let options = text.find("\n) ").unwrap_or(text.len());
@@ -377,35 +431,36 @@ fn describe(
 ) -> Result<Table, String> {
     let mut columns = Vec::new();
     let mut auto_increment = None;
-    let (mut nullable, mut defaults, mut storage) = (Vec::new(), Vec::new(), Vec::new());
+    let mut nullable = Vec::new();
+    let mut defaults = Vec::new();
+    let mut storage = Vec::new();
 
     // Describe the stored columns. Images do not contain generated ones.
-    for (column, data_type, charset, extra, is_nullable, default, full_type, _) in
-        rows.iter().filter(|r| !generated(&r.3))
-    {
+    for row in rows.iter().filter(|row| !row.is_generated()) {
+        let ColumnRow { name: column, data_type, full_type, charset, extra, is_nullable, default, .. } = row;
         let kind = ColumnKind::of_mysql_type(data_type, charset.as_deref(), full_type).ok_or_else(|| {
             format!("its column {column} has type {full_type}, which cannot be captured exactly")
         })?;
         if extra.to_lowercase().contains("auto_increment") {
             auto_increment = Some(columns.len());
         }
-        storage.push(stored(data_type, full_type));
+        storage.push(storage_of(data_type, full_type));
         nullable.push(is_nullable == "YES");
-        let implicit =
-            || implicit_default(&kind, full_type).filter(|_| is_nullable == "NO" && extra.is_empty());
-        defaults.push(
-            default.as_deref().and_then(|text| default_of(&kind, text, extra, mariadb)).or_else(implicit),
-        );
+        let mut default = default.as_deref().and_then(|text| default_of(&kind, text, extra, mariadb));
+        if default.is_none() && is_nullable == "NO" && extra.is_empty() {
+            default = implicit_default(&kind, full_type);
+        }
+        defaults.push(default);
         columns.push(Column { name: column.clone(), kind });
     }
 
     // Group the parts of the unique keys. A key on a generated column or an expression becomes a derived index.
     let mut uniques: Vec<Key> = Vec::new();
-    let mut unusable = Vec::new();
-    for (index, column, prefix, _) in keys {
+    let mut derived_indexes = Vec::new();
+    for KeyRow { index, column, prefix, .. } in keys {
         // A generated column or an expression has no stored value to search by.
         let Some(at) = column.as_ref().and_then(|c| columns.iter().position(|k| k.name == *c)) else {
-            unusable.push(index);
+            derived_indexes.push(index);
             continue;
         };
         let part = KeyPart { column: at, prefix: *prefix };
@@ -414,29 +469,28 @@ fn describe(
             None => uniques.push(Key { name: index.clone(), parts: vec![part] }),
         }
     }
-    uniques.retain(|k| !unusable.contains(&&k.name));
-    unusable.dedup();
-    let derived = unusable.into_iter().map(|index| derived::index(index, keys, rows)).collect();
+    uniques.retain(|k| !derived_indexes.contains(&&k.name));
+    derived_indexes.dedup();
+    let derived = derived_indexes.into_iter().map(|index| derived::index(index, keys, rows)).collect();
 
     // Choose the key that identifies a row: the first whose columns are NOT NULL and comparable. The primary key is listed first.
-    // `names_rows` tests a key, and accepts TIMESTAMP columns in it only if `zoned` is set.
-    let names_rows = |key: &Key, zoned: bool| {
-        key.parts.iter().all(|p| {
-            let kind = &columns[p.column].kind;
-            let comparable = !matches!(kind, ColumnKind::Json | ColumnKind::Geometry);
-            !nullable[p.column] && comparable && (zoned || *kind != ColumnKind::Timestamp)
+    let identifies_rows = |key: &Key| {
+        key.parts.iter().all(|part| {
+            let is_comparable = !matches!(columns[part.column].kind, ColumnKind::Json | ColumnKind::Geometry);
+            !nullable[part.column] && is_comparable
         })
     };
     // A session cannot name every instant in its local time, so a key with a TIMESTAMP is the last choice.
-    let chosen =
-        [false, true].into_iter().find_map(|zoned| uniques.iter().position(|key| names_rows(key, zoned)));
+    let has_timestamp =
+        |key: &Key| key.parts.iter().any(|part| columns[part.column].kind == ColumnKind::Timestamp);
+    let preferred = uniques.iter().position(|key| identifies_rows(key) && !has_timestamp(key));
+    let chosen = preferred.or_else(|| uniques.iter().position(identifies_rows));
 
     // Without such a key, a row is identified by all of its values.
     let key = chosen.map_or_else(Key::whole_row, |at| uniques.remove(at));
 
     // `insert_order` has the columns that an INSERT without a column list fills.
-    let visible = |extra: &str| !extra.to_uppercase().contains("INVISIBLE");
-    let insert_order = rows.iter().filter(|r| visible(&r.3)).map(|r| r.0.clone()).collect();
+    let insert_order = rows.iter().filter(|row| !row.is_invisible()).map(|row| row.name.clone()).collect();
     Ok(Table {
         schema: schema.to_owned(),
         name: name.to_owned(),
@@ -473,38 +527,34 @@ fn generated_columns(
     mariadb: bool,
 ) -> Vec<(String, String)> {
     let column = |row: &ColumnRow| {
-        let text = row.7.as_deref()?;
+        let text = row.generation_expression.as_deref()?;
         let mut expression = if mariadb { without_escapes(text)? } else { derived::expression_of(text)? };
-        if let Some((charset, collation)) = row.2.as_ref().zip(collations.get(&row.0)) {
+        if let Some((charset, collation)) = row.charset.as_ref().zip(collations.get(&row.name)) {
             expression = format!("(CONVERT({expression} USING {charset}) COLLATE {collation})");
         }
-        Some((row.0.clone(), expression))
+        Some((row.name.clone(), expression))
     };
-    rows.iter().filter(|row| generated(&row.3)).filter_map(column).collect()
-}
-
-/// Whether a column with this `EXTRA` is generated.
-fn generated(extra: &str) -> bool {
-    let extra = extra.to_uppercase();
-    ["VIRTUAL GENERATED", "STORED GENERATED", "PERSISTENT"].iter().any(|g| extra.contains(g))
+    rows.iter().filter(|row| row.is_generated()).filter_map(column).collect()
 }
 
 /// How the server adjusts a value when it stores it in a column of this type, such as by padding or rounding.
-fn stored(data_type: &str, full_type: &str) -> Storage {
+fn storage_of(data_type: &str, full_type: &str) -> Storage {
     let full_type = full_type.to_lowercase();
     // The type's arguments: a width, precision and scale, or fractional seconds.
-    let inside =
-        full_type.split_once('(').and_then(|(_, rest)| rest.split_once(')')).map_or("", |(inside, _)| inside);
-    let numbers: Vec<u32> = inside.split(',').map_while(|number| number.trim().parse().ok()).collect();
-    let small = |at: usize| numbers.get(at).and_then(|number| u8::try_from(*number).ok());
+    let arguments = full_type
+        .split_once('(')
+        .and_then(|(_, rest)| rest.split_once(')'))
+        .map_or("", |(arguments, _)| arguments);
+    let numbers: Vec<u32> = arguments.split(',').map_while(|number| number.trim().parse().ok()).collect();
+    let argument = |at: usize| numbers.get(at).and_then(|number| u8::try_from(*number).ok());
     match data_type.to_ascii_lowercase().as_str() {
         "year" => Storage::Year,
         _ if full_type.contains("zerofill") => Storage::Padded,
         "binary" => numbers.first().copied().map_or(Storage::Plain, Storage::Filled),
-        "decimal" => Storage::Scaled(small(0).unwrap_or(10), small(1).unwrap_or_default()),
+        "decimal" => Storage::Scaled(argument(0).unwrap_or(10), argument(1).unwrap_or_default()),
         "date" => Storage::Moment(Moment::Day, 0),
-        "time" => Storage::Moment(Moment::Time, small(0).unwrap_or_default()),
-        "datetime" | "timestamp" => Storage::Moment(Moment::Both, small(0).unwrap_or_default()),
+        "time" => Storage::Moment(Moment::Time, argument(0).unwrap_or_default()),
+        "datetime" | "timestamp" => Storage::Moment(Moment::Both, argument(0).unwrap_or_default()),
         _ => Storage::Plain,
     }
 }
@@ -550,8 +600,9 @@ fn default_literal(kind: &ColumnKind, text: &str, extra: &str, mariadb: bool) ->
         ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Temporal => {
             // Accept only text that needs no escapes, and that is quoted exactly if the server is MariaDB. Without quotes,
             // MariaDB means an expression. With quotes, MySQL means a value that contains them.
-            let plain = |b: u8| b.is_ascii_alphanumeric() || b" _-.:/+".contains(&b);
-            (mariadb == (text.len() > bare.len()) && bare.bytes().all(plain)).then(|| format!("'{bare}'"))
+            let needs_no_escape = |b: u8| b.is_ascii_alphanumeric() || b" _-.:/+".contains(&b);
+            let is_quoted = text.len() > bare.len();
+            (is_quoted == mariadb && bare.bytes().all(needs_no_escape)).then(|| format!("'{bare}'"))
         }
         _ => None,
     }
@@ -559,7 +610,7 @@ fn default_literal(kind: &ColumnKind, text: &str, extra: &str, mariadb: bool) ->
 
 #[cfg(test)]
 mod tests {
-    use super::{Moment, Storage, stored, without_next};
+    use super::{Moment, Storage, storage_of, without_auto_increment};
 
     #[test]
     fn auto_increment_value_is_ignored() {
@@ -567,9 +618,12 @@ mod tests {
             let column = "  `id` int NOT NULL AUTO_INCREMENT COMMENT ' AUTO_INCREMENT=1'";
             format!("CREATE TABLE `t` (\n{column}\n) ENGINE=InnoDB{next} COMMENT=' AUTO_INCREMENT=2'")
         };
-        assert_eq!(without_next(table(" AUTO_INCREMENT=12345")), table(""));
+        assert_eq!(without_auto_increment(table(" AUTO_INCREMENT=12345")), table(""));
         // Nothing else is removed.
-        assert_ne!(without_next(table(" AUTO_INCREMENT=7")), without_next(table(" ROW_FORMAT=COMPRESSED")));
+        assert_ne!(
+            without_auto_increment(table(" AUTO_INCREMENT=7")),
+            without_auto_increment(table(" ROW_FORMAT=COMPRESSED"))
+        );
     }
 
     #[test]
@@ -589,7 +643,7 @@ mod tests {
             ("year", "year(4)", Storage::Year),
             ("enum", "enum('a(1)','b')", Storage::Plain),
         ] {
-            assert_eq!(stored(data_type, full_type), storage, "{full_type}");
+            assert_eq!(storage_of(data_type, full_type), storage, "{full_type}");
         }
     }
 }

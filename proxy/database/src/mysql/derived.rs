@@ -8,10 +8,6 @@
 //! * `WithRow`: whenever its row is locked, like any unique value.
 //! * `WhenChanged`: only when the value appears or disappears, like a referenced value.
 //! * `InParent`: in shared mode in the parent table, like any reference.
-//!
-//! The inputs are tuples from `information_schema`. A `ColumnRow` has a column's name (0), type (1), character set (2), `EXTRA`
-//! (3), full type (6) and generation expression (7). A `KeyRow` is one part of a unique index, with the index's name (0), the
-//! column (1), the prefix length (2) and the expression (3).
 
 use super::catalog_rows::{ColumnRow, KeyRow, locked_as};
 use crate::ForeignKeys;
@@ -24,10 +20,10 @@ use atone_undo_log::images::mysql::MySqlColumn;
 /// Describes the unique index with this name, which has a generated column or an expression. A multi-valued index has many values
 /// per row, so all its values share one lock.
 pub(super) fn index(name: &str, keys: &[KeyRow], rows: &[ColumnRow]) -> Derived {
-    let keys = || keys.iter().filter(|key| key.0 == name);
-    let part = |(_, name, prefix, expression): &KeyRow| match expression {
+    let keys = || keys.iter().filter(|key| key.index == name);
+    let part = |key: &KeyRow| match &key.expression {
         Some(text) => Some(DerivedPart { value: expression_of(text)?, kind: None, prefix: None }),
-        None => Some(DerivedPart { prefix: *prefix, ..column(name.as_ref()?, rows)? }),
+        None => Some(DerivedPart { prefix: key.prefix, ..column(key.column.as_ref()?, rows)? }),
     };
     if let Some(parts) = keys().map(part).collect() {
         return of_parts(name.to_owned(), Locked::WithRow, parts, rows);
@@ -35,9 +31,9 @@ pub(super) fn index(name: &str, keys: &[KeyRow], rows: &[ColumnRow]) -> Derived 
 
     // A query cannot compute this index. Hashes of the columns that it mentions show whether a row's values have changed. The
     // suffix `ANY_VALUE` in its name marks a key whose values all share one lock.
-    let texts = keys().filter_map(|key| key.3.clone().or(key.1.as_deref().map(identifier)));
+    let texts = keys().filter_map(|key| key.expression.clone().or(key.column.as_deref().map(identifier)));
     let hash = |row: &ColumnRow| DerivedPart {
-        value: format!("IFNULL(SHA2(CAST({} AS BINARY), 256), '-')", identifier(&row.0)),
+        value: format!("IFNULL(SHA2(CAST({} AS BINARY), 256), '-')", identifier(&row.name)),
         kind: Some(ColumnKind::Binary),
         prefix: None,
     };
@@ -47,7 +43,7 @@ pub(super) fn index(name: &str, keys: &[KeyRow], rows: &[ColumnRow]) -> Derived 
 
 /// Describes the table's *links*: the foreign keys with a generated column on this table's side.
 pub(super) fn links(table: &Table, keys: &ForeignKeys, rows: &[ColumnRow]) -> Vec<Derived> {
-    let link = |(name, locked, columns): End<'_>| {
+    let link = |End { name, locked, columns }: End<'_>| {
         let parts = columns.into_iter().map(|name| column(name, rows)).collect::<Option<_>>()?;
         Some(of_parts(name, locked, parts, rows))
     };
@@ -57,48 +53,59 @@ pub(super) fn links(table: &Table, keys: &ForeignKeys, rows: &[ColumnRow]) -> Ve
 /// Whether the table's description has all links of these foreign keys. If not, a cached description is out of date.
 pub(super) fn has_links(table: &Table, keys: &ForeignKeys) -> bool {
     ends(table, keys)
-        .all(|(name, locked, _)| table.derived.iter().any(|key| key.name == name && key.locked == locked))
+        .all(|end| table.derived.iter().any(|key| key.name == end.name && key.locked == end.locked))
 }
 
-/// A foreign key's lock name, its lock mode, and the table's columns in key order.
-type End<'k> = (String, Locked, Vec<&'k String>);
+/// This table's end of a foreign key.
+struct End<'k> {
+    /// The key's name in locks, which both ends share.
+    name: String,
+    locked: Locked,
+    /// This table's columns, in key order.
+    columns: Vec<&'k String>,
+}
 
 /// This table's ends of the foreign keys that have a generated column here. It may be their parent or their child.
 fn ends<'k>(table: &Table, keys: &'k ForeignKeys) -> impl Iterator<Item = End<'k>> {
-    // `here` has the keys by which children reference this table, and `own` has those by which it references its parents.
-    let here = keys.children.iter().map(|key| (Locked::WhenChanged, &key.columns));
-    let own = keys.parents.iter().map(|key| (Locked::InParent(locked_as(key).into()), &key.columns));
-    here.chain(own).filter_map(|(locked, pairs)| {
-        // Each pair is a referencing and a referenced column. Both ends must name and order the key alike, so it is built from
-        // the referenced columns. Each part holds the index of its pair. `true` puts the names in lower case.
-        let key = referenced_key(pairs.iter().map(|pair| pair.1.clone()).zip(0..).collect(), true);
+    let as_parent = keys.children.iter().map(|key| (Locked::WhenChanged, &key.columns));
+    let as_child = keys.parents.iter().map(|key| (Locked::InParent(locked_as(key).into()), &key.columns));
+    as_parent.chain(as_child).filter_map(|(locked, pairs)| {
+        // Both ends must name and order the key alike, so it is built from the referenced columns. Each part of it holds the
+        // index of its pair of columns.
+        let referenced_columns = pairs.iter().map(|(_, referenced)| referenced.clone());
+        let ignore_case = true;
+        let key = referenced_key(referenced_columns.zip(0..).collect(), ignore_case);
 
-        // This table has the referenced column if it is the parent, and otherwise the referencing one.
-        let own = |at: usize| if locked == Locked::WhenChanged { &pairs[at].1 } else { &pairs[at].0 };
-        let columns: Vec<_> = key.parts.iter().map(|part| own(part.column)).collect();
+        let is_parent = locked == Locked::WhenChanged;
+        let mut columns = Vec::new();
+        for part in &key.parts {
+            let (referencing, referenced) = &pairs[part.column];
+            columns.push(if is_parent { referenced } else { referencing });
+        }
 
         // `table` has only the stored columns, so one that it lacks is generated.
-        columns.iter().any(|name| table.column(name).is_none()).then_some((key.name, locked, columns))
+        let has_generated_column = columns.iter().any(|name| table.column(name).is_none());
+        has_generated_column.then_some(End { name: key.name, locked, columns })
     })
 }
 
 /// A key part that is this column, stored or generated. `None` if the column is unknown, or its type cannot be captured.
 fn column(name: &str, rows: &[ColumnRow]) -> Option<DerivedPart> {
-    let row = rows.iter().find(|row| row.0.to_lowercase() == name.to_lowercase())?;
-    let kind = ColumnKind::of_mysql_type(&row.1, row.2.as_deref(), &row.6)?;
-    Some(DerivedPart { value: identifier(&row.0), kind: Some(kind), prefix: None })
+    let row = rows.iter().find(|row| row.name.to_lowercase() == name.to_lowercase())?;
+    let kind = ColumnKind::of_mysql_type(&row.data_type, row.charset.as_deref(), &row.full_type)?;
+    Some(DerivedPart { value: identifier(&row.name), kind: Some(kind), prefix: None })
 }
 
 /// The columns whose names are whole words of this SQL text. It may find too many.
 fn mentioned<'r>(text: &str, rows: &'r [ColumnRow]) -> impl Iterator<Item = &'r ColumnRow> + use<'r> {
     let text = text.to_lowercase();
-    let within = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let is_word_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
     rows.iter().filter(move |row| {
-        let whole = |(at, name): (usize, &str)| {
-            !text[..at].ends_with(within) && !text[at + name.len()..].starts_with(within)
+        let is_whole_word = |(at, name): (usize, &str)| {
+            !text[..at].ends_with(is_word_char) && !text[at + name.len()..].starts_with(is_word_char)
         };
         // A name with other characters always counts, because the catalog may spell it differently in the text.
-        !row.0.chars().all(within) || text.match_indices(&row.0.to_lowercase()).any(whole)
+        !row.name.chars().all(is_word_char) || text.match_indices(&row.name.to_lowercase()).any(is_whole_word)
     })
 }
 
@@ -110,13 +117,13 @@ fn of_parts(name: String, locked: Locked, parts: Vec<DerivedPart>, rows: &[Colum
     while let Some(row) = open.pop() {
         if !seen.contains(&row) {
             seen.push(row);
-            open.extend(mentioned(row.7.as_deref().unwrap_or_default(), rows));
+            open.extend(mentioned(row.generation_expression.as_deref().unwrap_or_default(), rows));
         }
     }
-    let from = seen.iter().map(|row| row.0.to_lowercase()).collect();
+    let from = seen.iter().map(|row| row.name.to_lowercase()).collect();
 
     // The key is `timed` if the server updates one of its inputs by itself, with `ON UPDATE CURRENT_TIMESTAMP`.
-    let timed = seen.iter().any(|row| row.3.to_lowercase().contains("on update"));
+    let timed = seen.iter().any(|row| row.extra.to_lowercase().contains("on update"));
     Derived { name, locked, parts, condition: None, from, timed }
 }
 
@@ -124,12 +131,16 @@ fn of_parts(name: String, locked: Locked, parts: Vec<DerivedPart>, rows: &[Colum
 /// which is reversed first. `without_escapes` then writes the strings that have backslashes as hexadecimal literals. `None` for
 /// `CAST(… AS … ARRAY)` of a multi-valued index, which no query can evaluate.
 pub(super) fn expression_of(text: &str) -> Option<String> {
-    let (mut sql, mut rest) = (String::with_capacity(text.len()), text.chars());
+    let mut sql = String::with_capacity(text.len());
+    let mut rest = text.chars();
     while let Some(char) = rest.next() {
         sql.push(if char == '\\' { rest.next()? } else { char });
     }
-    let elements = sql.to_lowercase().trim_end_matches(')').ends_with(" array");
-    without_escapes(&sql).filter(|_| !elements).map(|sql| format!("({sql})"))
+    let is_multi_valued = sql.to_lowercase().trim_end_matches(')').ends_with(" array");
+    if is_multi_valued {
+        return None;
+    }
+    without_escapes(&sql).map(|sql| format!("({sql})"))
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! The checks of `doctor` and `check` for MySQL and MariaDB.
 
 use super::{
-    BackendError, Connector, MySql, PoolLimits, ServerSettings, catalog, close_quietly, privileges, schema,
-    server, triggers, writers,
+    BackendError, Connector, MySql, PoolLimits, ServerSettings, catalog, close_quietly,
+    definitions::Definitions, privileges, schema, server, triggers, writers,
 };
 use crate::{Entry, Grant, catalog::triggers::UsedFunctions, finding::Finding};
 use atone_proxy_config::Account;
@@ -21,14 +21,15 @@ impl MySql {
     ) -> Result<(Vec<Entry>, UsedFunctions), BackendError> {
         let wrap = |source| BackendError::database(name, source);
         let mut conn = Connector::new(name, account).connect().await?;
-        let (mariadb, mut entries) = (ServerSettings::read(&mut conn, name).await?.is_mariadb(), Vec::new());
+        let mariadb = ServerSettings::read(&mut conn, name).await?.is_mariadb();
+        let mut entries = Vec::new();
         for (schema, table) in conn.query::<(String, String), _>(TABLES).await.map_err(wrap)? {
             entries.extend(catalog::read(&mut conn, mariadb, &schema, &table).await.map_err(wrap)?);
         }
 
-        // List the stored functions, and the views that call one or lock rows. The default is an empty cache of definitions, and
-        // `true` has the views read even if there is no function.
-        let writers = writers::read(&mut conn, &Default::default(), true).await.map_err(wrap)?;
+        // List the stored functions, and the views that call one or lock rows. The views are read even if there is no function.
+        let may_lock = true;
+        let writers = writers::read(&mut conn, &Definitions::default(), may_lock).await.map_err(wrap)?;
         close_quietly(conn).await;
         let mut functions = UsedFunctions::new();
         for entry in &entries {
@@ -57,7 +58,7 @@ impl MySql {
         let mut conn = Connector::new(name, account).connect().await?;
         let settings = ServerSettings::read(&mut conn, name).await?;
         let identified = server::identify(&mut conn, settings.is_mariadb()).await.map(drop).map_err(wrap);
-        let is = format!("connected as '{}', version {}", account.user, settings.get("version"));
+        let connected_as = format!("connected as '{}', version {}", account.user, settings.get("version"));
 
         // Try a user-level lock. It ends with this connection.
         let named_lock =
@@ -66,7 +67,7 @@ impl MySql {
         // `Finding::of` is a required check, and its last argument is the text for a pass. `Finding::unless` is a recommendation,
         // with the text for a pass and then the note for a failure.
         let mut found = vec![
-            Finding::of(name, settings.check_release(name), &is),
+            Finding::of(name, settings.check_release(name), &connected_as),
             Finding::of(
                 name,
                 privileges::check(&mut conn, name, &account.schemas.0).await,
@@ -108,11 +109,11 @@ impl MySql {
         let replicas =
             "SELECT COUNT(*) FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%'";
         let replicas: Option<u64> = conn.query_first(replicas).await.unwrap_or_default();
-        let waits = conn
+        let semi_sync_status = conn
             .query("SHOW GLOBAL STATUS WHERE variable_name REGEXP '^Rpl_semi_sync_(master|source)_status$'")
             .await;
         let is_synchronous =
-            waits.unwrap_or_default().iter().any(|(_, value): &(String, String)| value == "ON");
+            semi_sync_status.unwrap_or_default().iter().any(|(_, value): &(String, String)| value == "ON");
         found.extend(Finding::of_standbys(name, replicas.unwrap_or_default(), is_synchronous));
         found.extend(privileges::diagnose_privileges(&mut conn, name, &account.schemas.0).await?);
         if account.mode.may_prepare() {

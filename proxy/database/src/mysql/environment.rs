@@ -62,14 +62,32 @@ pub struct WrittenTable<'a> {
 impl WrittenTable<'_> {
     /// The values of some TIMESTAMP columns in all images, in whole seconds. The zero value is no instant.
     fn instants(&self, is_wanted: impl Fn(&String) -> bool) -> Vec<i64> {
-        let columns = self.entry.table.iter().flat_map(|table| table.columns.iter().enumerate());
-        let wanted =
-            columns.filter(|(_, column)| column.kind == ColumnKind::Timestamp && is_wanted(&column.name));
-        let values = wanted
-            .flat_map(|(at, _)| self.old.iter().chain(&self.new).filter_map(move |row| row.0[at].as_deref()));
-        let seconds = |value| std::str::from_utf8(value).ok()?.split('.').next()?.parse().ok();
-        values.filter_map(seconds).filter(|seconds| *seconds > 0).collect()
+        let Ok(table) = &self.entry.table else { return Vec::new() };
+        let mut instants = Vec::new();
+        for (at, column) in table.columns.iter().enumerate() {
+            if column.kind != ColumnKind::Timestamp || !is_wanted(&column.name) {
+                continue;
+            }
+            let values = self.old.iter().chain(&self.new).filter_map(|row| row.0[at].as_deref());
+            instants.extend(values.filter_map(whole_seconds).filter(|seconds| *seconds > 0));
+        }
+        instants
     }
+}
+
+/// The whole seconds in the image of a TIMESTAMP, such as `1700000000.25`.
+fn whole_seconds(image: &[u8]) -> Option<i64> {
+    std::str::from_utf8(image).ok()?.split('.').next()?.parse().ok()
+}
+
+/// What a table's zoned expressions give for one stored row.
+struct Evaluated {
+    /// A digest of the expressions and their input values, which is a key of [`Environment::computed`].
+    inputs: u64,
+    /// A digest of their results, which is its value.
+    results: u64,
+    /// The index of the first expression that does not fit the row in this session.
+    failed: Option<usize>,
 }
 
 impl MySql {
@@ -107,9 +125,11 @@ async fn find_environment(
     // DDL may be waiting for the caller's transaction, and these queries would queue behind it. So they wait for at most a
     // second.
     conn.query_drop(time_zone::setting(Some(writer_zone)) + ", lock_wait_timeout = 1").await?;
-    for table in tables.iter().filter(|_| mariadb && writer_zone != "SYSTEM") {
-        if !is_indexed_as_by_purge(conn, table).await? {
-            return Ok(Err((table.entry.name.clone(), PURGED_IN_OTHER_ZONE.to_owned())));
+    if mariadb && writer_zone != "SYSTEM" {
+        for table in tables {
+            if !is_indexed_as_by_purge(conn, table).await? {
+                return Ok(Err((table.entry.name.clone(), PURGED_IN_OTHER_ZONE.to_owned())));
+            }
         }
     }
 
@@ -128,7 +148,7 @@ async fn find_environment(
                 return Ok(Err((entry.name.clone(), OTHER_INDEX_VALUE.to_owned())));
             }
         }
-        for (inputs, results, failed) in evaluate(conn, entry, old).await? {
+        for Evaluated { inputs, results, failed } in evaluate(conn, entry, old).await? {
             if let Some(ZonedExpression { name, .. }) = failed.and_then(|at| entry.as_mysql().zoned.get(at)) {
                 let why = format!(
                     "its {name} would have another result for an old row in the undo, which has the time zone {writer_zone} and none of \
@@ -181,7 +201,8 @@ async fn switch_to_zone_of_undo(
     // and back. A result of 0 shows one that does not, which is in the repeated hour.
     let restored = BTreeSet::from_iter(tables.iter().flat_map(|table| table.instants(|_| true)));
     let can_be_named = |instant| format!("UNIX_TIMESTAMP(FROM_UNIXTIME({instant})) <=> {instant}");
-    if writer_zone.starts_with(['+', '-']) || !results_for(conn, restored, can_be_named).await?.contains(&0) {
+    let is_fixed_offset = writer_zone.starts_with(['+', '-']);
+    if is_fixed_offset || !results_for(conn, restored, can_be_named).await?.contains(&0) {
         return Ok(Some(writer_zone.to_owned()));
     }
 
@@ -198,8 +219,9 @@ async fn switch_to_zone_of_undo(
         if has_trigger {
             converted.insert(now());
         }
-        converted
-            .extend(table.instants(|name| has_trigger || zoned.iter().any(|one| one.inputs.contains(name))));
+        let is_converted =
+            |name: &String| has_trigger || zoned.iter().any(|expression| expression.inputs.contains(name));
+        converted.extend(table.instants(is_converted));
     }
 
     // All of those times must have the same offset in the writer's zone, in whole minutes.
@@ -236,16 +258,8 @@ async fn results_for(
     Ok(results)
 }
 
-/// Evaluates the zoned expressions for each stored row with the key of one of `rows`. Each result has three parts:
-///
-/// 1. A digest of the expressions and their input values, which is a key of [`Environment::computed`].
-/// 2. A digest of their results, which is its value.
-/// 3. The index of the first expression that does not fit the row in this session.
-async fn evaluate(
-    conn: &mut Conn,
-    entry: &Entry,
-    rows: &[&Row],
-) -> Result<Vec<(u64, u64, Option<usize>)>, Error> {
+/// Evaluates the zoned expressions for each stored row with the key of one of `rows`.
+async fn evaluate(conn: &mut Conn, entry: &Entry, rows: &[&Row]) -> Result<Vec<Evaluated>, Error> {
     let damaged = || Error::Other(format!("an image of {} does not match its table", entry.name).into());
     let table = entry.table.as_ref().map_err(|_| damaged())?;
     let mut inputs = Vec::new();
@@ -284,7 +298,12 @@ async fn evaluate(
     let mut found = Vec::new();
     for rows in rows.chunks(ROWS_PER_QUERY) {
         let keys = rows_condition(table, "", rows.iter().copied()).ok_or_else(damaged)?;
-        found.append(&mut conn.query(format!("{select} WHERE {keys}")).await?);
+        let result: Vec<(_, _, _)> = conn.query(format!("{select} WHERE {keys}")).await?;
+        found.extend(result.into_iter().map(|(inputs, results, failed)| Evaluated {
+            inputs,
+            results,
+            failed,
+        }));
     }
     Ok(found)
 }
@@ -307,8 +326,6 @@ impl Tx {
         let found = evaluate(&mut self.conn, entry, rows).await.map_err(|e| self.wrap(e))?;
         // `recorded` lacks a row's inputs if the undo has not restored one of them, and that row passes. For example, the undo
         // increases a declared `version_column`.
-        Ok(found
-            .iter()
-            .all(|(inputs, results, _)| recorded.get(inputs).is_none_or(|before| before == results)))
+        Ok(found.iter().all(|row| recorded.get(&row.inputs).is_none_or(|before| *before == row.results)))
     }
 }

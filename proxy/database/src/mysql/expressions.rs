@@ -76,44 +76,48 @@ impl<'a> Expressions<'a> {
             let ends = line.match_indices(" /*").map(|(at, _)| at).chain([line.len()]);
             let lexed =
                 ends.into_iter().find_map(|end| tokens(&line.as_bytes()[..end], SqlMode::default()).ok());
-            let mut all =
+            let mut line_tokens =
                 lexed.ok_or_else(|| format!("the proxy cannot read its definition {}", line.trim()))?;
 
             // Make the tokens' offsets relative to the whole definition.
             let offset = line.as_ptr().addr() - created.as_ptr().addr();
-            for token in &mut all {
+            for token in &mut line_tokens {
                 token.start += offset;
                 token.end += offset;
             }
-            found.add_line(line, &all);
+            found.add_line(line, &line_tokens);
         }
         Ok(found)
     }
 
-    /// Adds the expressions in one line of the definition. `all` are that line's tokens.
-    fn add_line(&mut self, line: &str, all: &[Token]) {
+    /// Adds the expressions in one line of the definition. `line_tokens` are that line's tokens.
+    fn add_line(&mut self, line: &str, line_tokens: &[Token]) {
         let sql = self.created.as_bytes();
-        let name =
-            all.iter().find(|token| token.kind == Kind::Quoted).map_or("", |name| &self.created[name.span()]);
+        let name = line_tokens
+            .iter()
+            .find(|token| token.kind == Kind::Quoted)
+            .map_or("", |name| &self.created[name.span()]);
 
         // `KEY` is the first word, or the second as in `UNIQUE KEY`.
-        let is_index = self.has_word(&all[..all.len().min(2)], "KEY");
+        let is_index = self.has_word(&line_tokens[..line_tokens.len().min(2)], "KEY");
         if is_index {
-            self.indexed.extend(self.names(all));
+            self.indexed.extend(self.names(line_tokens));
         }
 
         // Look at each group in parentheses. The token before it tells what it is. An index's expressions are inside its column
         // list.
-        let mut at = all.iter().position(|token| is_index && token.is_punct(sql, b'(')).unwrap_or(0) + 1;
-        while at < all.len() {
-            if !all[at].is_punct(sql, b'(') {
+        let column_list =
+            if is_index { line_tokens.iter().position(|token| token.is_punct(sql, b'(')) } else { None };
+        let mut at = column_list.unwrap_or(0) + 1;
+        while at < line_tokens.len() {
+            if !line_tokens[at].is_punct(sql, b'(') {
                 at += 1;
                 continue;
             }
-            let end = at + self.group_length(&all[at..]);
-            let before = &all[at - 1];
+            let end = at + self.group_length(&line_tokens[at..]);
+            let before = &line_tokens[at - 1];
             let place = if before.is_word(sql, "AS") {
-                Some(if self.has_word(&all[end..], "VIRTUAL") {
+                Some(if self.has_word(&line_tokens[end..], "VIRTUAL") {
                     Place::VirtualColumn
                 } else {
                     Place::StoredColumn
@@ -126,11 +130,12 @@ impl<'a> Expressions<'a> {
                 (is_index && before.kind == Kind::Punct).then_some(Place::Index)
             };
             if let Some(place) = place {
-                let column_type = if before.is_word(sql, "AS") { all[1..at].to_vec() } else { Vec::new() };
+                let column_type =
+                    if before.is_word(sql, "AS") { line_tokens[1..at].to_vec() } else { Vec::new() };
                 self.all.push(Expression {
                     name: name.to_owned(),
                     place,
-                    tokens: all[at..end].to_vec(),
+                    tokens: line_tokens[at..end].to_vec(),
                     column_type,
                 });
             }
@@ -198,27 +203,6 @@ impl<'a> Expressions<'a> {
     /// Whether an expression certainly gives the same result in every session. That is so if it only compares values (`LOGIC`).
     /// It may also use `+`, `*` and the functions of `PURE`, if no setting affects the types of its `inputs`.
     fn is_pure(&self, tokens: &[Token], inputs: &[&Column]) -> bool {
-        let sql = self.created.as_bytes();
-
-        // Whether the expression has only these words and signs, besides columns, constants, character sets and collations. Each
-        // element of `words` is a list of alternatives, and so is `"SET COLLATE"`.
-        let has_only = |words: &[&str], signs: &[u8]| {
-            (0..tokens.len()).all(|at| {
-                let token = &tokens[at..=at];
-                let follows = |words| at > 0 && self.has_word(&tokens[at - 1..at], words);
-                match tokens[at].kind {
-                    Kind::Word => {
-                        let names_charset = tokens[at].text(sql).starts_with(b"_") || follows("SET COLLATE");
-                        names_charset
-                            || self.has_word(token, "SET COLLATE")
-                            || words.iter().any(|words| self.has_word(token, words))
-                    }
-                    Kind::Punct => signs.iter().any(|sign| tokens[at].is_punct(sql, *sign)),
-                    Kind::Quoted | Kind::String | Kind::Number => true,
-                    Kind::Variable | Kind::Param => false,
-                }
-            })
-        };
         // `PAD_CHAR_TO_FULL_LENGTH` changes a CHAR, and `TIME_TRUNCATE_FRACTIONAL` a time that is converted.
         let is_stable = |column: &&Column| {
             matches!(
@@ -226,60 +210,75 @@ impl<'a> Expressions<'a> {
                 ColumnKind::Number | ColumnKind::Text(_) | ColumnKind::Json | ColumnKind::Binary
             )
         };
-        has_only(&[LOGIC], b"(),<=>!")
-            || inputs.iter().all(is_stable) && has_only(&[LOGIC, PURE], b"(),<=>!+*")
+        self.has_only(tokens, &[LOGIC], b"(),<=>!")
+            || (inputs.iter().all(is_stable) && self.has_only(tokens, &[LOGIC, PURE], b"(),<=>!+*"))
+    }
+
+    /// Whether an expression has only these words and signs, besides columns, constants, character sets and collations. Each
+    /// element of `word_lists` has several words, with spaces in between.
+    fn has_only(&self, tokens: &[Token], word_lists: &[&str], signs: &[u8]) -> bool {
+        /// The words that precede the name of a character set or collation.
+        const BEFORE_CHARSET: &str = "SET COLLATE";
+        let sql = self.created.as_bytes();
+        let is_among = |at: usize, words: &str| self.has_word(&tokens[at..=at], words);
+        tokens.iter().enumerate().all(|(at, token)| match token.kind {
+            Kind::Word => {
+                let names_charset =
+                    token.text(sql).starts_with(b"_") || (at > 0 && is_among(at - 1, BEFORE_CHARSET));
+                names_charset
+                    || is_among(at, BEFORE_CHARSET)
+                    || word_lists.iter().any(|words| is_among(at, words))
+            }
+            Kind::Punct => signs.iter().any(|sign| token.is_punct(sql, *sign)),
+            Kind::Quoted | Kind::String | Kind::Number => true,
+            Kind::Variable | Kind::Param => false,
+        })
     }
 
     /// The expressions whose results in an undo matter, and may depend on the session.
     pub(super) fn zoned(&self, mariadb: bool) -> Vec<ZonedExpression> {
-        let zoned = |expression: &Expression| {
-            let role = match expression.place {
-                Place::StoredColumn => {
-                    // The role keeps the first word of the column's type.
-                    Role::Stored(self.text(&expression.column_type).split(' ').next()?.to_owned())
-                }
-                // Without an index, the server keeps no result of a virtual column.
-                Place::VirtualColumn if !self.indexed.contains(&expression.name.to_lowercase()) => {
-                    return None;
-                }
-                Place::VirtualColumn | Place::Index => Role::Indexed,
-                // On MariaDB the undo switches CHECKs off.
-                Place::Check if !mariadb => Role::Check,
-                Place::Check | Place::UnenforcedCheck => return None,
-            };
+        self.all.iter().filter_map(|expression| self.as_zoned(expression, mariadb)).collect()
+    }
 
-            // Find out which times it converts. A pure expression needs no entry. One with `Converts::Nothing` converts no time,
-            // but may depend on another setting, such as `sql_mode`.
-            let all = self.expanded(expression);
-            let inputs = self.inputs(&all);
-            let reads_text = inputs.iter().any(|column| {
-                matches!(column.kind, ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Json)
-            });
-            let converts = if self.has_word(&all, CONVERSIONS) || reads_text && self.has_word(&all, TIMES) {
-                Converts::AnyTime
-            } else if inputs.iter().any(|column| column.kind == ColumnKind::Timestamp) {
-                Converts::TimestampColumns
-            } else if self.is_pure(&all, &inputs) {
+    /// Describes one expression. `None` if it is pure, or if its result does not matter in an undo.
+    fn as_zoned(&self, expression: &Expression, mariadb: bool) -> Option<ZonedExpression> {
+        let role = match expression.place {
+            Place::StoredColumn => {
+                // The role keeps the first word of the column's type.
+                Role::Stored(self.text(&expression.column_type).split(' ').next()?.to_owned())
+            }
+            // Without an index, the server keeps no result of a virtual column.
+            Place::VirtualColumn if !self.indexed.contains(&expression.name.to_lowercase()) => {
                 return None;
-            } else {
-                Converts::Nothing
-            };
-            // `sql` lets a query evaluate the expression. No query can evaluate `CAST(… AS … ARRAY)` of a multi-valued index, and
-            // `(NULL)` marks that.
-            let sql = if self.has_word(&expression.tokens, "ARRAY") {
-                "(NULL)"
-            } else {
-                self.text(&expression.tokens)
-            };
-            let inputs = inputs.into_iter().map(|column| column.name.clone()).collect();
-            Some(ZonedExpression {
-                name: expression.name.clone(),
-                role,
-                sql: sql.to_owned(),
-                inputs,
-                converts,
-            })
+            }
+            Place::VirtualColumn | Place::Index => Role::Indexed,
+            // On MariaDB the undo switches CHECKs off.
+            Place::Check if !mariadb => Role::Check,
+            Place::Check | Place::UnenforcedCheck => return None,
         };
-        self.all.iter().filter_map(zoned).collect()
+
+        // Find out which times it converts. A pure expression needs no entry. One with `Converts::Nothing` converts no time,
+        // but may depend on another setting, such as `sql_mode`.
+        let expanded = self.expanded(expression);
+        let inputs = self.inputs(&expanded);
+        let reads_text = inputs.iter().any(|column| {
+            matches!(column.kind, ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Json)
+        });
+        let may_parse_time = reads_text && self.has_word(&expanded, TIMES);
+        let converts = if self.has_word(&expanded, CONVERSIONS) || may_parse_time {
+            Converts::AnyTime
+        } else if inputs.iter().any(|column| column.kind == ColumnKind::Timestamp) {
+            Converts::TimestampColumns
+        } else if self.is_pure(&expanded, &inputs) {
+            return None;
+        } else {
+            Converts::Nothing
+        };
+        // `sql` lets a query evaluate the expression. No query can evaluate `CAST(… AS … ARRAY)` of a multi-valued index, and
+        // `(NULL)` marks that.
+        let sql =
+            if self.has_word(&expression.tokens, "ARRAY") { "(NULL)" } else { self.text(&expression.tokens) };
+        let inputs = inputs.into_iter().map(|column| column.name.clone()).collect();
+        Some(ZonedExpression { name: expression.name.clone(), role, sql: sql.to_owned(), inputs, converts })
     }
 }

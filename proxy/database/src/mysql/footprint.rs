@@ -25,8 +25,32 @@ use atone_sql::stored_code::{Code, OwnSearches, Searches, StoredCode};
 use mysql_async::{Conn, prelude::Queryable};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A schema and a name, in lower case.
-type Named = (String, String);
+/// The name of a table, view or routine, in lower case.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ObjectName {
+    schema: String,
+    name: String,
+}
+
+impl ObjectName {
+    /// Both arguments must be in lower case already.
+    fn new(schema: &str, name: &str) -> Self {
+        Self { schema: schema.to_owned(), name: name.to_owned() }
+    }
+
+    fn lowercase(schema: &str, name: &str) -> Self {
+        Self { schema: schema.to_lowercase(), name: name.to_lowercase() }
+    }
+}
+
+/// An object that a search of the graph visits.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Visit {
+    object: ObjectName,
+    /// Its rows may gain foreign-key references, as by an INSERT or UPDATE.
+    may_gain_references: bool,
+}
+
 /// The names and user variables in a definition, or None if it cannot be read.
 type Body = Option<Names>;
 
@@ -34,15 +58,15 @@ type Body = Option<Names>;
 #[derive(Debug, Default)]
 pub(crate) struct Footprint {
     /// The tables with each lower-case name, as lock keys name them.
-    tables: BTreeMap<Named, BTreeSet<String>>,
+    tables: BTreeMap<ObjectName, BTreeSet<String>>,
     /// Views and routines by name, triggers by table.
-    bodies: BTreeMap<Named, Vec<Body>>,
+    bodies: BTreeMap<ObjectName, Vec<Body>>,
     /// The same bodies in analysed form, which gives their searches.
     stored_code: StoredCode,
     /// The children of each table with cascading foreign keys.
-    children: BTreeMap<Named, Vec<Named>>,
+    children: BTreeMap<ObjectName, Vec<ObjectName>>,
     /// The tables that each table references.
-    parents: BTreeMap<Named, Vec<Named>>,
+    parents: BTreeMap<ObjectName, Vec<ObjectName>>,
     /// Procedures of any schema that may end the local transaction, directly or through a call.
     committing: BTreeSet<String>,
     /// Routines and views of any schema that contain a locking read, directly or indirectly.
@@ -57,31 +81,31 @@ impl Footprint {
     /// has the parents to which written rows may gain foreign-key references. If the statement only `deletes`, such references
     /// can come only from triggers and routines.
     pub(crate) fn reach(&self, names: &Names, schema: Option<&str>, deletes: bool) -> Reach {
-        // Walk the graph. `open` has the objects still to visit. The flag of each says whether its rows may gain foreign-key
-        // references. If so, its parents go into `found.referred`. A body may insert or update, so its objects always have the
-        // flag.
+        let Some(objects) = self.objects_named(names, schema) else { return Reach::Everything };
+        let mut to_visit =
+            Vec::from_iter(objects.into_iter().map(|object| Visit { object, may_gain_references: !deletes }));
+        let mut seen = BTreeSet::new();
         let mut found = Tables::default();
-        let mut seen: BTreeSet<(Named, bool)> = BTreeSet::new();
-        let mut open: Vec<(Named, bool)> = Vec::new();
-        if !self.name(names, schema, !deletes, &mut open) {
-            return Reach::Everything;
-        }
-        while let Some((named, refers)) = open.pop() {
-            if !seen.insert((named.clone(), refers)) {
+        while let Some(visit) = to_visit.pop() {
+            if !seen.insert(visit.clone()) {
                 continue;
             }
-            found.written.extend(self.spelt(&named));
-            if refers {
-                let parents = self.parents.get(&named).into_iter().flatten();
-                found.referred.extend(parents.flat_map(|parent| self.spelt(parent)));
+            let Visit { object, may_gain_references } = visit;
+            found.written.extend(self.catalog_spellings(&object));
+            if may_gain_references {
+                let parents = self.parents.get(&object).into_iter().flatten();
+                found.referred.extend(parents.flat_map(|parent| self.catalog_spellings(parent)));
             }
-            open.extend(self.children.get(&named).into_iter().flatten().map(|child| (child.clone(), refers)));
-            for body in self.bodies.get(&named).into_iter().flatten() {
-                let known =
-                    body.as_ref().is_some_and(|names| self.name(names, Some(&named.0), true, &mut open));
-                if !known {
+            for child in self.children.get(&object).into_iter().flatten() {
+                to_visit.push(Visit { object: child.clone(), may_gain_references });
+            }
+            for body in self.bodies.get(&object).into_iter().flatten() {
+                let Some(body) = body else { return Reach::Everything };
+                let Some(used) = self.objects_named(body, Some(&object.schema)) else {
                     return Reach::Everything;
-                }
+                };
+                // A body may insert or update, whatever the statement does.
+                to_visit.extend(used.into_iter().map(|object| Visit { object, may_gain_references: true }));
             }
         }
         Reach::Tables(found)
@@ -90,7 +114,7 @@ impl Footprint {
     /// The words and user variables of the views, routines and triggers that a statement with these names may reach. None if
     /// they cannot be determined.
     pub(crate) fn words_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<String>> {
-        let bodies = self.bodies_reached(names, schema)?.into_iter().flat_map(|named| &self.bodies[&named]);
+        let bodies = self.bodies_reached(names, schema)?.into_iter().flat_map(|object| &self.bodies[&object]);
         Some(bodies.flatten().flat_map(|body| &body.all).cloned().collect())
     }
 
@@ -105,31 +129,32 @@ impl Footprint {
     ) -> Searches {
         let Some(reached) = self.bodies_reached(names, schema) else { return Searches::Everywhere };
 
-        // The closure says which definitions the statement can reach at all. `None` stands for PostgreSQL's search path, which
-        // MySQL lacks.
-        self.stored_code.reach(
-            statement,
-            own,
-            &|schema, name| reached.contains(&(schema.to_owned(), name.to_owned())),
-            None,
-        )
+        let is_reached = |schema: &str, name: &str| reached.contains(&ObjectName::new(schema, name));
+        // Only PostgreSQL has a search path.
+        let search_path = None;
+        self.stored_code.reach(statement, own, &is_reached, search_path)
     }
 
     /// Like [`Self::searches_reached`], for the rows that the statement and its code may return or copy.
     pub(crate) fn reads_reached(&self, names: &Names, schema: Option<&str>, statement: &Code) -> Searches {
         let Some(reached) = self.bodies_reached(names, schema) else { return Searches::Everywhere };
-        let may_mean = |schema: &str, name: &str| reached.contains(&(schema.to_owned(), name.to_owned()));
-        self.stored_code.reads(statement, &may_mean, None).searches
+        let is_reached = |schema: &str, name: &str| reached.contains(&ObjectName::new(schema, name));
+        let search_path = None;
+        self.stored_code.reads(statement, &is_reached, search_path).searches
     }
 
     /// The views, routines and tables with triggers that these names may reach. `None` if a body is unreadable or has dynamic
     /// SQL.
-    fn bodies_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<Named>> {
-        let (mut seen, mut open) = (BTreeSet::new(), Vec::new());
-        self.name(names, schema, true, &mut open).then_some(())?;
-        while let Some((named, _)) = open.pop() {
-            for body in self.bodies.get(&named).filter(|_| seen.insert(named.clone())).into_iter().flatten() {
-                self.name(body.as_ref()?, Some(&named.0), true, &mut open).then_some(())?;
+    fn bodies_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<ObjectName>> {
+        let mut seen = BTreeSet::new();
+        let mut to_visit = self.objects_named(names, schema)?;
+        while let Some(object) = to_visit.pop() {
+            let Some(bodies) = self.bodies.get(&object) else { continue };
+            if !seen.insert(object.clone()) {
+                continue;
+            }
+            for body in bodies {
+                to_visit.extend(self.objects_named(body.as_ref()?, Some(&object.schema))?);
             }
         }
         Some(seen)
@@ -147,47 +172,58 @@ impl Footprint {
     }
 
     /// The tables with this lower-case name, as the catalog spells them.
-    fn spelt(&self, named: &Named) -> impl Iterator<Item = String> {
-        self.tables.get(named).into_iter().flatten().cloned()
+    fn catalog_spellings(&self, object: &ObjectName) -> impl Iterator<Item = String> {
+        self.tables.get(object).into_iter().flatten().cloned()
     }
 
     /// The unknown names, each as `schema.name`: columns, keywords, or objects created since the last load. The cache reloads the
     /// graph when it first meets such a name.
     pub(crate) fn missing(&self, names: &Names, schema: Option<&str>) -> Vec<String> {
-        let schemas = schema.into_iter().chain(names.qualifiers.iter().map(String::as_str));
-        let schemas: BTreeSet<&str> = schemas.collect();
-        let all: BTreeSet<&String> = names.all.iter().filter(|name| !is_number(name)).collect();
-        let pairs = schemas.iter().flat_map(|schema| all.iter().map(move |name| (*schema, *name)));
-        let known = |(schema, name): &(&str, &String)| {
-            let named = ((*schema).to_owned(), (*name).clone());
-            self.tables.contains_key(&named) || self.bodies.contains_key(&named)
-        };
-        pairs.filter(|pair| !known(pair)).map(|(schema, name)| format!("{schema}.{name}")).collect()
-    }
-
-    /// Adds every object that these names may denote to `open`, with the flag `refers`. Each word is tried in the default
-    /// `schema`, and in each schema that the text names.
-    ///
-    /// Returns false if the text may reach objects that it does not name: by dynamic SQL, through the schema `sys`, or by
-    /// dropping a schema.
-    fn name(&self, names: &Names, schema: Option<&str>, refers: bool, open: &mut Vec<(Named, bool)>) -> bool {
-        if names.all.iter().any(|n| DYNAMIC.contains(&n.as_str()))
-            || names.qualifiers.iter().any(|q| q == "sys")
-            || names.all.windows(2).any(drops_schema)
-        {
-            return false;
-        }
-        let schemas = schema.into_iter().chain(names.qualifiers.iter().map(String::as_str));
-        for schema in schemas.collect::<BTreeSet<_>>() {
-            for name in names.all.iter().collect::<BTreeSet<_>>() {
-                let named = (schema.to_owned(), name.clone());
-                if self.tables.contains_key(&named) || self.bodies.contains_key(&named) {
-                    open.push((named, refers));
+        let words: BTreeSet<&String> = names.all.iter().filter(|name| !is_number(name)).collect();
+        let mut missing = Vec::new();
+        for schema in possible_schemas(names, schema) {
+            for name in &words {
+                if !self.has(&ObjectName::new(schema, name)) {
+                    missing.push(format!("{schema}.{name}"));
                 }
             }
         }
-        true
+        missing
     }
+
+    /// Every object that these names may denote. Each word is tried in the default `schema`, and in each schema that the text
+    /// names. `None` if the text may reach objects that it does not name.
+    fn objects_named(&self, names: &Names, schema: Option<&str>) -> Option<Vec<ObjectName>> {
+        if may_reach_unnamed_objects(names) {
+            return None;
+        }
+        let mut objects = Vec::new();
+        for schema in possible_schemas(names, schema) {
+            for name in names.all.iter().collect::<BTreeSet<_>>() {
+                let object = ObjectName::new(schema, name);
+                if self.has(&object) {
+                    objects.push(object);
+                }
+            }
+        }
+        Some(objects)
+    }
+
+    fn has(&self, object: &ObjectName) -> bool {
+        self.tables.contains_key(object) || self.bodies.contains_key(object)
+    }
+}
+
+/// The schemas in which a text may name objects: the default one, and each word before a dot.
+fn possible_schemas<'n>(names: &'n Names, default: Option<&'n str>) -> BTreeSet<&'n str> {
+    default.into_iter().chain(names.qualifiers.iter().map(String::as_str)).collect()
+}
+
+/// Whether a text has dynamic SQL, uses the schema `sys`, or drops a schema.
+fn may_reach_unnamed_objects(names: &Names) -> bool {
+    names.all.iter().any(|word| DYNAMIC.contains(&word.as_str()))
+        || names.qualifiers.iter().any(|qualifier| qualifier == "sys")
+        || names.all.windows(2).any(drops_schema)
 }
 
 /// Whether two adjacent words drop a schema, and so affect tables that the statement does not name.
@@ -196,7 +232,7 @@ fn drops_schema(words: &[String]) -> bool {
 }
 
 /// The SQL condition that a schema belongs to an application, and not to the server.
-const OURS: &str = "NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
+const IS_USER_SCHEMA: &str = "NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
 
 /// Reads the whole graph from the catalog.
 pub(super) async fn read(
@@ -204,45 +240,47 @@ pub(super) async fn read(
     definitions: &Definitions,
     mariadb: bool,
 ) -> Result<Footprint, mysql_async::Error> {
-    let mut all = Footprint::default();
+    let mut graph = Footprint::default();
 
     // List the routines and tables.
     let objects: Vec<(bool, String, String)> = conn
         .query(format!(
-            "SELECT FALSE, ROUTINE_SCHEMA, ROUTINE_NAME FROM information_schema.ROUTINES WHERE ROUTINE_SCHEMA {OURS} \
-             UNION ALL SELECT TRUE, TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA {OURS}"
+            "SELECT FALSE, ROUTINE_SCHEMA, ROUTINE_NAME FROM information_schema.ROUTINES WHERE ROUTINE_SCHEMA {IS_USER_SCHEMA} \
+             UNION ALL SELECT TRUE, TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA {IS_USER_SCHEMA}"
         ))
         .await?;
-    let listed = BTreeSet::from_iter(objects.iter().map(|(_, schema, name)| lower(schema, name)));
+    let listed =
+        BTreeSet::from_iter(objects.iter().map(|(_, schema, name)| ObjectName::lowercase(schema, name)));
     for (_, schema, table) in objects.into_iter().filter(|(is_table, ..)| *is_table) {
         let full = format!("{schema}.{table}");
-        all.tables.entry(lower(&schema, &table)).or_default().insert(full);
+        graph.tables.entry(ObjectName::lowercase(&schema, &table)).or_default().insert(full);
     }
 
     // Read the bodies. A row has the kind, the schema, the owner, the object's own name, its time of creation, its text, and a
     // trigger's timing and event. The *owner* is the name by which a statement reaches the body: the table for a trigger, and
     // otherwise the object itself.
-    type Body = (String, String, String, String, Option<String>, Option<String>, String);
-    let bodies: Vec<Body> = conn
+    type BodyRow = (String, String, String, String, Option<String>, Option<String>, String);
+    let bodies: Vec<BodyRow> = conn
         .query(format!(
             "SELECT 'VIEW', TABLE_SCHEMA, TABLE_NAME, TABLE_NAME, NULL, VIEW_DEFINITION, '' \
-             FROM information_schema.VIEWS WHERE TABLE_SCHEMA {OURS} \
+             FROM information_schema.VIEWS WHERE TABLE_SCHEMA {IS_USER_SCHEMA} \
              UNION ALL SELECT CONCAT(ROUTINE_TYPE), ROUTINE_SCHEMA, ROUTINE_NAME, ROUTINE_NAME, CAST(CREATED AS CHAR), ROUTINE_DEFINITION, '' \
-             FROM information_schema.ROUTINES WHERE ROUTINE_SCHEMA {OURS} \
+             FROM information_schema.ROUTINES WHERE ROUTINE_SCHEMA {IS_USER_SCHEMA} \
              UNION ALL SELECT 'TRIGGER', TRIGGER_SCHEMA, EVENT_OBJECT_TABLE, TRIGGER_NAME, CAST(CREATED AS CHAR), ACTION_STATEMENT, \
              CONCAT(ACTION_TIMING, ' ', EVENT_MANIPULATION) \
-             FROM information_schema.TRIGGERS WHERE TRIGGER_SCHEMA {OURS}"
+             FROM information_schema.TRIGGERS WHERE TRIGGER_SCHEMA {IS_USER_SCHEMA}"
         ))
         .await?;
 
     // Analyse each body. `declared` has what a body does not show: a routine's parameters, and the columns of a trigger's table.
     let declared = Declarations::read(conn).await?;
 
-    // Two lists are settled after this loop. `procedures` have no commit of their own, but may call a procedure that has.
-    // `readers` are the views and routines, which may have or reach a locking read.
-    let (mut procedures, mut readers) = (Vec::new(), Vec::new());
-    for (kind, schema, owner, name, created, shown, fired) in bodies {
-        let named = lower(&schema, &owner);
+    // The procedures that have no commit of their own, but may call a procedure that has.
+    let mut procedures = Vec::new();
+    // The views and routines, which may have or reach a locking read.
+    let mut readers = Vec::new();
+    for (kind, schema, owner, name, created, shown, timing_and_event) in bodies {
+        let object = ObjectName::lowercase(&schema, &owner);
         let (text, mode) = if kind == "VIEW" {
             // The server prints a view's text itself, with backslash escapes, so the default `sql_mode` reads it.
             (shown.unwrap_or_default(), SqlMode::default())
@@ -257,44 +295,54 @@ pub(super) async fn read(
         match &body {
             // The server lets none of these commit. A procedure that cannot be read may.
             _ if ["VIEW", "FUNCTION", "TRIGGER"].contains(&&*kind) => {}
-            Some(names) if !commits() => procedures.push((named.1.clone(), names.clone())),
-            Some(_) | None => drop(all.committing.insert(named.1.clone())),
+            Some(names) if !commits() => procedures.push((object.name.clone(), names.clone())),
+            Some(_) | None => {
+                graph.committing.insert(object.name.clone());
+            }
         }
-        readers.extend(body.clone().filter(|_| kind != "TRIGGER").map(|names| (named.1.clone(), names)));
+        if kind != "TRIGGER"
+            && let Some(names) = &body
+        {
+            readers.push((object.name.clone(), names.clone()));
+        }
         let definition = match kind.as_str() {
             "VIEW" => stored_code::view(&text),
-            "TRIGGER" => declared.trigger(&schema, &owner, &fired, &text, mode),
+            "TRIGGER" => declared.trigger(&schema, &owner, &timing_and_event, &text, mode),
             _ => declared.routine(&schema, &owner, &kind, &text, mode),
         };
-        all.stored_code.add(&schema, &owner, definition);
+        graph.stored_code.add(&schema, &owner, definition);
         // An object that is newer than the list may use tables that are not on it. It is left out, so `missing` reports its name,
         // and the graph is read again.
-        if listed.contains(&named) {
-            all.bodies.entry(named).or_default().push(body);
+        if listed.contains(&object) {
+            graph.bodies.entry(object).or_default().push(body);
         }
     }
 
     // A procedure also commits if it calls one that does. Likewise a locking read passes to all that use its routine or view.
-    while let Some(at) = procedures.iter().position(|(_, names)| all.commits(names)) {
-        all.committing.insert(procedures.swap_remove(at).0);
+    while let Some(at) = procedures.iter().position(|(_, names)| graph.commits(names)) {
+        let (name, _) = procedures.swap_remove(at);
+        graph.committing.insert(name);
     }
     loop {
-        let found: Vec<_> = readers.extract_if(.., |(_, names)| all.locks(names)).collect();
+        let found: Vec<_> = readers.extract_if(.., |(_, names)| graph.locks(names)).collect();
         if found.is_empty() {
             break;
         }
-        all.locking.extend(found.into_iter().map(|(name, _)| name));
+        graph.locking.extend(found.into_iter().map(|(name, _)| name));
     }
 
     // Add the foreign keys. `writes` says that a change of the parent writes the child, as by CASCADE or SET NULL.
-    for Link { child, parent, writes } in foreign_keys::links(conn, mariadb).await? {
-        let (child, parent) = (lower(&child.0, &child.1), lower(&parent.0, &parent.1));
-        all.parents.entry(child.clone()).or_default().push(parent.clone());
+    for Link { child: (child_schema, child_name), parent: (parent_schema, parent_name), writes } in
+        foreign_keys::links(conn, mariadb).await?
+    {
+        let child = ObjectName::lowercase(&child_schema, &child_name);
+        let parent = ObjectName::lowercase(&parent_schema, &parent_name);
+        graph.parents.entry(child.clone()).or_default().push(parent.clone());
         if writes {
-            all.children.entry(parent).or_default().push(child);
+            graph.children.entry(parent).or_default().push(child);
         }
     }
-    Ok(all)
+    Ok(graph)
 }
 
 /// The words and user variables of a body. `None` if it cannot be lexed.
@@ -302,10 +350,6 @@ fn names_of(text: &str, mode: SqlMode) -> Option<Names> {
     let mut names = names_in(text.as_bytes(), mode)?;
     names.all.extend(variables_in(text.as_bytes(), mode));
     Some(names)
-}
-
-fn lower(schema: &str, name: &str) -> Named {
-    (schema.to_lowercase(), name.to_lowercase())
 }
 
 #[cfg(test)]
@@ -326,19 +370,19 @@ mod tests {
     #[test]
     fn dependencies_are_followed() {
         let mut all = Footprint::default();
-        let named = |name: &str| ("shop".to_owned(), name.to_owned());
+        let object = |name: &str| ObjectName::new("shop", name);
         for table in ["T", "parent", "child", "log", "other"] {
-            all.tables.insert(named(&table.to_lowercase()), [format!("shop.{table}")].into());
+            all.tables.insert(object(&table.to_lowercase()), [format!("shop.{table}")].into());
         }
-        all.children.insert(named("parent"), vec![named("child")]);
-        all.parents.insert(named("child"), vec![named("parent")]);
-        all.parents.insert(named("log"), vec![named("other")]);
-        all.bodies.insert(named("child"), vec![Some(names("BEGIN INSERT INTO log VALUES (1); END"))]);
-        all.bodies.insert(named("vw"), vec![Some(names("select * from `shop`.`parent`"))]);
-        all.bodies.insert(named("p"), vec![Some(names("UPDATE t SET v = 1"))]);
-        all.bodies.insert(named("loops"), vec![Some(names("CALL loops(); CALL p()"))]);
-        all.bodies.insert(named("hidden"), vec![None]);
-        all.bodies.insert(named("dynamic"), vec![Some(names("PREPARE s FROM @x; EXECUTE s"))]);
+        all.children.insert(object("parent"), vec![object("child")]);
+        all.parents.insert(object("child"), vec![object("parent")]);
+        all.parents.insert(object("log"), vec![object("other")]);
+        all.bodies.insert(object("child"), vec![Some(names("BEGIN INSERT INTO log VALUES (1); END"))]);
+        all.bodies.insert(object("vw"), vec![Some(names("select * from `shop`.`parent`"))]);
+        all.bodies.insert(object("p"), vec![Some(names("UPDATE t SET v = 1"))]);
+        all.bodies.insert(object("loops"), vec![Some(names("CALL loops(); CALL p()"))]);
+        all.bodies.insert(object("hidden"), vec![None]);
+        all.bodies.insert(object("dynamic"), vec![Some(names("PREPARE s FROM @x; EXECUTE s"))]);
         for (sql, found) in [
             ("REPLACE INTO t VALUES (1)", Some("shop.T")),
             ("UPDATE vw SET a = 1", Some("shop.child shop.log shop.parent > shop.other shop.parent")),

@@ -14,13 +14,13 @@ const ON_DELETE_SET_NULL: u32 = 2;
 const ON_DELETE: u32 = 1 | ON_DELETE_SET_NULL;
 const ON_UPDATE: u32 = 4 | 8;
 
-/// The foreign keys from and to the table `named`, given as schema and name.
+/// The foreign keys from and to the table `table_name`, given as schema and name.
 pub(super) async fn of_table(
     conn: &mut Conn,
     mariadb: bool,
-    named: (&str, &str),
+    table_name: (&str, &str),
 ) -> Result<ForeignKeys, mysql_async::Error> {
-    if mariadb { of_innodb(conn, named).await } else { of_dictionary(conn, named).await }
+    if mariadb { of_innodb(conn, table_name).await } else { of_dictionary(conn, table_name).await }
 }
 
 /// A foreign key's tables, without its columns.
@@ -34,8 +34,10 @@ pub(super) struct Link {
 /// All foreign keys of the server.
 pub(super) async fn links(conn: &mut Conn, mariadb: bool) -> Result<Vec<Link>, mysql_async::Error> {
     let query = if mariadb {
-        let [child_schema, child, schema, table] =
-            [("FOR_NAME", 1), ("FOR_NAME", -1), ("REF_NAME", 1), ("REF_NAME", -1)].map(|(n, at)| part(n, at));
+        let child_schema = schema_in("FOR_NAME");
+        let child = table_in("FOR_NAME");
+        let schema = schema_in("REF_NAME");
+        let table = table_in("REF_NAME");
         let writes = ON_DELETE | ON_UPDATE;
         format!(
             "SELECT {schema}, {table}, {child_schema}, {child}, TYPE & {writes} <> 0 FROM information_schema.INNODB_SYS_FOREIGN"
@@ -55,14 +57,23 @@ pub(super) async fn links(conn: &mut Conn, mariadb: bool) -> Result<Vec<Link>, m
     Ok(rows.into_iter().map(link).collect())
 }
 
-/// SQL for the schema (`at` is 1) or the table (`at` is -1) in one of InnoDB's names. Those are stored as `schema/table` in the
-/// filename encoding, which the server can decode.
-fn part(name: &str, at: i8) -> String {
-    format!("CONVERT(CONVERT(SUBSTRING_INDEX({name}, '/', {at}) USING binary) USING filename)")
+/// SQL for the schema in a column that has one of InnoDB's names. Those are stored as `schema/table`.
+fn schema_in(column: &str) -> String {
+    decoded(&format!("SUBSTRING_INDEX({column}, '/', 1)"))
+}
+
+/// Like [`schema_in`], for the table.
+fn table_in(column: &str) -> String {
+    decoded(&format!("SUBSTRING_INDEX({column}, '/', -1)"))
+}
+
+/// SQL that decodes a name from the filename encoding.
+fn decoded(name: &str) -> String {
+    format!("CONVERT(CONVERT({name} USING binary) USING filename)")
 }
 
 /// MySQL: reads a table's foreign keys from the data dictionary's views.
-async fn of_dictionary(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, mysql_async::Error> {
+async fn of_dictionary(conn: &mut Conn, table_name: (&str, &str)) -> Result<ForeignKeys, mysql_async::Error> {
     // One query per direction: the dictionary has no index for both.
     let query = |schema: &str, table: &str| {
         format!(
@@ -74,22 +85,20 @@ async fn of_dictionary(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKe
              WHERE r.{schema} = ? AND r.{table} = ?"
         )
     };
-    let (here, own) = (
-        query("UNIQUE_CONSTRAINT_SCHEMA", "REFERENCED_TABLE_NAME"),
-        query("CONSTRAINT_SCHEMA", "TABLE_NAME"),
-    );
+    let to_table = query("UNIQUE_CONSTRAINT_SCHEMA", "REFERENCED_TABLE_NAME");
+    let from_table = query("CONSTRAINT_SCHEMA", "TABLE_NAME");
 
-    // `here` finds the keys that reference the table, and `own` its own keys. Each row is one column of a key, in the key's
-    // order.
-    let both = format!("{here} UNION {own} ORDER BY 1, 2, 10");
+    // Each row is one column of a key, in the key's order.
+    let both = format!("{to_table} UNION {from_table} ORDER BY 1, 2, 10");
     type Column = (String, String, String, String, String, String, String, String, String, u32);
-    let rows: Vec<Column> = conn.query(with_values(both, (named.0, named.1, named.0, named.1))).await?;
+    let (schema, table) = table_name;
+    let rows: Vec<Column> = conn.query(with_values(both, (schema, table, schema, table))).await?;
     let writes = |rule: &str| !matches!(rule, "RESTRICT" | "NO ACTION");
-    let mut found: BTreeMap<(String, String), Key> = BTreeMap::new();
+    let mut found: BTreeMap<(String, String), ForeignKey> = BTreeMap::new();
     for row in rows {
         let (schema, constraint, table, on_delete, on_update, column, referenced, parent_schema, parent, _) =
             row;
-        let key = found.entry((schema.clone(), constraint)).or_insert_with(|| Key {
+        let key = found.entry((schema.clone(), constraint)).or_insert_with(|| ForeignKey {
             child: (schema, table),
             parent: (parent_schema, parent),
             columns: Vec::new(),
@@ -99,24 +108,25 @@ async fn of_dictionary(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKe
         });
         key.columns.push((column, referenced));
     }
-    Ok(sorted(found.into_values(), named))
+    Ok(by_direction(found.into_values(), table_name))
 }
 
 /// MariaDB: reads a table's foreign keys from InnoDB's own dictionary.
-async fn of_innodb(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, mysql_async::Error> {
+async fn of_innodb(conn: &mut Conn, table_name: (&str, &str)) -> Result<ForeignKeys, mysql_async::Error> {
     let keys: Vec<(String, String, String, String, String, u32, usize)> = conn
         .query(format!(
             "SELECT ID, {}, {}, {}, {}, TYPE, N_COLS FROM information_schema.INNODB_SYS_FOREIGN ORDER BY ID",
-            part("FOR_NAME", 1),
-            part("FOR_NAME", -1),
-            part("REF_NAME", 1),
-            part("REF_NAME", -1)
+            schema_in("FOR_NAME"),
+            table_in("FOR_NAME"),
+            schema_in("REF_NAME"),
+            table_in("REF_NAME")
         ))
         .await?;
     let mut found = Vec::new();
     for (id, child_schema, child_table, parent_schema, parent_table, rules, count) in keys {
-        let (child, parent) = ((child_schema, child_table), (parent_schema, parent_table));
-        if [&child, &parent].iter().all(|end| (end.0.as_str(), end.1.as_str()) != named) {
+        let child = (child_schema, child_table);
+        let parent = (parent_schema, parent_table);
+        if !is_table(&child, table_name) && !is_table(&parent, table_name) {
             continue;
         }
         let mut columns: Vec<(String, String)> = conn
@@ -130,11 +140,12 @@ async fn of_innodb(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, 
         if columns.len() != count {
             columns = columns_in_table(conn, &child, &id).await?;
         }
-        let (on_delete, on_update) = (rules & ON_DELETE != 0, rules & ON_UPDATE != 0);
+        let on_delete = rules & ON_DELETE != 0;
+        let on_update = rules & ON_UPDATE != 0;
         let sets_null = rules & ON_DELETE_SET_NULL != 0;
-        found.push(Key { child, parent, columns, on_delete, sets_null, on_update });
+        found.push(ForeignKey { child, parent, columns, on_delete, sets_null, on_update });
     }
-    Ok(sorted(found.into_iter(), named))
+    Ok(by_direction(found.into_iter(), table_name))
 }
 
 /// The columns of a foreign key whose id is ambiguous. Since MariaDB 12.1 the id is only the key's name, which
@@ -158,7 +169,7 @@ async fn columns_in_table(
 }
 
 /// A foreign key with both tables, and pairs of referencing and referenced column.
-struct Key {
+struct ForeignKey {
     child: (String, String),
     parent: (String, String),
     columns: Vec<(String, String)>,
@@ -170,16 +181,19 @@ struct Key {
     on_update: bool,
 }
 
+fn is_table((schema, name): &(String, String), wanted: (&str, &str)) -> bool {
+    (schema.as_str(), name.as_str()) == wanted
+}
+
 /// Sorts foreign keys by direction, into the table's `parents` and `children`. A self-reference counts as both. The `oid` is 0,
 /// because only PostgreSQL has one.
-fn sorted(keys: impl Iterator<Item = Key>, named: (&str, &str)) -> ForeignKeys {
+fn by_direction(keys: impl Iterator<Item = ForeignKey>, table_name: (&str, &str)) -> ForeignKeys {
     let mut found = ForeignKeys::default();
-    let here = |end: &(String, String)| (end.0.as_str(), end.1.as_str()) == named;
-    for Key { child, parent, columns, on_delete, sets_null, on_update } in keys {
-        if here(&child) {
+    for ForeignKey { child, parent, columns, on_delete, sets_null, on_update } in keys {
+        if is_table(&child, table_name) {
             found.parents.push(Parent { table: parent.clone(), oid: 0, columns: columns.clone() });
         }
-        if here(&parent) {
+        if is_table(&parent, table_name) {
             found.children.push(Reference { child, oid: 0, columns, on_delete, sets_null, on_update });
         }
     }

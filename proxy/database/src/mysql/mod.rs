@@ -118,21 +118,21 @@ impl MySql {
         let mut conn = connector.connect().await?;
         let started = start(&mut conn, name, account).await;
         close_quietly(conn).await;
-        let (settings, lineage, primary_info) = started?;
+        let Started { settings, lineage, primary_info } = started?;
         settings.examine_lock_waits(name).log(name);
         if let Some(finding) = PoolLimits::diagnose_connection_limit(name, account, settings.connection_limit)
         {
             finding.log(name);
         }
-        let (mariadb, limits) = (settings.is_mariadb(), PoolLimits::new(account, settings.connection_limit));
+        let mariadb = settings.is_mariadb();
+        let limits = PoolLimits::new(account, settings.connection_limit);
         let pools = Pools::new(&connector.options(), limits, mariadb, &primary_info.primary);
         let catalog = Catalog::new(mariadb, account.schemas.clone());
         let grants = grants::Grants::default();
         let primary = Primary::new(primary_info, pools);
-        let (name, user) = (name.to_owned(), Reloadable::new(account.user.clone()));
         Ok(Self {
-            name,
-            user,
+            name: name.to_owned(),
+            user: Reloadable::new(account.user.clone()),
             connector: Reloadable::new(connector),
             limits: Reloadable::new(limits),
             read_only: account.read_only,
@@ -228,7 +228,7 @@ impl MySql {
     }
 
     /// Runs a query with `CATALOG_TIMEOUT`. All sessions may be waiting for its result, and a dead host never replies.
-    async fn in_time<T>(
+    async fn with_catalog_timeout<T>(
         &self,
         reading: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T, BackendError> {
@@ -276,38 +276,38 @@ impl MySql {
         table: &Table,
         rows: &[&Captured],
     ) -> Result<Vec<Captured>, BackendError> {
-        let ((mut conn, _), mut found) = (self.connection().await?, Vec::new());
+        let (mut conn, _) = self.connection().await?;
         // DDL may be waiting for the caller's transaction, and this read would queue behind it. So it waits for at most a second.
         conn.query_drop("SET SESSION lock_wait_timeout = 1").await.map_err(|e| self.wrap(e))?;
-        for query in
-            mysql_images::image_without_lock(table, &mysql_images::keys_of(table, rows.iter().copied()))
-                .unwrap_or_default()
-        {
+        let keys = mysql_images::keys_of(table, rows.iter().copied());
+        let mut found = Vec::new();
+        for query in mysql_images::image_without_lock(table, &keys).unwrap_or_default() {
             let read: Vec<mysql_async::Row> = conn.query(query).await.map_err(|e| self.wrap(e))?;
-            found.extend(read.into_iter().filter_map(|row| {
-                mysql_images::decode(table, row.unwrap().into_iter().map(reads::bytes).collect())
-            }));
+            for row in read {
+                let values = row.unwrap().into_iter().map(reads::bytes).collect();
+                found.extend(mysql_images::decode(table, values));
+            }
         }
         Ok(found)
     }
 
-    /// The names through which a read may write. The cached list is used if it knows the statement's names, unless `now` asks for
+    /// The names through which a read may write. The cached list is used if it knows the statement's names, unless `must_be_fresh` asks for
     /// a fresh one. `schema` is the session's default in lower case, if known.
     pub async fn writers(
         &self,
         names: &Names,
         schema: Option<&str>,
-        now: bool,
+        must_be_fresh: bool,
     ) -> Result<Arc<writers::Writers>, BackendError> {
         let read = async || self.read_writers(self.catalog.had_writing_views()).await;
-        self.catalog.writers.get(now, |known| known.missing(names, schema), read).await
+        self.catalog.writers.get(must_be_fresh, |known| known.missing(names, schema), read).await
     }
 
     /// Reads the names for `writers` from the server. Reading the views can be slow, so it is skipped unless there are stored
     /// functions, or `may_lock` says that a view may lock rows.
     #[dyn_future]
     async fn read_writers(&self, may_lock: bool) -> Result<writers::Writers, BackendError> {
-        self.in_time(async {
+        self.with_catalog_timeout(async {
             let (mut conn, _) = self.query_connection().await?;
             writers::read(&mut conn, &self.definitions, may_lock).await.map_err(|e| self.wrap(e))
         })
@@ -317,15 +317,18 @@ impl MySql {
     /// Looks for views that write or lock, while none is known. Plain reads skip [`Self::writers`] in that state, so without this
     /// refresh they would never find the first one.
     pub(crate) async fn refresh_side_effects(&self) -> Result<(), BackendError> {
-        if !self.catalog.had_writing_views() {
-            let (asked, now) = (Instant::now(), self.read_writers(true).await?);
+        if self.catalog.had_writing_views() {
+            return Ok(());
+        }
+        let asked = Instant::now();
+        let may_lock = true;
+        let current = self.read_writers(may_lock).await?;
 
-            // If such a view has appeared, drop the cached list. Otherwise extend its life, provided that it equals the new one.
-            if now.has_views() {
-                self.catalog.writers.forget()
-            } else {
-                self.catalog.writers.renew(asked, &now)
-            }
+        // If such a view has appeared, drop the cached list. Otherwise extend its life, provided that it equals the new one.
+        if current.has_views() {
+            self.catalog.writers.forget();
+        } else {
+            self.catalog.writers.renew(asked, &current);
         }
         Ok(())
     }
@@ -402,33 +405,33 @@ impl MySql {
         schema: Option<&str>,
     ) -> Result<Arc<footprint::Footprint>, BackendError> {
         let read = async || {
-            self.in_time(async {
+            self.with_catalog_timeout(async {
                 let (mut conn, _) = self.query_connection().await?;
                 footprint::read(&mut conn, &self.definitions, self.mariadb).await.map_err(|e| self.wrap(e))
             })
             .await
         };
 
-        // `false` does not demand a fresh graph.
-        self.catalog.footprint.get(false, |known| known.missing(names, schema), read).await
+        let must_be_fresh = false;
+        self.catalog.footprint.get(must_be_fresh, |known| known.missing(names, schema), read).await
     }
 
     /// The name of a table whose definition, triggers or foreign keys have changed since its entry was read, if any.
     ///
-    /// The caller has held the tables' locks since `locked`. `opened` is the server's count of opened tables, read under those
+    /// The caller has held the tables' locks since `locked_since`. `opened_tables` is the server's count of opened tables, read under those
     /// locks. Each entry remembers in `confirmed` at which count and version it was last found unchanged. The server must open a
     /// table again after DDL, so an unchanged count rules DDL out. The tests go from cheap to costly: that count, the schema
     /// version (see `version`), and then the whole definition.
     pub async fn changed(
         &self,
         tables: &[Arc<Entry>],
-        locked: Instant,
-        opened: Option<NonZeroU64>,
+        locked_since: Instant,
+        opened_tables: Option<NonZeroU64>,
     ) -> Result<Option<String>, BackendError> {
-        if tables.iter().all(|entry| entry.confirmed.is_at_count(opened)) {
+        if tables.iter().all(|entry| entry.confirmed.is_at_count(opened_tables)) {
             return Ok(None);
         }
-        let version = self.schema_version(locked).await;
+        let version = self.schema_version(locked_since).await;
         for entry in tables.iter().filter(|entry| !entry.confirmed.is_at(version)) {
             let (mut conn, _) = self.query_connection().await?;
             if !self.catalog.unchanged(&mut conn, entry).await.map_err(|e| self.wrap(e))? {
@@ -437,7 +440,7 @@ impl MySql {
             }
             entry.confirmed.set(version);
         }
-        tables.iter().for_each(|entry| entry.confirmed.set_count(opened));
+        tables.iter().for_each(|entry| entry.confirmed.set_count(opened_tables));
         Ok(None)
     }
 
@@ -482,15 +485,18 @@ impl MySql {
     }
 }
 
-/// Checks the server and prepares the schema. Returns its settings, its lineage and its identity.
+/// What the first connection learns about a server.
+struct Started {
+    settings: ServerSettings,
+    lineage: Lineage,
+    primary_info: PrimaryInfo,
+}
+
+/// Checks the server and prepares the schema.
 ///
 /// Nothing is written to a server that turns out to be read-only. If it has the schema, it is refused until it is promoted.
 /// Otherwise the start fails.
-async fn start(
-    conn: &mut Conn,
-    name: &str,
-    account: &Account,
-) -> Result<(ServerSettings, Lineage, PrimaryInfo), BackendError> {
+async fn start(conn: &mut Conn, name: &str, account: &Account) -> Result<Started, BackendError> {
     let read_only = account.read_only;
     privileges::check(conn, name, &account.schemas.0).await?;
     let settings = ServerSettings::read(conn, name).await?;
@@ -517,5 +523,5 @@ async fn start(
     let primary = primary.map_err(|source| BackendError::database(name, source))?;
 
     // Only PostgreSQL has an `alias`, a second identity of the same server. `refused` says why this server cannot be the primary.
-    Ok((settings, lineage, PrimaryInfo { primary, alias: None, refused }))
+    Ok(Started { settings, lineage, primary_info: PrimaryInfo { primary, alias: None, refused } })
 }

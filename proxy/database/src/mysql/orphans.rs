@@ -34,12 +34,12 @@ pub(super) fn same_value_query(table: &Table, reference: &Reference, row: &Row) 
     matching(table, row, &name, reference.columns.iter().map(|(_, own)| (own, own)).collect())
 }
 
-/// The query for the rows of the table `other` that have this row's values. Each of the `pairs` has a column of `table`, and the
-/// column of `other` that must equal it. `None` if one of the values is NULL.
+/// The query for the rows of another table that have this row's values. Each of the `pairs` has a column of `table`, and the
+/// other table's column that must equal it. `None` if one of the values is NULL.
 fn matching(
     table: &Table,
     row: &Row,
-    other: &(String, String),
+    (other_schema, other_name): &(String, String),
     pairs: Vec<(&String, &String)>,
 ) -> Option<String> {
     let literal = |(own, _): &(&String, &String)| {
@@ -50,8 +50,8 @@ fn matching(
     let columns: Vec<&str> = pairs.iter().map(|(_, theirs)| theirs.as_str()).collect();
     Some(format!(
         "SELECT 1 FROM {}.{} WHERE {}",
-        identifier(&other.0),
-        identifier(&other.1),
+        identifier(other_schema),
+        identifier(other_name),
         has_values(&columns, &[value])
     ))
 }

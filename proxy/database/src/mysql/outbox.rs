@@ -85,7 +85,7 @@ impl MySql {
     pub(crate) async fn migrate_outbox(&self) -> Result<(), BackendError> {
         let mut conn = self.connector.get().connect().await?;
         let migrated = self
-            .in_time(async {
+            .with_catalog_timeout(async {
                 for sql in MIGRATION {
                     conn.query_drop(sql).await.map_err(|error| self.wrap(error))?;
                 }
@@ -98,7 +98,7 @@ impl MySql {
 
     /// Runs a query, and returns its rows as text with the identity of the server. NULL becomes an empty string.
     pub(crate) async fn select_text(&self, sql: &str) -> Result<(Vec<Vec<String>>, Arc<str>), BackendError> {
-        self.in_time(async {
+        self.with_catalog_timeout(async {
             let (mut conn, primary) = self.query_connection().await?;
             let rows: Vec<Row> = conn.query(sql).await.map_err(|error| self.wrap(error))?;
             let text = |value| match value {
@@ -115,7 +115,7 @@ impl MySql {
 
     /// Runs a write, and returns the number of changed rows. If `server` is given, the primary must have that identity.
     pub(crate) async fn change(&self, server: Option<&str>, sql: &str) -> Result<u64, BackendError> {
-        self.in_time(async {
+        self.with_catalog_timeout(async {
             let (mut conn, primary) = self.write_connection().await?;
             BackendError::require_server(&self.name, server, &primary)?;
             conn.query_drop(sql).await.map_err(|error| self.wrap(error))?;

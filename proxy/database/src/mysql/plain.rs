@@ -66,7 +66,9 @@ pub(super) fn unlisted_property(created: &str) -> Option<String> {
 
         // Look only at the column and key definitions, and at the table's options. Skip `CREATE TABLE name` and all other
         // parentheses.
-        if groups == 0 || depth > 1 || depth == 1 && groups > 1 {
+        let is_in_definitions = depth == 1 && groups == 1;
+        let is_in_options = depth <= 0 && groups > 0;
+        if !is_in_definitions && !is_in_options {
             continue;
         }
         let word = text[token.span()].trim_matches('`');
@@ -86,8 +88,9 @@ pub(super) fn unlisted_property(created: &str) -> Option<String> {
 
         // A word needs no listing if it is a column's type, which is checked elsewhere, or the value of an option.
         let is_type = previous.kind == Kind::Quoted && starts_definition(at - 1);
-        let is_value = previous.is_punct(sql, b'=')
-            || depth == 1 && previous.kind == Kind::Word && is_among(&text[previous.span()], BEFORE_VALUES);
+        let follows_keyword =
+            depth == 1 && previous.kind == Kind::Word && is_among(&text[previous.span()], BEFORE_VALUES);
+        let is_value = previous.is_punct(sql, b'=') || follows_keyword;
         let is_listed = [OF_COLUMNS, OF_KEYS, OF_TABLES].iter().any(|list| is_among(word, list));
         if (token.kind == Kind::Word || is_option) && !is_type && !is_value && !is_listed {
             return Some(format!(

@@ -68,7 +68,7 @@ impl MySql {
             let Routine { kind, schema, name } = &routine;
 
             // `in_time` gives the query a timeout.
-            let why = match effects_of(self.in_time(self.show_create(&routine)).await?) {
+            let why = match effects_of(self.with_catalog_timeout(self.show_create(&routine)).await?) {
                 Ok(effects) => {
                     open.extend(Routine::called_by(&effects, schema, writers));
                     self.own_refusal(&effects, schema, writers, rules).await?

@@ -132,14 +132,12 @@ impl Tx {
         let read = format!(
             "SELECT status, parts, record FROM {UNDO_LOG} WHERE xid = '{xid}' AND branch_id = {branch} AND part = 0 FOR UPDATE"
         );
-        let Some(row) =
-            self.batch(&["START TRANSACTION".into(), insert, read]).await?.into_iter().flatten().next()
-        else {
-            return Ok(None);
-        };
+        let results = self.batch(&["START TRANSACTION".into(), insert, read]).await?;
+        let Some(row) = results.into_iter().flatten().next() else { return Ok(None) };
         let (status, parts, record): (_, u16, _) =
             mysql_async::from_row_opt(row).map_err(|e| self.wrap(mysql_async::Error::Other(Box::new(e))))?;
-        (self.has_one_part, self.record) = (parts == 1, (parts == 1).then_some(record));
+        self.has_one_part = parts == 1;
+        self.record = self.has_one_part.then_some(record);
         Ok(Some(status))
     }
 
@@ -167,10 +165,11 @@ impl Tx {
         let mark = format!(
             "UPDATE {UNDO_LOG} SET status = 'UNDONE', record = IF(parts = 1, record, '') WHERE {parts} = 0"
         );
-        [mark]
-            .into_iter()
-            .chain((!self.has_one_part).then(|| format!("DELETE FROM {UNDO_LOG} WHERE {parts} > 0")))
-            .collect()
+        let mut statements = vec![mark];
+        if !self.has_one_part {
+            statements.push(format!("DELETE FROM {UNDO_LOG} WHERE {parts} > 0"));
+        }
+        statements
     }
 
     /// The table's current catalog entry. Unless the transaction only reads, this first locks the table's definition, so that the
@@ -178,16 +177,19 @@ impl Tx {
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         // This takes the metadata lock.
         let open = format!("SELECT 1 FROM {}.{} LIMIT 0", identifier(schema), identifier(table));
-        let locked = !self.reading
-            && match self.conn.query_drop(open).await {
+        let is_locked = if self.reading {
+            false
+        } else {
+            match self.conn.query_drop(open).await {
                 Ok(()) => true,
                 Err(mysql_async::Error::Server(error)) if UNOPENABLE.contains(&error.code) => false,
                 Err(error) => return Err(self.wrap(error)),
-            };
+            }
+        };
 
         // `for_undo` is a cache of entries by schema version, and runs `read` only if it has none for this version. Without the
         // lock a version proves nothing, so the entry is then read anew.
-        let version = if locked { self.mysql.schema_version(Instant::now()).await } else { None };
+        let version = if is_locked { self.mysql.schema_version(Instant::now()).await } else { None };
         let read = Box::pin(super::catalog::read(&mut self.conn, self.mysql.mariadb, schema, table));
         let entry =
             self.mysql.catalog.for_undo.get(((schema.to_owned(), table.to_owned()), version), read).await;
@@ -253,12 +255,13 @@ impl Tx {
         keys: &[Vec<Datum>],
         exclusive: bool,
     ) -> Result<Vec<(String, usize)>, BackendError> {
+        let queries = mysql_images::hold_rows(table, &entry.as_mysql().created, keys, exclusive);
         let mut shared = Vec::new();
-        for query in
-            mysql_images::hold_rows(table, &entry.as_mysql().created, keys, exclusive).unwrap_or_default()
-        {
+        for query in queries.unwrap_or_default() {
             let rows: Vec<u8> = self.conn.query(&query).await.map_err(|e| self.wrap(e))?;
-            shared.extend((!exclusive).then_some((query, rows.len())));
+            if !exclusive {
+                shared.push((query, rows.len()));
+            }
         }
         Ok(shared)
     }
@@ -333,7 +336,7 @@ impl Tx {
         reference: &Reference,
         row: &Row,
     ) -> Result<bool, BackendError> {
-        let query = entry.table.as_ref().ok().and_then(|table| children(table, reference, row));
+        let query = entry.table.as_ref().ok().and_then(|table| other_child_query(table, reference, row));
         let Some(query) = query else { return Ok(false) };
         let found: Option<u8> = self.conn.query_first(query).await.map_err(|e| self.wrap(e))?;
         Ok(found.is_some())
@@ -348,18 +351,10 @@ impl Tx {
         rows: &[&Row],
     ) -> Result<bool, BackendError> {
         let Ok(table) = &entry.table else { return Ok(true) };
-        let value = |row: &&Row| {
-            let literal = |(_, parent): &(String, String)| {
-                let at = table.column(parent)?;
-                row.0[at]
-                    .as_deref()
-                    .map_or(Some("NULL".to_owned()), |value| table.columns[at].kind.literal(value))
-            };
-            reference.columns.iter().map(literal).collect::<Option<Vec<_>>>()
-        };
-        let Some(values) = rows.iter().map(value).collect::<Option<Vec<_>>>() else { return Ok(true) };
+        let values = rows.iter().map(|row| referenced_literals(table, reference, row));
+        let Some(values) = values.collect::<Option<Vec<_>>>() else { return Ok(true) };
         let columns = Vec::from_iter(reference.columns.iter().map(|(child, _)| child.as_str()));
-        let query = first_child(reference, &mysql_images::probe::has_values(&columns, &values));
+        let query = first_child_query(reference, &mysql_images::probe::has_values(&columns, &values));
         let found: Option<u8> = self.conn.query_first(query).await.map_err(|e| self.wrap(e))?;
         Ok(found.is_some())
     }
@@ -375,19 +370,21 @@ impl Tx {
         let (Ok(table), Some(row), None) = (&entry.table, step.from.as_deref(), step.to.as_deref()) else {
             return Ok(false);
         };
-        let named = (table.schema.as_str(), table.name.as_str());
-        let all = super::foreign_keys::of_table(&mut self.conn, self.mysql.mariadb, named).await;
-        let all = all.map_err(|e| self.wrap(e))?.children;
-        if !all.iter().any(|reference| is_own(table, reference)) {
+        let table_name = (table.schema.as_str(), table.name.as_str());
+        let references = super::foreign_keys::of_table(&mut self.conn, self.mysql.mariadb, table_name).await;
+        let references = references.map_err(|e| self.wrap(e))?.children;
+        if !references.iter().any(|reference| is_self_reference(table, reference)) {
             return Ok(false);
         }
-        for reference in &all {
+        for reference in &references {
             if self.has_child(entry, reference, row).await? {
                 return Ok(false);
             }
         }
         // No other row references it, and none can start to: the row is locked.
-        self.take(delete, true).await.map(|()| true)
+        let unchecked = true;
+        self.take(delete, unchecked).await?;
+        Ok(true)
     }
 
     async fn set_foreign_key_checks(&mut self, on: bool) -> Result<(), BackendError> {
@@ -422,33 +419,47 @@ impl Tx {
     }
 }
 
-/// Whether the foreign key is a self-reference.
-fn is_own(table: &Table, reference: &Reference) -> bool {
-    (&reference.child.0, &reference.child.1) == (&table.schema, &table.name)
+fn is_self_reference(table: &Table, reference: &Reference) -> bool {
+    let (schema, name) = &reference.child;
+    *schema == table.schema && *name == table.name
+}
+
+/// A row's values in the columns that this foreign key references, as SQL. `None` if the row does not fit the table.
+fn referenced_literals(table: &Table, reference: &Reference, row: &Row) -> Option<Vec<String>> {
+    let mut literals = Vec::new();
+    for (_, referenced) in &reference.columns {
+        let column = table.column(referenced)?;
+        literals.push(match row.0[column].as_deref() {
+            Some(value) => table.columns[column].kind.literal(value)?,
+            None => "NULL".to_owned(),
+        });
+    }
+    Some(literals)
 }
 
 /// The query that finds and locks another row that references this one. None if the key contains a NULL.
-fn children(table: &Table, reference: &Reference, row: &Row) -> Option<String> {
-    let is = |name: &str, at: usize| {
+fn other_child_query(table: &Table, reference: &Reference, row: &Row) -> Option<String> {
+    let equals_value_of = |name: &str, at: usize| {
         let literal = table.columns[at].kind.literal(row.0[at].as_deref()?)?;
         Some(format!("{} = {literal}", identifier(name)))
     };
     let mut conditions = Vec::new();
     for (child, parent) in &reference.columns {
-        conditions.push(is(child, table.column(parent)?)?);
+        conditions.push(equals_value_of(child, table.column(parent)?)?);
     }
 
     // With a self-reference, the row must not count as its own child.
-    if is_own(table, reference) && !table.is_keyless() {
-        let own = table.key.parts.iter().map(|part| is(&table.columns[part.column].name, part.column));
-        let key: Option<Vec<String>> = own.collect();
+    if is_self_reference(table, reference) && !table.is_keyless() {
+        let key_parts =
+            table.key.parts.iter().map(|part| equals_value_of(&table.columns[part.column].name, part.column));
+        let key: Option<Vec<String>> = key_parts.collect();
         conditions.push(format!("NOT ({})", key?.join(" AND ")));
     }
-    Some(first_child(reference, &conditions.join(" AND ")))
+    Some(first_child_query(reference, &conditions.join(" AND ")))
 }
 
 /// The query that finds and locks one row of the referencing table.
-fn first_child(reference: &Reference, condition: &str) -> String {
+fn first_child_query(reference: &Reference, condition: &str) -> String {
     let (schema, name) = &reference.child;
     format!("SELECT 1 FROM {}.{} WHERE {condition} LIMIT 1 FOR UPDATE", identifier(schema), identifier(name))
 }

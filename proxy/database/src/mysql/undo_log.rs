@@ -5,7 +5,7 @@
 //! large record has several *parts*, numbered from 0.
 //!
 //! A server's *identity* is a text that tells it from the other servers of the database. Each connection comes with that of its
-//! server, here called `here`. A `primary` argument is the identity of the server on which a connection id was seen. After a
+//! server. A `primary` argument is the identity of the server on which a connection id was seen. After a
 //! failover the two differ, and the id means another session.
 
 use super::MySql;
@@ -34,8 +34,8 @@ impl MySql {
     /// Kills a session of the service account, such as that of an undo which must give way, if `primary` is still the primary. It
     /// ends the whole session, because a KILL QUERY can end a batch of statements without any reply.
     pub(crate) async fn abandon(&self, session: u64, primary: &str) -> Result<(), BackendError> {
-        let (mut conn, here) = self.query_connection().await?;
-        if *here != *primary {
+        let (mut conn, connected_to) = self.query_connection().await?;
+        if *connected_to != *primary {
             return Ok(());
         }
         conn.query_drop(format!("KILL {session}")).await.map_err(|e| self.wrap(e))
@@ -57,9 +57,9 @@ impl MySql {
             JOIN information_schema.PROCESSLIST p ON p.ID = b.trx_mysql_thread_id \
             WHERE r.trx_mysql_thread_id = ? AND (p.USER <> ? OR p.COMMAND = 'Sleep' AND p.TIME >= 10)";
         // The waiting undos may hold all connections of the pool for transactions, so this uses the pool for queries.
-        let (mut conn, here) = self.query_connection().await?;
+        let (mut conn, connected_to) = self.query_connection().await?;
         // On a different server the connection id belongs to another session.
-        if *here != *primary {
+        if *connected_to != *primary {
             return Ok(Vec::new());
         }
 
@@ -137,15 +137,16 @@ impl MySql {
             let waits = self.row_lock_waits().await?.into_iter();
             return Ok(waits.filter(|(_, holder)| *holder == 0).map(|(waiter, _)| waiter).collect());
         }
-        self.query_connection().await?.0.query(MYSQL).await.map_err(|e| self.wrap(e))
+        let (mut conn, _) = self.query_connection().await?;
+        conn.query(MYSQL).await.map_err(|e| self.wrap(e))
     }
 
     /// Runs KILL QUERY on a connection of this primary.
     #[dyn_future]
     pub async fn interrupt(&self, connection: u64, primary: &str) -> Result<(), String> {
-        let (mut conn, here) = self.query_connection().await.map_err(|error| error.to_string())?;
+        let (mut conn, connected_to) = self.query_connection().await.map_err(|error| error.to_string())?;
         // On a different server the connection id belongs to another session.
-        if *here != *primary {
+        if *connected_to != *primary {
             return Err("its server is no longer the primary".to_owned());
         }
         conn.query_drop(format!("KILL QUERY {connection}")).await.map_err(|error| {
@@ -162,7 +163,8 @@ impl MySql {
              WHERE part < {MAX_PEEKED_PARTS} AND ({}) ORDER BY xid, branch_id, part",
             any_of(branches)
         );
-        self.query_connection().await?.0.query(query).await.map_err(|e| self.wrap(e))
+        let (mut conn, _) = self.query_connection().await?;
+        conn.query(query).await.map_err(|e| self.wrap(e))
     }
 
     /// The xid, branch id and status of up to `limit` undo records, including undone ones.
@@ -173,7 +175,8 @@ impl MySql {
         let query = format!(
             "SELECT xid, branch_id, status FROM {UNDO_LOG} WHERE part = 0 AND status <> 'GUARD' LIMIT {limit}"
         );
-        self.query_connection().await?.0.query(query).await.map_err(|e| self.wrap(e))
+        let (mut conn, _) = self.query_connection().await?;
+        conn.query(query).await.map_err(|e| self.wrap(e))
     }
 
     /// Deletes the undo records of committed branches. Returns the identity of the server. `writability` says whether the caller

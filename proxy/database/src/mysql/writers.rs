@@ -51,14 +51,14 @@ impl Writers {
     /// the functions and views that only compute or read.
     pub fn writing(&self, names: &Names, schema: Option<&str>) -> Option<String> {
         self.mentioned(names, schema)?;
-        let others =
+        let without_harmless =
             |all: &[String]| all.iter().filter(|name| !self.harmless.contains(*name)).cloned().collect();
-        let rest = Names {
-            called: others(&names.called),
+        let remaining = Names {
+            called: without_harmless(&names.called),
             qualifiers: names.qualifiers.clone(),
-            all: others(&names.all),
+            all: without_harmless(&names.all),
         };
-        self.mentioned(&rest, schema).map(str::to_owned)
+        self.mentioned(&remaining, schema).map(str::to_owned)
     }
 
     /// Like [`Self::writing`], for views and packages only. The caller analyses the bodies of the functions that the statement
@@ -69,11 +69,12 @@ impl Writers {
 
     /// The schema and name of each stored function that these names may call. `schema` is the default, in lower case.
     pub(super) fn functions_called(&self, names: &Names, schema: &str) -> Vec<(String, String)> {
-        let reaches = |of: String| self.has_paths || of == schema || names.qualifiers.contains(&of);
-        let called = self
-            .qualified
-            .iter()
-            .filter(|(of, name)| names.called.contains(name) && reaches(of.to_lowercase()));
+        let reaches = |function_schema: String| {
+            self.has_paths || function_schema == schema || names.qualifiers.contains(&function_schema)
+        };
+        let called = self.qualified.iter().filter(|(function_schema, name)| {
+            names.called.contains(name) && reaches(function_schema.to_lowercase())
+        });
         called.cloned().collect()
     }
 
@@ -99,21 +100,22 @@ impl Writers {
     /// (`MySql::refresh_side_effects`).
     pub(crate) fn missing(&self, names: &Names, schema: Option<&str>) -> Vec<String> {
         let called = names.called.iter().filter(|name| !self.functions.contains(*name)).cloned();
-        let read = names.all.iter().filter(|name| self.has_views() && !is_number(name));
-        let read = read.filter_map(|name| {
-            // A word is known if it names a listed view that the statement can reach. Without a default schema, a view in any
-            // schema counts. An unknown word gets a dot, as in `.name` or `schema.name`, which tells it from an unknown call.
-            let mut known = self.all_views().filter(|(_, view)| view == name).map(|(of, _)| of).peekable();
-            match (known.peek(), schema) {
-                (None, _) => Some(format!(".{name}")),
-                (Some(_), None) => None,
-                (Some(_), Some(schema)) => {
-                    let reached = known.any(|of| of == schema || names.qualifiers.contains(of));
-                    (!reached).then(|| format!("{schema}.{name}"))
-                }
-            }
-        });
-        called.chain(read).collect()
+        let possible_views = names.all.iter().filter(|name| self.has_views() && !is_number(name));
+        called.chain(possible_views.filter_map(|word| self.missing_view(word, names, schema))).collect()
+    }
+
+    /// `None` if this word of a statement names a listed view that the statement can reach. Without a default schema, a view in any
+    /// schema counts. Otherwise it is the word with a dot, as in `.name` or `schema.name`, which tells it from an unknown call.
+    fn missing_view(&self, word: &str, names: &Names, schema: Option<&str>) -> Option<String> {
+        let schemas_with_view =
+            || self.all_views().filter(|(_, view)| view == word).map(|(schema, _)| schema);
+        if schemas_with_view().next().is_none() {
+            return Some(format!(".{word}"));
+        }
+        let default_schema = schema?;
+        let is_reached =
+            schemas_with_view().any(|schema| schema == default_schema || names.qualifiers.contains(schema));
+        if is_reached { None } else { Some(format!("{default_schema}.{word}")) }
     }
 
     /// Whether the statement may mention a view that calls a function or locks rows, under any default schema.
@@ -133,12 +135,16 @@ impl Writers {
             // A view that is added may bring in the views that use it, so repeat until a round adds none.
             let before = self.all_views().count();
             for (view, names) in views {
+                let (schema, _) = view;
                 // A hidden or unreadable definition may call anything.
-                let calls = names.as_ref().is_none_or(|n| self.mentioned(n, Some(&view.0)).is_some());
-                if calls && !self.functions.is_empty() {
+                let may_call =
+                    names.as_ref().is_none_or(|names| self.mentioned(names, Some(schema)).is_some());
+                if may_call && !self.functions.is_empty() {
                     self.views.insert(view.clone());
                 }
-                if names.as_ref().is_some_and(|n| locks(n) || self.locking(n, Some(&view.0)).is_some()) {
+                if let Some(names) = names
+                    && (locks(names) || self.locking(names, Some(schema)).is_some())
+                {
                     self.locking.insert(view.clone());
                 }
             }
@@ -154,8 +160,11 @@ fn view_among<'n>(views: &Views, names: &'n Names, schema: Option<&str>) -> Opti
     if views.is_empty() {
         return None;
     }
-    let reaches = |s: &String| schema == Some(s) || names.qualifiers.contains(s);
-    names.all.iter().find(|n| views.iter().any(|(s, v)| v == *n && reaches(s))).map(String::as_str)
+    let is_reachable =
+        |view_schema: &String| schema == Some(view_schema) || names.qualifiers.contains(view_schema);
+    let is_view =
+        |word: &&String| views.iter().any(|(view_schema, view)| view == *word && is_reachable(view_schema));
+    names.all.iter().find(is_view).map(String::as_str)
 }
 
 /// Whether the names include FOR UPDATE, FOR SHARE or LOCK IN SHARE MODE.
@@ -179,8 +188,7 @@ pub(super) async fn read(
         ..Writers::default()
     };
 
-    // Collect each function and view with the names that it uses, or with `None` if it has effects of its own. Those are writes,
-    // locks, and the use of user variables or sequences.
+    // Collect the functions and views with what they use.
     let without_effects = |body: Body| {
         let effects = CodeEffects::under(&body.text, body.mode).ok()?;
         (effects.written.is_empty() && !effects.has_state).then_some(effects.names)
@@ -189,7 +197,8 @@ pub(super) async fn read(
     for (schema, name, created, shown, _) in functions {
         // `shown` is the body in `information_schema`, or `None` if the service account may not see it.
         let listed = Listed { kind: "FUNCTION".to_owned(), schema, name: name.clone(), created, shown };
-        objects.push((name, definitions.body(conn, listed).await?.and_then(without_effects)));
+        let uses = definitions.body(conn, listed).await?.and_then(without_effects);
+        objects.push(StoredObject { name, uses });
     }
     if may_lock || !writers.functions.is_empty() {
         let views: Vec<(String, String, Option<String>)> = conn.query(VIEWS).await?;
@@ -202,24 +211,34 @@ pub(super) async fn read(
         let used = views
             .into_iter()
             .filter(|(view, _)| writers.views.contains(view) || writers.locking.contains(view));
-        objects.extend(used.map(|((_, name), names)| (name, names.filter(|names| !locks(names)))));
+        objects.extend(
+            used.map(|((_, name), names)| StoredObject { name, uses: names.filter(|names| !locks(names)) }),
+        );
     }
     writers.harmless = harmless(objects);
     Ok(writers)
 }
 
-/// The names of the functions and views that have no effects, and use none that has. Each object comes with the names that it
-/// uses, or with `None` if it has effects of its own. Schemas are ignored, so one harmful object spoils all of its name.
-fn harmless(mut objects: Vec<(String, Option<Names>)>) -> BTreeSet<String> {
+/// A function or view.
+struct StoredObject {
+    name: String,
+    /// The names in its body. `None` if the body cannot be read, or has effects of its own. Those are writes, locks, and the use of
+    /// user variables or sequences.
+    uses: Option<Names>,
+}
+
+/// The names of the objects that have no effects, and use none that has. Schemas are ignored, so one harmful object spoils all of
+/// its name.
+fn harmless(mut objects: Vec<StoredObject>) -> BTreeSet<String> {
     let mut harmful = BTreeSet::new();
     loop {
-        let is_harmful = |(name, names): &mut (String, Option<Names>)| {
-            harmful.contains(name)
-                || names.as_ref().is_none_or(|names| names.all.iter().any(|used| harmful.contains(used)))
+        let is_harmful = |object: &mut StoredObject| {
+            let Some(uses) = &object.uses else { return true };
+            harmful.contains(&object.name) || uses.all.iter().any(|used| harmful.contains(used))
         };
-        let found = Vec::from_iter(objects.extract_if(.., is_harmful).map(|(name, _)| name));
+        let found = Vec::from_iter(objects.extract_if(.., is_harmful).map(|object| object.name));
         if found.is_empty() {
-            return objects.into_iter().map(|(name, _)| name).collect();
+            return objects.into_iter().map(|object| object.name).collect();
         }
         harmful.extend(found);
     }
