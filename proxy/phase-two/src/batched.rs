@@ -34,11 +34,8 @@ pub(crate) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Ve
 
     // Large branches, large objects and *orphans* need the stepwise undo. An orphan is a row whose parent was missing already
     // before the branch.
-    if !(1..=MAX_CHANGES).contains(&record.changes.len())
-        || bytes > MAX_BYTES
-        || !record.orphans.is_empty()
-        || !record.large_objects.is_empty()
-    {
+    let is_small = (1..=MAX_CHANGES).contains(&record.changes.len()) && bytes <= MAX_BYTES;
+    if !is_small || !record.orphans.is_empty() || !record.large_objects.is_empty() {
         return None;
     }
     let mut entries = Vec::new();
@@ -49,11 +46,9 @@ pub(crate) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Ve
         // The stepwise undo is needed to verify values that depend on the session, to count the rows of a table without a key, to
         // adapt the record to an altered table, and to keep a step from cascading to other rows. No step cascades if the branch
         // has only updated rows, and has changed no referenced value (`keeps_keys`).
-        if entry.depends_on_session()
-            || table.is_keyless()
-            || Shape::of(table) != **shape
-            || !(entry.cascades.is_empty() || keeps_keys(record, at, table))
-        {
+        let is_altered = || Shape::of(table) != **shape;
+        let may_cascade = || !entry.cascades.is_empty() && !keeps_keys(record, at, table);
+        if entry.depends_on_session() || table.is_keyless() || is_altered() || may_cascade() {
             return None;
         }
         entries.push(entry);
@@ -96,9 +91,10 @@ pub(crate) async fn undo(
     tx: &mut Tx,
     signer: Signer<'_>,
     record: UndoRecord,
-    (entries, counters): (&[Arc<Entry>], &DeclaredCounters),
+    entries: &[Arc<Entry>],
+    counters: &DeclaredCounters,
 ) -> Result<bool, BackendError> {
-    match attempt(tx, signer, record, (entries, counters)).await {
+    match attempt(tx, signer, record, entries, counters).await {
         Err(error) if error.refusal().is_some() || (error.is_server_error() && !error.is_lock_wait()) => {
             Ok(false)
         }
@@ -111,7 +107,8 @@ async fn attempt(
     tx: &mut Tx,
     signer: Signer<'_>,
     mut record: UndoRecord,
-    (entries, counters): (&[Arc<Entry>], &DeclaredCounters),
+    entries: &[Arc<Entry>],
+    counters: &DeclaredCounters,
 ) -> Result<bool, BackendError> {
     let tables = Vec::from_iter(entries.iter().flat_map(|entry| entry.table.clone()));
     let wanted = Vec::from_iter(entries.iter().zip(&tables).enumerate().map(|(at, (entry, table))| {
@@ -123,10 +120,12 @@ async fn attempt(
     // `declared` gives a table's counters, ignored columns and version columns.
     let declared = |at: usize| counters.for_undo(&entries[at]);
     let needed = if record.needs_rebase(declared) { Needed::Rows } else { Needed::Tables };
-    let (current, is_assumed) = match tx.lock_rows(&wanted, needed).await? {
-        Locked::Rows(rows) => (in_order(&record, Some(rows)), false),
-        Locked::Tables => (Some(record.rows.iter().map(|row| row.after.clone()).collect()), true),
-        Locked::Mismatch => return Ok(false),
+    let locked = tx.lock_rows(&wanted, needed).await?;
+    let is_assumed = matches!(locked, Locked::Tables);
+    let current = match locked {
+        Locked::Rows(rows) => in_order(&record, Some(rows)),
+        Locked::Tables => Some(record.rows.iter().map(|row| row.after.clone()).collect()),
+        Locked::Mismatch => None,
     };
     let Some(current) = current else { return Ok(false) };
 
@@ -159,5 +158,10 @@ async fn attempt(
 /// The rows in the record's order, given those that were found in each table. `None` if one cannot be placed.
 fn in_order(record: &UndoRecord, found: Option<Vec<Vec<Captured>>>) -> Option<Vec<Option<Row>>> {
     let mut rows = vec![None; record.rows.len()];
-    found?.into_iter().enumerate().all(|(at, read)| place_rows(record, at, read, &mut rows)).then_some(rows)
+    for (at, read) in found?.into_iter().enumerate() {
+        if !place_rows(record, at, read, &mut rows) {
+            return None;
+        }
+    }
+    Some(rows)
 }

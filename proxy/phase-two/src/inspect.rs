@@ -4,8 +4,7 @@
 //! A row is *dirty* if another session has changed it outside the global transaction, so that it blocks the undo. A *resolution* is an
 //! operator's way to finish such a branch.
 //!
-//! A row's state is `as_left` by the branch, `as_before` the branch, or `unknown` if it cannot be compared. A dirty row is
-//! `changed`, `deleted` or `inserted`. A `Signer` names the branch, and checks the signature of its undo record.
+//! A `Signer` names the branch, and checks the signature of its undo record.
 
 use super::{
     remedy,
@@ -26,8 +25,59 @@ struct Images<'r> {
     before: Option<&'r Row>,
     after: Option<&'r Row>,
     current: Option<&'r Row>,
-    /// The row after a resolution. `None`: no resolution is shown. `Some(None)`: it leaves no row.
-    becomes: Option<Option<&'r Row>>,
+    becomes: Becomes<'r>,
+}
+
+/// What a resolution makes of a row.
+#[derive(Clone, Copy)]
+enum Becomes<'r> {
+    /// No resolution is shown.
+    NotShown,
+    /// It leaves no row.
+    Absent,
+    Row(&'r Row),
+}
+
+/// How a row as it is now compares with the branch's images of it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RowState {
+    /// It is as the branch has left it.
+    AsLeft,
+    /// It is as before the branch.
+    AsBefore,
+    /// It cannot be compared.
+    Unknown,
+    /// A dirty write has changed it.
+    Changed,
+    /// A dirty write has deleted it.
+    Deleted,
+    /// A dirty write has inserted it again.
+    Inserted,
+}
+
+impl RowState {
+    /// The state by the same comparison as in the dirty-write check.
+    fn of(images: &Images<'_>) -> Self {
+        match (images.after, images.current) {
+            (after, current) if after == current => Self::AsLeft,
+            (_, current) if current == images.before => Self::AsBefore,
+            (Some(_), Some(_)) => Self::Changed,
+            (Some(_), None) => Self::Deleted,
+            (None, _) => Self::Inserted,
+        }
+    }
+
+    /// The name that operators see.
+    fn name(self) -> &'static str {
+        match self {
+            Self::AsLeft => "as_left",
+            Self::AsBefore => "as_before",
+            Self::Unknown => "unknown",
+            Self::Changed => "changed",
+            Self::Deleted => "deleted",
+            Self::Inserted => "inserted",
+        }
+    }
 }
 
 /// Which rows are shown. The dirty ones come first.
@@ -103,10 +153,16 @@ impl Found {
         // Their inner errors say why the table's rows cannot be compared.
         for at in 0..record.tables.len() {
             let read = match adapt_table(tx, &mut record, at, dropped).await? {
-                Ok(entry) => rows_of(tx, &record, (at, &entry), &mut current).await?.map(|()| entry),
+                Ok(entry) => rows_of(tx, &record, at, &entry, &mut current).await?.map(|()| entry),
                 Err(why) => Err(why),
             };
-            entries.push(read.map_err(|why| troubles.push(why)).ok());
+            match read {
+                Ok(entry) => entries.push(Some(entry)),
+                Err(why) => {
+                    entries.push(None);
+                    troubles.push(why);
+                }
+            }
         }
         Ok(Ok(Self { record, current, entries, trouble: troubles.join("; ") }))
     }
@@ -136,50 +192,53 @@ impl Found {
         let mut inspection =
             Inspection { record: "normal".into(), trouble: trouble.clone(), ..Inspection::default() };
 
-        // Count the rows in each state, where `in_the_way` counts the dirty ones. `asked` collects the rows to show. It gets the
-        // dirty and unknown ones, so that they come first.
-        let (mut asked, mut others) = (Vec::new(), Vec::new());
+        // Count the rows in each state, where `in_the_way` counts the dirty ones. Dirty and unknown rows are shown first.
+        let mut selected = Vec::new();
+        let mut clean = Vec::new();
         for (at, (row_entry, before)) in record.rows.iter().zip(record.first_images()).enumerate() {
             let is_known = entries[row_entry.table as usize].is_some();
             let images = Images {
                 before,
                 after: row_entry.after.as_ref(),
                 current: current[at].as_ref(),
-                becomes: becomes.filter(|_| is_known).map(|rows| rows[at].as_ref()),
+                becomes: match becomes {
+                    Some(rows) if is_known => rows[at].as_ref().map_or(Becomes::Absent, Becomes::Row),
+                    Some(_) | None => Becomes::NotShown,
+                },
             };
-            let state = match state(&images) {
-                _ if !is_known => "unknown",
+            let state = match RowState::of(&images) {
+                _ if !is_known => RowState::Unknown,
                 // In a table without a key, a row that the branch has added and that is gone again blocks the undo.
-                "as_before" if row_entry.key.is_empty() => "deleted",
+                RowState::AsBefore if row_entry.key.is_empty() => RowState::Deleted,
                 state => state,
             };
-            let count = match state {
-                "as_left" => &mut inspection.as_left,
-                "as_before" => &mut inspection.as_before,
-                "unknown" => &mut inspection.unknown,
-                _ => &mut inspection.in_the_way,
-            };
-            *count += 1;
             match state {
-                "as_left" | "as_before" => others.push((at, images, state)),
-                _ => asked.push((at, images, state)),
+                RowState::AsLeft => inspection.as_left += 1,
+                RowState::AsBefore => inspection.as_before += 1,
+                RowState::Unknown => inspection.unknown += 1,
+                RowState::Changed | RowState::Deleted | RowState::Inserted => inspection.in_the_way += 1,
+            }
+            if matches!(state, RowState::AsLeft | RowState::AsBefore) {
+                clean.push((at, images, state));
+            } else {
+                selected.push((at, images, state));
             }
         }
         if selection.has_clean_rows {
-            asked.append(&mut others);
+            selected.append(&mut clean);
         }
 
         // Format as many as fit.
         let mut bytes = 0;
-        for (at, images, state) in asked.iter().take(selection.max_rows.min(MAX_ROWS)) {
+        for (at, images, state) in selected.iter().take(selection.max_rows.min(MAX_ROWS)) {
             if bytes > MAX_BYTES {
                 break;
             }
-            let row = inspected_row(tx, record, *at, images, state).await?;
+            let row = inspected_row(tx, record, *at, images, *state).await?;
             bytes += size(&row);
             inspection.rows.push(row);
         }
-        inspection.more = (asked.len() - inspection.rows.len()) as u64;
+        inspection.more = (selected.len() - inspection.rows.len()) as u64;
         Ok(inspection)
     }
 }
@@ -198,57 +257,54 @@ pub(crate) fn cut(inspection: &mut Inspection, max_bytes: usize) {
     inspection.rows.truncate(kept);
 }
 
-/// A row's state, by the same comparison as in the dirty-write check. `as_left` means as the branch has left it.
-fn state(images: &Images<'_>) -> &'static str {
-    match (images.after, images.current) {
-        (after, current) if after == current => "as_left",
-        (_, current) if current == images.before => "as_before",
-        (Some(_), Some(_)) => "changed",
-        (Some(_), None) => "deleted",
-        (None, _) => "inserted",
-    }
-}
-
 /// Formats the images of the record's row `at`, column by column.
 async fn inspected_row(
     tx: &mut Tx,
     record: &UndoRecord,
     at: usize,
     images: &Images<'_>,
-    state: &str,
+    state: RowState,
 ) -> Result<InspectedRow, BackendError> {
     let row_entry = &record.rows[at];
     let shape = &record.tables[row_entry.table as usize];
 
     // Convert all values to text in one call, and then hand the texts out in the same order.
-    let all = [images.before, images.after, images.current, images.becomes.flatten()];
-    let mut asked: Vec<(&ColumnKind, &[u8])> = Vec::new();
+    let resolved = match images.becomes {
+        Becomes::Row(row) => Some(row),
+        Becomes::NotShown | Becomes::Absent => None,
+    };
+    let all_images = [images.before, images.after, images.current, resolved];
+    let mut values: Vec<(&ColumnKind, &[u8])> = Vec::new();
     for (at, column) in shape.columns.iter().enumerate() {
-        asked.extend(all.iter().filter_map(|image| Some((&column.kind, image_value(*image, at)?))));
+        values.extend(all_images.iter().filter_map(|image| Some((&column.kind, image_value(*image, at)?))));
     }
-    let mut words = tx.display_values(&asked).await?.into_iter();
+    let mut texts = tx.display_values(&values).await?.into_iter();
     let mut columns = Vec::with_capacity(shape.columns.len());
     for (at, column) in shape.columns.iter().enumerate() {
-        let mut word = |image| image_value(image, at).and_then(|_| words.next());
-        let [before, after, current, becomes] = all.map(&mut word);
+        let mut next_text = |image| image_value(image, at).and_then(|_| texts.next());
+        let [before, after, current, becomes] = all_images.map(&mut next_text);
 
         // A column differs if its value is not as the branch has left it. For a row that the branch has deleted, the
         // before image counts.
-        let against = images.after.or(images.before);
-        let differs = state != "unknown"
+        let expected = images.after.or(images.before);
+        let differs = state != RowState::Unknown
             && images.current.is_some()
-            && against.is_some()
-            && image_value(images.current, at) != image_value(against, at);
+            && expected.is_some()
+            && image_value(images.current, at) != image_value(expected, at);
         columns.push(InspectedColumn { name: column.name.clone(), before, after, current, becomes, differs });
     }
     Ok(InspectedRow {
         table: format!("{}.{}", shape.schema, shape.name),
         key: row_entry.shown.to_string(),
-        state: state.to_owned(),
+        state: state.name().to_owned(),
         before: images.before.is_some(),
         after: images.after.is_some(),
         current: images.current.is_some(),
-        becomes: images.becomes.map(|row| row.is_some()),
+        becomes: match images.becomes {
+            Becomes::NotShown => None,
+            Becomes::Absent => Some(false),
+            Becomes::Row(_) => Some(true),
+        },
         columns,
     })
 }
@@ -260,14 +316,14 @@ fn image_value(image: Option<&Row>, at: usize) -> Option<&[u8]> {
 
 /// The approximate size of a row, in bytes.
 fn size(row: &InspectedRow) -> usize {
-    let word = |word: &Option<String>| word.as_ref().map_or(0, String::len);
+    let length = |text: &Option<String>| text.as_ref().map_or(0, String::len);
     let column = |c: &InspectedColumn| {
         size_of::<InspectedColumn>()
             + c.name.len()
-            + word(&c.before)
-            + word(&c.after)
-            + word(&c.current)
-            + word(&c.becomes)
+            + length(&c.before)
+            + length(&c.after)
+            + length(&c.current)
+            + length(&c.becomes)
     };
     row.table.len() + row.key.len() + row.columns.iter().map(column).sum::<usize>()
 }

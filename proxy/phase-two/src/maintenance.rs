@@ -49,10 +49,22 @@ const EXPIRE_EVERY: Duration = Duration::from_secs(600);
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
 /// How often the coordinator's log position is recorded in `atone.coordinators`.
-const NOTE_EVERY: Duration = Duration::from_secs(3);
+const RECORD_POSITION_EVERY: Duration = Duration::from_secs(3);
 
-/// A record to delete, and the task that waits for that, if one does.
-type Deletion = (Option<TaskId>, Xid, BranchId);
+/// An undo record to delete.
+struct Deletion {
+    xid: Xid,
+    branch: BranchId,
+    /// The task that waits for the deletion, if one does.
+    task: Option<TaskId>,
+}
+
+/// Where a task takes its turn.
+pub(crate) struct Assignment<'m> {
+    pub queue: &'m InFlight,
+    /// The task is postponed if it is slow while others wait.
+    pub gives_way: bool,
+}
 
 /// The background tasks of one database. Dropping it stops them.
 pub(crate) struct Maintenance {
@@ -121,23 +133,23 @@ impl Maintenance {
         }
     }
 
-    /// The queue in which a task takes its turn, and whether it is postponed if it is slow while others wait.
-    pub(crate) fn queue_for(&self, work: Work) -> (&InFlight, bool) {
-        if matches!(work.2, TaskKind::ResolveXa | TaskKind::CommitXa | TaskKind::RollBackXa) {
-            (&self.xa_tasks, false)
+    pub(crate) fn queue_for(&self, work: Work) -> Assignment<'_> {
+        let (_, _, kind) = work;
+        if matches!(kind, TaskKind::ResolveXa | TaskKind::CommitXa | TaskKind::RollBackXa) {
+            Assignment { queue: &self.xa_tasks, gives_way: false }
         } else if !self.postponed.contains(&work) {
-            (&self.other_tasks, true)
+            Assignment { queue: &self.other_tasks, gives_way: true }
         } else {
             if self.postponed.len() > MAX_POSTPONED {
                 self.postponed.clear();
             }
-            (&self.slow_undos, false)
+            Assignment { queue: &self.slow_undos, gives_way: false }
         }
     }
 
     /// Queues the deletion of an undo record. False if the queue is full.
     pub(crate) fn forget(&self, task: &Task) -> bool {
-        self.deletions.try_send((Some(task.id), task.xid, task.branch)).is_ok()
+        self.deletions.try_send(Deletion { xid: task.xid, branch: task.branch, task: Some(task.id) }).is_ok()
     }
 
     /// Returns a function that queues the deletion of a committed XA branch's row in the undo table. That row is an empty undo
@@ -145,7 +157,7 @@ impl Maintenance {
     pub(crate) fn forget_later(&self, xid: Xid, branch: BranchId) -> impl FnOnce() + use<> {
         let deletions = self.deletions.clone();
         move || {
-            let _ = deletions.try_send((None, xid, branch));
+            let _ = deletions.try_send(Deletion { xid, branch, task: None });
         }
     }
 }
@@ -169,12 +181,13 @@ async fn delete(backend: &Backend, coordinator: &Client, waiting: &mut mpsc::Rec
             Instant::now() + if batch.len() < BUSY_BATCH { BATCH_INTERVAL } else { BUSY_BATCH_INTERVAL };
 
         // Delete its records, and report each task with the identity of the primary on which it ran. A failed task names none.
-        let branches: Vec<(Xid, BranchId)> = batch.iter().map(|d| (d.1, d.2)).collect();
+        let branches: Vec<(Xid, BranchId)> =
+            batch.iter().map(|deletion| (deletion.xid, deletion.branch)).collect();
         let begun = Instant::now();
         let forgotten = backend.on_this_primary(forget::forget(backend, &branches)).await;
         let result = forgotten.unwrap_or_else(|| Err(BackendError::Timeout(backend.name().to_owned())));
         backend.metrics().task(TaskKind::Forget, begun, result.as_ref().map(drop).map_err(retry_reason));
-        for task in batch.drain(..).filter_map(|(task, ..)| task) {
+        for task in batch.drain(..).filter_map(|deletion| deletion.task) {
             match &result {
                 Ok(primary) => coordinator.report(task, TaskOutcome::Done, primary),
                 Err(error) => coordinator.report(task, TaskOutcome::Retry(error.to_string()), ""),
@@ -212,7 +225,7 @@ async fn expire_loop(backend: &Backend) {
 /// restored from an old backup.
 async fn record_position_loop(backend: &Backend, coordinator: &Client) {
     loop {
-        tokio::time::sleep(NOTE_EVERY).await;
+        tokio::time::sleep(RECORD_POSITION_EVERY).await;
         backend.await_wake().await;
         if let Some(log) = coordinator.log_position() {
             match backend.record_position(&log).await {

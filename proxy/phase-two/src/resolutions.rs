@@ -64,12 +64,12 @@ async fn preview(
 ) -> Result<(Reply, Arc<str>), BackendError> {
     let mut tx = backend.begin_reading().await?;
     let primary = tx.primary().clone();
-    let mut left = LeftRows::new();
+    let mut left_by_newer = LeftRows::new();
     let mut previews = Vec::<Previewed>::new();
     for (branch, key) in branches {
         let remedies = if previews.is_empty() { vec![remedy] } else { vec![Remedy::Undo, remedy] };
         let signer = signer(backend, xid, *branch, *key);
-        let mut previewed = preview_branch(backend, &mut tx, signer, &remedies, &mut left).await?;
+        let mut previewed = preview_branch(backend, &mut tx, signer, &remedies, &mut left_by_newer).await?;
         inspect::cut(&mut previewed.rows, MAX_BYTES / branches.len());
         let is_last = !previewed.obstacle.is_empty();
         previews.push(previewed);
@@ -81,39 +81,40 @@ async fn preview(
     Ok((Reply::Preview(previews), primary))
 }
 
-/// Previews the first of the `remedies` that has no obstacle, or else the last. `left` has the rows that the newer branches would
+/// Previews the first of the `remedies` that has no obstacle, or else the last. `left_by_newer` has the rows that the newer branches would
 /// leave, and gets those of this one.
 async fn preview_branch(
     backend: &Backend,
     tx: &mut Tx,
     signer: Signer<'_>,
     remedies: &[Remedy],
-    left: &mut LeftRows,
+    left_by_newer: &mut LeftRows,
 ) -> Result<Previewed, BackendError> {
-    let last = remedies.last().copied().unwrap_or(Remedy::Undo);
-    let mut step = Step { branch: signer.branch, remedy: last, digest: String::new() };
+    let last_remedy = remedies.last().copied().unwrap_or(Remedy::Undo);
+    let mut step = Step { branch: signer.branch, remedy: last_remedy, digest: String::new() };
 
     // Read the undo record into `found.record`, and the present state of its rows into `found.current`. `dropped` says whether
     // the remedy may skip columns that were dropped since. `trouble` says why rows cannot be read or compared.
-    let mut found = match Found::read(tx, signer, remedy::dropped(last)).await? {
+    let mut found = match Found::read(tx, signer, remedy::dropped(last_remedy)).await? {
         Ok(found) => found,
         // The record is missing, undone or unreadable. `rows` is the report on that, and has no rows.
         Err(rows) => {
-            let obstacle = if last == Remedy::KeepCurrent { String::new() } else { rows.trouble.clone() };
+            let obstacle =
+                if last_remedy == Remedy::KeepCurrent { String::new() } else { rows.trouble.clone() };
             return Ok(Previewed { step, obstacle, rows });
         }
     };
 
     // The preview changes nothing, so this branch must continue from the rows that the newer ones would leave. That is not
     // possible for a row without a key, or if the two records have different numbers of columns.
-    let places = Vec::from_iter(found.record.rows.iter().map(|row| {
+    let row_ids = Vec::from_iter(found.record.rows.iter().map(|row| {
         let shape = &found.record.tables[row.table as usize];
         (!row.key.is_empty()).then(|| (shape.schema.clone(), shape.name.clone(), row.canonical.clone()))
     }));
-    for ((place, current), row) in places.iter().zip(&mut found.current).zip(&found.record.rows) {
+    for ((row_id, current), row) in row_ids.iter().zip(&mut found.current).zip(&found.record.rows) {
         let width = found.record.tables[row.table as usize].columns.len();
-        let newer = place.as_ref().and_then(|place| left.get(place));
-        if let Some(newer) = newer.filter(|newer| newer.as_ref().is_none_or(|row| row.0.len() == width)) {
+        let Some(newer) = row_id.as_ref().and_then(|row_id| left_by_newer.get(row_id)) else { continue };
+        if newer.as_ref().is_none_or(|row| row.0.len() == width) {
             current.clone_from(newer);
         }
     }
@@ -125,14 +126,15 @@ async fn preview_branch(
     // Try the remedies, and remember the rows that this branch leaves for the older ones.
     let mut result = Err(String::new());
     for remedy in remedies {
-        (step.remedy, result) = (*remedy, result_of(backend, &found, *remedy));
+        step.remedy = *remedy;
+        result = result_of(backend, &found, *remedy);
         if result.is_ok() {
             break;
         }
     }
     let rows = found.shown(tx, result.as_deref().ok(), Selection::ALL).await?;
-    for (place, row) in places.into_iter().zip(result.iter().flatten()) {
-        left.extend(place.map(|place| (place, row.clone())));
+    for (row_id, row) in row_ids.into_iter().zip(result.iter().flatten()) {
+        left_by_newer.extend(row_id.map(|row_id| (row_id, row.clone())));
     }
     Ok(Previewed { step, obstacle: result.err().unwrap_or_default(), rows })
 }
@@ -173,8 +175,9 @@ async fn apply(
     operator: &Operator,
 ) -> Result<(Reply, Arc<str>), BackendError> {
     let mut primary = None::<Arc<str>>;
-    let mut outcome = (steps.len(), String::new());
-    for (done, (step, key)) in steps.iter().enumerate() {
+    let mut finished = 0;
+    let mut failure = String::new();
+    for (step, key) in steps {
         let order =
             Order { remedy: step.remedy, digest: Some(step.digest.clone()), operator: operator.clone() };
         let signer = signer(backend, xid, step.branch, *key);
@@ -185,12 +188,17 @@ async fn apply(
         if *primary.get_or_insert_with(|| server.clone()) != server {
             return Err(BackendError::ServerChanged(backend.name().to_owned()));
         }
-        outcome = match restored {
-            Restored::Done | Restored::DoneBesideWrites(_) => continue,
-            Restored::Blocked(why) => (done, why),
-            Restored::Postponed(why) => (done, why.to_owned()),
-        };
-        break;
+        match restored {
+            Restored::Done | Restored::DoneBesideWrites(_) => finished += 1,
+            Restored::Blocked(why) => {
+                failure = why;
+                break;
+            }
+            Restored::Postponed(why) => {
+                failure = why.to_owned();
+                break;
+            }
+        }
     }
-    Ok((Reply::Applied(outcome.0, outcome.1), primary.unwrap_or_default()))
+    Ok((Reply::Applied(finished, failure), primary.unwrap_or_default()))
 }

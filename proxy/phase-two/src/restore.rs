@@ -199,7 +199,7 @@ async fn undo_without_commit(
         } else if method == Method::BatchedIfPossible
             && let Some(entries) = batched::entries(backend, &record).await
         {
-            let is_undone = batched::undo(tx, signer, record, (&entries, backend.counters())).await?;
+            let is_undone = batched::undo(tx, signer, record, &entries, backend.counters()).await?;
             return Ok(if is_undone { Attempted::Undone(None) } else { Attempted::NeedsSteps });
         }
         Box::pin(Undo { tx, unchecked: BTreeSet::new() }.run(record, &environment, backend, order)).await?

@@ -19,11 +19,15 @@ pub(crate) fn keeps_keys(record: &UndoRecord, at: usize, table: &Table) -> bool 
 
 /// Whether the branch only updated rows of this table, and changed neither their keys nor these columns.
 pub(crate) fn keeps_columns(record: &UndoRecord, at: usize, columns: &[usize]) -> bool {
-    let same = |(before, after): (&Row, &Row)| columns.iter().all(|at| before.0.get(*at) == after.0.get(*at));
     record.changes.iter().all(|change| {
         let row = &record.rows[change.row as usize];
-        row.table as usize != at
-            || change.moved_to.is_none() && change.before.as_ref().zip(row.after.as_ref()).is_some_and(same)
+        if row.table as usize != at {
+            return true;
+        }
+        // Without one of the images, the branch has inserted or deleted the row.
+        let (Some(before), Some(after)) = (&change.before, &row.after) else { return false };
+        change.moved_to.is_none()
+            && columns.iter().all(|column| before.0.get(*column) == after.0.get(*column))
     })
 }
 
@@ -31,7 +35,8 @@ pub(crate) fn keeps_columns(record: &UndoRecord, at: usize, columns: &[usize]) -
 pub(crate) async fn rows_of(
     tx: &mut Tx,
     record: &UndoRecord,
-    (at, entry): (usize, &Entry),
+    at: usize,
+    entry: &Entry,
     current: &mut [Option<Row>],
 ) -> Result<Result<(), String>, BackendError> {
     // A table without a key may have several equal rows, so the copies of each row are counted.
@@ -88,19 +93,20 @@ pub(crate) async fn adapt_table(
     let Some(entry) = tx.entry(&shape.schema, &shape.name).await? else {
         return Ok(Err(format!("table {name} no longer exists")));
     };
-    let adapted = entry
-        .table
-        .as_ref()
-        .map_err(Clone::clone)
-        .and_then(|table| Ok((table, record.adapt(at, table, dropped)?)));
     let altered = |why: String| Ok(Err(format!("table {name} was altered: {why}")));
+    let table = match &entry.table {
+        Ok(table) => table,
+        Err(why) => return altered(why.clone()),
+    };
 
     // `used` has the index in the table of each of the record's columns. Usually those are all its columns, in order.
-    let (table, used) = match adapted {
-        Ok((table, used)) if used.iter().copied().eq(0..table.columns.len()) => return Ok(Ok(entry)),
-        Ok(adapted) => adapted,
+    let used = match record.adapt(at, table, dropped) {
+        Ok(used) => used,
         Err(why) => return altered(why),
     };
+    if used.iter().copied().eq(0..table.columns.len()) {
+        return Ok(Ok(entry));
+    }
 
     // The table has other columns than the record. The undo could not find the rows that reference a new one.
     let mut referenced = table.referenced.iter().flat_map(|key| &key.parts);

@@ -13,7 +13,7 @@ use super::{
     guard::{Probe, resolve},
     in_flight::Work,
     inspect::{self, Selection},
-    maintenance::Maintenance,
+    maintenance::{Assignment, Maintenance},
     order::Order,
     resolutions::{self, signer},
     restore::{Restored, Turn, restore},
@@ -90,11 +90,11 @@ impl Runner {
                 self.coordinator.report(task.id, TaskOutcome::Retry(why), "");
                 continue;
             };
-            let backend = maintenance.backend.clone();
+            let backend = &maintenance.backend;
 
-            // A database that nobody has used for a while is *dormant*, with its pools closed. `note_activity` returns true for
-            // such a database.
-            if backend.note_activity() {
+            // A database that nobody has used for a while is *dormant*, with its pools closed.
+            let was_dormant = backend.note_activity();
+            if was_dormant {
                 // This request for a check of the primary makes the database's monitor wake it. The task need not wait for that.
                 backend.request_probe();
             }
@@ -108,20 +108,8 @@ impl Runner {
                 }
                 continue;
             }
-            // Inspections are not deduplicated: each may come from a different operator.
             if matches!(task.kind, TaskKind::Inspect { .. } | TaskKind::Operate) {
-                let Ok(place) = inspections.clone().try_acquire_owned() else {
-                    let why = TaskOutcome::Retry("the proxy is busy with other inspections".into());
-                    self.coordinator.report(task.id, why, "");
-                    continue;
-                };
-                let (coordinator, postponed) = (self.coordinator.clone(), maintenance.postponed.clone());
-                running.spawn(async move {
-                    let (outcome, primary) =
-                        contained(perform(&backend, &task, Turn::default(), &postponed)).await;
-                    coordinator.report(task.id, outcome, &primary);
-                    drop(place);
-                });
+                self.start_inspection(task, maintenance, &inspections, &mut running);
                 continue;
             }
 
@@ -132,42 +120,67 @@ impl Runner {
             ) {
                 self.rollback_signals.roll_back(task.xid);
             }
+            self.enqueue(task, maintenance, &mut running);
+        }
+    }
 
-            // Queue the task. It is abandoned if the primary changes.
-            let (id, kind, begun) = (task.id, task.kind, Instant::now());
+    /// Starts an inspection at once, if `inspections` has a free permit. Inspections are not deduplicated: each may come from a
+    /// different operator.
+    fn start_inspection(
+        &self,
+        task: Task,
+        maintenance: &Maintenance,
+        inspections: &Arc<Semaphore>,
+        running: &mut JoinSet<()>,
+    ) {
+        let Ok(permit) = inspections.clone().try_acquire_owned() else {
+            let why = TaskOutcome::Retry("the proxy is busy with other inspections".into());
+            self.coordinator.report(task.id, why, "");
+            return;
+        };
+        let backend = maintenance.backend.clone();
+        let coordinator = self.coordinator.clone();
+        let postponed = maintenance.postponed.clone();
+        running.spawn(async move {
+            let (outcome, primary) = contained(perform(&backend, &task, Turn::default(), &postponed)).await;
+            coordinator.report(task.id, outcome, &primary);
+            drop(permit);
+        });
+    }
 
-            // `named` has the operation, by which the queue recognizes a task that was sent again, and the id to report.
-            let named = ((task.xid, task.branch, kind), id);
-            let coordinator = self.coordinator.clone();
-            let report = move |id: TaskId, (outcome, primary): (TaskOutcome, Arc<str>)| {
-                coordinator.report(id, outcome, &primary);
-            };
+    /// Queues a task. It is abandoned if the primary changes.
+    fn enqueue(&self, task: Task, maintenance: &Maintenance, running: &mut JoinSet<()>) {
+        let Task { id, kind, xid, branch, .. } = task;
+        let begun = Instant::now();
+        // By this the queue recognizes a task that was sent again.
+        let work: Work = (xid, branch, kind);
+        let coordinator = self.coordinator.clone();
+        let report = move |id: TaskId, (outcome, primary): (TaskOutcome, Arc<str>)| {
+            coordinator.report(id, outcome, &primary);
+        };
 
-            // After an XA commit, the branch's row in the undo table is deleted in a batch.
-            let forget =
-                (kind == TaskKind::CommitXa).then(|| maintenance.forget_later(task.xid, task.branch));
+        // After an XA commit, the branch's row in the undo table is deleted in a batch.
+        let forget = (kind == TaskKind::CommitXa).then(|| maintenance.forget_later(xid, branch));
 
-            // A slow undo may have to give way to waiting tasks. It is then *postponed*, and its retry runs in a
-            // queue of its own.
-            let (queue, gives_way) = maintenance.queue_for(named.0);
-            let turn = Turn { queue: gives_way.then(|| queue.clone()), ..Turn::default() };
-            let postponed = maintenance.postponed.clone();
-            let perform = async move {
-                let done =
-                    backend.on_this_primary(contained(perform(&backend, &task, turn, &postponed))).await;
-                if let (Some(forget), Some((TaskOutcome::Done, _))) = (forget, &done) {
-                    forget();
-                }
-                done.unwrap_or_else(|| {
-                    backend.metrics().task(kind, begun, Err(RetryReason::NotPrimary));
-                    (TaskOutcome::Retry("the primary changed during the task".into()), "".into())
-                })
-            };
-            if !queue.begin(&mut running, named, perform, report) {
-                maintenance.backend.metrics().task(kind, Instant::now(), Err(RetryReason::Busy));
-                let why = TaskOutcome::Retry("too many rollbacks are queued".into());
-                self.coordinator.report(id, why, "");
+        // A slow undo may have to give way to waiting tasks. It is then *postponed*, and its retry runs in a queue of its own.
+        let Assignment { queue, gives_way } = maintenance.queue_for(work);
+        let turn = Turn { queue: gives_way.then(|| queue.clone()), ..Turn::default() };
+        let backend = maintenance.backend.clone();
+        let postponed = maintenance.postponed.clone();
+        let perform = async move {
+            let done = backend.on_this_primary(contained(perform(&backend, &task, turn, &postponed))).await;
+            if let (Some(forget), Some((TaskOutcome::Done, _))) = (forget, &done) {
+                forget();
             }
+            done.unwrap_or_else(|| {
+                backend.metrics().task(kind, begun, Err(RetryReason::NotPrimary));
+                (TaskOutcome::Retry("the primary changed during the task".into()), "".into())
+            })
+        };
+        if !queue.begin(running, (work, id), perform, report) {
+            maintenance.backend.metrics().task(kind, Instant::now(), Err(RetryReason::Busy));
+            let why = TaskOutcome::Retry("too many rollbacks are queued".into());
+            self.coordinator.report(id, why, "");
         }
     }
 }

@@ -9,20 +9,14 @@
 //! *quiet* step runs with the server's foreign key checks off, which on PostgreSQL also suppresses triggers. An *orphan* is a row
 //! whose parent was missing already when the branch wrote it.
 //!
-//! Some names recur. `entries` and `tables` are the current definitions of the undo record's tables, and `at` is an index into
-//! them. `entry.table` is an error if the table's rows cannot be captured. A `Reference` is a foreign key as its parent sees it,
-//! and `entry.cascades` has those with an action such as ON DELETE CASCADE. A table has `suppressible_foreign_keys` if a step on
-//! it can be quiet. A row's *first image* is its state before the branch. A *copy* is a row of a table without a key.
-//!
-//! `step.rows` are indexes into `record.rows`. A step has two of them if the branch has changed its row's key, and finds the row
-//! at the last. A row of the record has its key as `canonical` bytes for comparisons, and as `shown` for messages. To *take* a
-//! step is to run its statement. `self.unchecked` collects the tables whose foreign keys the server has not checked, so that
-//! `check_references` can check them at the end.
+//! Throughout, `entries` and `tables` are the current definitions of the undo record's tables, in the record's order.
+//! `Undo::unchecked` collects the tables whose foreign keys the server has not checked, so that `check_references` can check them
+//! at the end.
 
 use super::triggers;
 use super::{stepwise::Undo, stop::Stop};
 use atone_proxy_database::{Entry, Reference, rows_per_statement};
-use atone_sql::table::{Row, Table};
+use atone_sql::table::{Datum, Row, Table};
 use atone_undo_log::{
     record::UndoRecord,
     reverse::{Statement, Step, apart, merged, recreated},
@@ -47,6 +41,20 @@ enum Strategy {
     Unchecked,
 }
 
+/// The steps that one round could not run.
+struct Postponed<'s, 'r> {
+    steps: Vec<Cow<'s, Step<'r>>>,
+    /// The reason to report if no step can run at all.
+    reason: Option<Stop>,
+}
+
+/// The result of an attempt to run one step.
+enum Attempt {
+    Done,
+    /// The step has violated a key, or would cascade to other rows. It may succeed after other steps.
+    Postpone(Stop),
+}
+
 impl Undo<'_> {
     /// Runs the steps in order. A step is postponed, together with later steps on its rows, if it violates a
     /// key or would cascade to other rows.
@@ -63,99 +71,110 @@ impl Undo<'_> {
     ) -> Result<(), Stop> {
         let mut pending: Vec<Cow<'_, Step<'_>>> = steps.iter().map(Cow::Borrowed).collect();
         // A DELETE in a table without a key may scan it, so these steps are brought together to be merged. They can run first for
-        // two reasons. The record lists only the copies that still existed when the branch ended, so no other step must create
+        // two reasons. The record lists only the rows that still existed when the branch ended, so no other step must create
         // them. And no foreign key references the table.
         pending.sort_by_key(|step| {
-            let (at, _) = entry_of(record, entries, step);
-            if deletes_copy(&tables[at], step) && tables[at].referenced.is_empty() {
-                at
-            } else {
-                tables.len()
-            }
+            let (table_index, _) = entry_of(record, entries, step);
+            let table = &tables[table_index];
+            let runs_first = deletes_keyless_row(table, step) && table.referenced.is_empty();
+            if runs_first { table_index } else { tables.len() }
         });
-        let mut how = Strategy::Plain;
+
+        let mut strategy = Strategy::Plain;
         while !pending.is_empty() {
-            // One round. `later` gets the postponed steps, `waiting` their rows, and `refusal` the reason to report
-            // if none succeeds.
-            let (mut later, mut waiting, mut refusal) = (Vec::new(), BTreeSet::<usize>::new(), None);
-            let count = pending.len();
+            let count_before = pending.len();
+            let postponed = self.run_round(record, entries, pending, strategy).await?;
+            pending = postponed.steps;
 
-            // `deleted_next` has the rows whose next step deletes them. A cascade may reach those, unless the strategy is plain.
-            let mut deleted_next =
-                if how == Strategy::Plain { BTreeSet::new() } else { rows_deleted_next(&pending) };
-            // `singly` counts the next steps that must run one by one, because their merged statement has not worked.
-            let (mut rest, mut singly) = (pending.into_iter(), 0);
-            loop {
-                // Try to run the next steps as one statement.
-                if singly == 0 && how == Strategy::Plain {
-                    let alike = alike(record, entries, rest.as_slice(), &waiting);
-                    singly = alike.len();
-                    if singly > 1 && self.take_merged(record, entries, &alike).await? {
-                        rest.nth(std::mem::take(&mut singly) - 1);
-                        continue;
+            // If some step has succeeded, the next round has all checks again.
+            let is_stuck = pending.len() == count_before;
+            let Some(reason) = postponed.reason.filter(|_| is_stuck) else {
+                strategy = Strategy::Plain;
+                continue;
+            };
+
+            // Otherwise choose the next strategy.
+            let can_be_quiet = pending.iter().any(|step| {
+                let (_, entry) = entry_of(record, entries, step);
+                entry.suppressible_foreign_keys.is_some()
+            });
+            strategy = match (strategy, &reason) {
+                // A cascade is in the way. Perhaps it reaches only rows that the undo restores or deletes anyway.
+                (Strategy::Plain, Stop::Blocked(_)) => Strategy::AllowOwnCascades,
+                // No order suits the foreign keys, so their checks are turned off where that is possible.
+                (Strategy::Plain | Strategy::AllowOwnCascades, _) if can_be_quiet => Strategy::Unchecked,
+                // No strategy is left. Unique values may be in a cycle, so one row gives up its values for now.
+                _ => {
+                    let has_freed_values = split_at_null(record, entries, tables, &mut pending)
+                        || self.delete_for_now(record, entries, tables, &mut pending).await?;
+                    if !has_freed_values {
+                        return Err(reason);
                     }
+                    Strategy::Plain
                 }
-
-                // Otherwise run one step, unless an earlier step on its rows has been postponed.
-                singly = singly.saturating_sub(1);
-                let Some(step) = rest.next() else { break };
-                if step.rows.iter().any(|row| waiting.contains(row)) {
-                    waiting.extend(&step.rows);
-                    later.push(step);
-                    continue;
-                }
-
-                // `why` is the reason to postpone the step: a cascade that it would set off, or a key that it has violated.
-                let why = match self.cascade(record, entries, &step, how, &deleted_next).await? {
-                    Some(why) => Some(Stop::Blocked(why)),
-                    None => self.step(record, entries, &step, how).await?,
-                };
-                let Some(why) = why else {
-                    step.rows.iter().for_each(|row| _ = deleted_next.remove(row));
-                    continue;
-                };
-                waiting.extend(&step.rows);
-                later.push(step);
-                // A cascade to other rows is a more useful reason than a key violation.
-                if refusal.is_none() || matches!(why, Stop::Blocked(_)) {
-                    refusal = Some(why);
-                }
-            }
-
-            // If no step has succeeded, choose the next strategy. After the last one, split a step in two.
-            match refusal {
-                Some(why) if later.len() == count => {
-                    let quiet = later
-                        .iter()
-                        .any(|step| entry_of(record, entries, step).1.suppressible_foreign_keys.is_some());
-                    how = match (how, &why) {
-                        // A cascade is in the way. Perhaps it reaches only rows that the undo restores or deletes anyway.
-                        (Strategy::Plain, Stop::Blocked(_)) => Strategy::AllowOwnCascades,
-                        // No order suits the foreign keys, so their checks are turned off where that is possible.
-                        (Strategy::Plain | Strategy::AllowOwnCascades, _) if quiet => Strategy::Unchecked,
-                        _ => {
-                            // Unique values may be in a cycle. `apart` splits an update in two, with NULL in those
-                            // columns between.
-                            let mut places = later.iter().enumerate();
-                            let found = places.find_map(|(at, step)| {
-                                let nullable = entry_of(record, entries, step).1.nullable_columns()?;
-                                Some((at, apart(record, tables, step, nullable)?))
-                            });
-                            match found {
-                                Some((at, parts)) => drop(later.splice(at..=at, parts.map(Cow::Owned))),
-                                None if self.delete_for_now(record, entries, tables, &mut later).await? => {}
-                                None => return Err(why),
-                            }
-                            Strategy::Plain
-                        }
-                    };
-                }
-                // Some step has succeeded, so the next round has all checks again.
-                _ => how = Strategy::Plain,
-            }
-            pending = later;
+            };
         }
         Ok(())
+    }
+
+    /// Tries each of the steps once, in order, and returns those that must wait for another round.
+    async fn run_round<'s, 'r>(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+        steps: Vec<Cow<'s, Step<'r>>>,
+        strategy: Strategy,
+    ) -> Result<Postponed<'s, 'r>, Stop> {
+        let mut postponed = Postponed { steps: Vec::new(), reason: None };
+        let mut postponed_rows = BTreeSet::<usize>::new();
+        // A cascade may reach the rows whose next step deletes them, unless the strategy is plain.
+        let mut deleted_next =
+            if strategy == Strategy::Plain { BTreeSet::new() } else { rows_deleted_next(&steps) };
+        let mut remaining = steps.into_iter();
+        // How many of the next steps must run one by one, because their merged statement has not worked.
+        let mut run_singly = 0;
+        loop {
+            // Try to run the next steps as one statement.
+            if run_singly == 0 && strategy == Strategy::Plain {
+                let mergeable = mergeable_prefix(record, entries, remaining.as_slice(), &postponed_rows);
+                let count = mergeable.len();
+                if count > 1 && self.take_merged(record, entries, &mergeable).await? {
+                    // Skip the steps that have just run.
+                    remaining.nth(count - 1);
+                    continue;
+                }
+                run_singly = count;
+            }
+
+            // Otherwise run one step, unless an earlier step on its rows has been postponed.
+            run_singly = run_singly.saturating_sub(1);
+            let Some(step) = remaining.next() else { return Ok(postponed) };
+            if step.rows.iter().any(|row| postponed_rows.contains(row)) {
+                postponed_rows.extend(&step.rows);
+                postponed.steps.push(step);
+                continue;
+            }
+            let attempt =
+                match self.cascade_in_the_way(record, entries, &step, strategy, &deleted_next).await? {
+                    Some(why) => Attempt::Postpone(Stop::Blocked(why)),
+                    None => self.attempt_step(record, entries, &step, strategy).await?,
+                };
+            match attempt {
+                Attempt::Done => {
+                    for row in &step.rows {
+                        deleted_next.remove(row);
+                    }
+                }
+                Attempt::Postpone(reason) => {
+                    postponed_rows.extend(&step.rows);
+                    postponed.steps.push(step);
+                    // A cascade to other rows is a more useful reason than a key violation.
+                    if postponed.reason.is_none() || matches!(reason, Stop::Blocked(_)) {
+                        postponed.reason = Some(reason);
+                    }
+                }
+            }
+        }
     }
 
     /// Runs these steps as one statement. Returns false if they must run one by one, and then nothing was changed.
@@ -165,13 +184,13 @@ impl Undo<'_> {
         entries: &[Arc<Entry>],
         steps: &[&Step<'_>],
     ) -> Result<bool, Stop> {
-        let (at, entry) = entry_of(record, entries, steps[0]);
+        let (table_index, entry) = entry_of(record, entries, steps[0]);
         let Ok(table) = &entry.table else { return Ok(false) };
         let Some(statement) = merged(table, steps) else { return Ok(false) };
 
         // The rows are locked, so one that has no children now gets none to which its step would cascade.
         for reference in &entry.cascades {
-            let firing = steps.iter().filter(|step| fires(table, reference, step));
+            let firing = steps.iter().filter(|step| sets_off_cascade(table, reference, step));
             let rows = Vec::from_iter(firing.filter_map(|step| step.from.as_deref()));
             if !rows.is_empty() && self.tx.any_is_referenced(entry, reference, &rows).await? {
                 return Ok(false);
@@ -182,7 +201,9 @@ impl Undo<'_> {
         let quiet = entry.suppressible_foreign_keys.is_some() && entry.has_suppressed_triggers();
         match self.tx.take(entry, &statement, quiet).await {
             Ok(()) => {
-                self.unchecked.extend(quiet.then_some(at));
+                if quiet {
+                    self.unchecked.insert(table_index);
+                }
                 Ok(true)
             }
             // A unique or foreign key is violated, which another order may avoid.
@@ -202,29 +223,32 @@ impl Undo<'_> {
         tables: &[Table],
         steps: &mut [Cow<'_, Step<'_>>],
     ) -> Result<bool, Stop> {
-        // `waiting` has the rows of the steps before the current one. `recreated` splits a step that changes unique values into a
-        // DELETE and an INSERT, and gives `None` for any other step.
-        let mut waiting = BTreeSet::new();
+        let mut rows_of_earlier_steps = BTreeSet::new();
         for step in steps {
-            let (at, entry) = entry_of(record, entries, step);
+            let (table_index, entry) = entry_of(record, entries, step);
 
-            // The step must be the next one on its rows. Its DELETE must go unnoticed by foreign keys and triggers, and its
-            // INSERT must be able to store each value exactly.
-            let is_next = step.rows.iter().filter(|row| waiting.insert(**row)).count() == step.rows.len();
-            let unnoticed = entry.suppressible_foreign_keys.is_some()
-                || tables[at].referenced.is_empty() && entry.cascades.is_empty();
-            let mut values = step.to.iter().flat_map(|row| tables[at].columns.iter().zip(&row.0));
-            let exact =
+            // The step must be the next one on its rows.
+            let mut is_next = true;
+            for row in &step.rows {
+                is_next &= rows_of_earlier_steps.insert(*row);
+            }
+
+            // Its DELETE must go unnoticed by foreign keys and triggers, and its INSERT must be able to store each value exactly.
+            let is_unreferenced = tables[table_index].referenced.is_empty() && entry.cascades.is_empty();
+            let escapes_foreign_keys = entry.suppressible_foreign_keys.is_some() || is_unreferenced;
+            let mut values = step.to.iter().flat_map(|row| tables[table_index].columns.iter().zip(&row.0));
+            let has_exact_values =
                 values.all(|(column, value)| value.as_ref().is_none_or(|value| column.kind.is_exact(value)));
             if is_next
-                && unnoticed
+                && escapes_foreign_keys
                 && entry.triggers.is_empty()
-                && exact
+                && has_exact_values
                 && let Some([delete, insert]) = recreated(record, tables, step)
             {
                 let delete = statement_of(record, entry, &delete)?;
-                self.tx.take(entry, &delete, entry.suppressible_foreign_keys.is_some()).await?;
-                self.unchecked.insert(at);
+                let quiet = entry.suppressible_foreign_keys.is_some();
+                self.tx.take(entry, &delete, quiet).await?;
+                self.unchecked.insert(table_index);
                 *step = Cow::Owned(insert);
                 return Ok(true);
             }
@@ -232,34 +256,34 @@ impl Undo<'_> {
         Ok(false)
     }
 
-    /// Runs a step. `Some` has the error for which it must be postponed, and `Err` ends the undo.
-    async fn step(
+    /// Runs one step. An error ends the undo.
+    async fn attempt_step(
         &mut self,
         record: &UndoRecord,
         entries: &[Arc<Entry>],
         step: &Step<'_>,
-        how: Strategy,
-    ) -> Result<Option<Stop>, Stop> {
-        let (at, entry) = entry_of(record, entries, step);
+        strategy: Strategy,
+    ) -> Result<Attempt, Stop> {
+        let (table_index, entry) = entry_of(record, entries, step);
         let quiet = entry.suppressible_foreign_keys.is_some()
-            && (entry.has_suppressed_triggers() || how == Strategy::Unchecked);
+            && (entry.has_suppressed_triggers() || strategy == Strategy::Unchecked);
         let statement = statement_of(record, entry, step)?;
         match self.tx.take(entry, &statement, quiet).await {
             Ok(()) => {
                 if quiet {
-                    self.unchecked.insert(at);
+                    self.unchecked.insert(table_index);
                 }
 
                 // On MySQL, a trigger may have set other values in a row that was inserted again.
                 if let Some(correction) = triggers::correction(entry, record, step) {
                     self.tx.take(entry, &correction, quiet).await?;
                 }
-                Ok(None)
+                Ok(Attempt::Done)
             }
             Err(error) if error.is_order_dependent() => {
                 // InnoDB refuses to delete a self-referencing row.
-                let gone = self.tx.delete_self_referencing(entry, step, &statement).await?;
-                Ok((!gone).then_some(Stop::Failed(error)))
+                let is_deleted = self.tx.delete_self_referencing(entry, step, &statement).await?;
+                Ok(if is_deleted { Attempt::Done } else { Attempt::Postpone(Stop::Failed(error)) })
             }
             Err(error) => Err(Stop::Failed(error)),
         }
@@ -268,19 +292,19 @@ impl Undo<'_> {
     /// The reason to postpone a step that would cascade to rows that now reference its row. `None` if it may run. Unless the
     /// strategy is plain, an UPDATE may cascade to the record's own rows, and a DELETE to rows that the undo deletes anyway.
     /// `deleted_next` has the record's rows whose next step deletes them.
-    async fn cascade(
+    async fn cascade_in_the_way(
         &mut self,
         record: &UndoRecord,
         entries: &[Arc<Entry>],
         step: &Step<'_>,
-        how: Strategy,
+        strategy: Strategy,
         deleted_next: &BTreeSet<usize>,
     ) -> Result<Option<String>, Stop> {
         let Some(row_entry) = step.rows.last().and_then(|row| record.rows.get(*row)) else { return Ok(None) };
         let entry = &entries[row_entry.table as usize];
 
         // On MySQL and MariaDB, turning the checks off turns the cascades off too.
-        if how == Strategy::Unchecked
+        if strategy == Strategy::Unchecked
             && entry.suppressible_foreign_keys.is_some()
             && self.tx.quiet_steps_never_cascade()
         {
@@ -289,15 +313,16 @@ impl Undo<'_> {
         let (Some(from), Ok(table)) = (step.from.as_deref(), &entry.table) else { return Ok(None) };
 
         // A DELETE may cascade if it reaches only rows that the undo deletes anyway.
-        if how != Strategy::Plain
+        if strategy != Strategy::Plain
             && step.to.is_none()
             && !entry.cascades.is_empty()
             && self
                 .cascades_only_to_new_rows(
                     record,
                     entries,
-                    (row_entry.table as usize, from),
-                    how,
+                    row_entry.table as usize,
+                    from,
+                    strategy,
                     deleted_next,
                 )
                 .await?
@@ -306,29 +331,30 @@ impl Undo<'_> {
         }
 
         // Look for rows that reference this one through a foreign key whose action the step would set off.
-        for reference in entry.cascades.iter().filter(|reference| fires(table, reference, step)) {
+        for reference in entry.cascades.iter().filter(|reference| sets_off_cascade(table, reference, step)) {
             if !self.tx.has_child(entry, reference, from).await? {
                 continue;
             }
 
             // An UPDATE may cascade if all the children are rows of the record, since those are restored afterwards. `children`
             // gives `None` if it cannot list them, as on MySQL.
-            if let (true, Some(at)) =
-                (how != Strategy::Plain && step.to.is_some(), child_of(entries, reference))
+            if strategy != Strategy::Plain
+                && step.to.is_some()
+                && let Some(child_table) = child_of(entries, reference)
             {
-                let own = record.rows.iter().filter(|row| row.table as usize == at);
-                let own: BTreeSet<&[u8]> = own.map(|row| &*row.canonical).collect();
-                let children = self.tx.children(entry, reference, from, &entries[at]).await?;
-                if children.is_some_and(|children| children.iter().all(|c| own.contains(&*c.key.bytes))) {
+                let recorded = record.rows.iter().filter(|row| row.table as usize == child_table);
+                let recorded: BTreeSet<&[u8]> = recorded.map(|row| &*row.canonical).collect();
+                let children = self.tx.children(entry, reference, from, &entries[child_table]).await?;
+                if children.is_some_and(|children| children.iter().all(|c| recorded.contains(&*c.key.bytes)))
+                {
                     continue;
                 }
             }
+            let (child_schema, child_name) = &reference.child;
             return Ok(Some(format!(
-                "{} row {} must be deleted or updated, but rows of {}.{} now reference it",
+                "{} row {} must be deleted or updated, but rows of {child_schema}.{child_name} now reference it",
                 table.full_name(),
                 row_entry.shown,
-                reference.child.0,
-                reference.child.1
             )));
         }
         Ok(None)
@@ -340,41 +366,44 @@ impl Undo<'_> {
         &mut self,
         record: &UndoRecord,
         entries: &[Arc<Entry>],
-        (table, row): (usize, &Row),
-        how: Strategy,
+        table: usize,
+        row: &Row,
+        strategy: Strategy,
         deleted_next: &BTreeSet<usize>,
     ) -> Result<bool, Stop> {
         // A row that the branch has deleted and inserted again is new too, until the undo has deleted it.
-        let rows = record.rows.iter().zip(record.first_images()).enumerate();
-        let new = rows.filter(|(at, (_, first))| first.is_none() || deleted_next.contains(at));
-        let new = BTreeSet::from_iter(new.map(|(_, (row, _))| (row.table as usize, &*row.canonical)));
+        let mut new_rows = BTreeSet::new();
+        for (row_index, (row, first_image)) in record.rows.iter().zip(record.first_images()).enumerate() {
+            if first_image.is_none() || deleted_next.contains(&row_index) {
+                new_rows.insert((row.table as usize, &*row.canonical));
+            }
+        }
         // A cascade fires the child's triggers, unless the step is quiet. `undo_defers_foreign_keys` is true only on PostgreSQL.
-        let is_quiet = how == Strategy::Unchecked && entries[table].undo_defers_foreign_keys();
+        let is_quiet = strategy == Strategy::Unchecked && entries[table].undo_defers_foreign_keys();
 
         // Follow the cascades. Each row that they reach must be a new one.
         let mut seen = BTreeSet::new();
-        let mut open = vec![(table, row.clone())];
-        while let Some((parent, row)) = open.pop() {
+        let mut to_visit = vec![(table, row.clone())];
+        while let Some((parent, row)) = to_visit.pop() {
             for reference in &entries[parent].cascades {
                 if !self.tx.has_child(&entries[parent], reference, &row).await? {
                     continue;
                 }
-                let Some(at) =
-                    child_of(entries, reference).filter(|at| is_quiet || !entries[*at].has_triggers())
-                else {
+                let Some(child_table) = child_of(entries, reference) else { return Ok(false) };
+                if !is_quiet && entries[child_table].has_triggers() {
                     return Ok(false);
-                };
+                }
                 let Some(children) =
-                    self.tx.children(&entries[parent], reference, &row, &entries[at]).await?
+                    self.tx.children(&entries[parent], reference, &row, &entries[child_table]).await?
                 else {
                     return Ok(false);
                 };
                 for child in children {
-                    if !new.contains(&(at, &*child.key.bytes)) {
+                    if !new_rows.contains(&(child_table, &*child.key.bytes)) {
                         return Ok(false);
                     }
-                    if seen.insert((at, child.key.bytes)) {
-                        open.push((at, child.row));
+                    if seen.insert((child_table, child.key.bytes)) {
+                        to_visit.push((child_table, child.row));
                     }
                 }
             }
@@ -389,10 +418,12 @@ impl Undo<'_> {
         record: &UndoRecord,
         entries: &[Arc<Entry>],
     ) -> Result<(), Stop> {
-        let firsts = record.first_images();
+        let first_images = record.first_images();
         // For each table and foreign key to it, the referenced values that the record's rows have again.
         let mut restored = BTreeMap::new();
-        for (at, (row_entry, first)) in record.rows.iter().zip(firsts.iter().copied()).enumerate() {
+        for (row_index, (row_entry, first)) in
+            record.rows.iter().zip(first_images.iter().copied()).enumerate()
+        {
             let entry = &entries[row_entry.table as usize];
             let (Some(keys), Ok(table)) = (&entry.suppressible_foreign_keys, &entry.table) else { continue };
             if !self.unchecked.contains(&(row_entry.table as usize)) {
@@ -400,21 +431,22 @@ impl Undo<'_> {
             }
             let row = format!("{} row {}", table.full_name(), row_entry.shown);
 
-            // `values` gives a row's values in some columns, and `parents` those in its own foreign keys. `keys.parents` are
-            // those foreign keys, and `keys.children` are the ones that reference the table.
-            let values = |row: &Row, columns: &mut dyn Iterator<Item = &String>| -> Vec<_> {
-                columns.map(|column| table.column(column).and_then(|at| row.0.get(at).cloned())).collect()
-            };
-            let parents = |row: &Row| {
-                values(row, &mut keys.parents.iter().flat_map(|key| &key.columns).map(|(own, _)| own))
+            // `keys.parents` are the table's own foreign keys, and `keys.children` are the ones that reference it.
+            let foreign_key_values = |row: &Row| {
+                let own_columns = keys.parents.iter().flat_map(|key| &key.columns).map(|(own, _)| own);
+                values_in(table, row, own_columns)
             };
 
             // A reference that the branch did not change may never have held, and is not made worse. The same holds
             // for an orphan.
-            let unchanged =
-                first.zip(row_entry.after.as_ref()).is_some_and(|(a, b)| parents(a) == parents(b));
-            let was_broken = record.orphans.binary_search(&(at as u32)).is_ok();
-            if let Some(first) = first.filter(|_| !unchanged && !was_broken)
+            let unchanged = match (first, &row_entry.after) {
+                (Some(first), Some(after)) => foreign_key_values(first) == foreign_key_values(after),
+                _ => false,
+            };
+            let was_broken = record.orphans.binary_search(&(row_index as u32)).is_ok();
+            if !unchanged
+                && !was_broken
+                && let Some(first) = first
                 && let Some(parent) = self.tx.missing_parent(entry, first).await?
             {
                 return Err(Stop::Blocked(format!(
@@ -425,13 +457,23 @@ impl Undo<'_> {
             // No other row may still reference a value that the undo has removed. The exception is a new row that was the missing
             // parent of orphans, which are then as they were before.
             let adopted_orphans = was_broken && first.is_none();
-            let Some(after) = row_entry.after.as_ref().filter(|_| !adopted_orphans) else { continue };
-            for (key, reference) in keys.children.iter().enumerate() {
-                let referenced = |row: &Row| values(row, &mut reference.columns.iter().map(|(_, mine)| mine));
-                let restored: &BTreeSet<_> = restored.entry((row_entry.table, key)).or_insert_with(|| {
-                    let own = record.rows.iter().zip(&firsts).filter(|(row, _)| row.table == row_entry.table);
-                    own.filter_map(|(_, first)| first.map(referenced)).collect()
-                });
+            if adopted_orphans {
+                continue;
+            }
+            let Some(after) = &row_entry.after else { continue };
+            for (key_index, reference) in keys.children.iter().enumerate() {
+                let referenced = |row: &Row| {
+                    values_in(table, row, reference.columns.iter().map(|(_, referenced)| referenced))
+                };
+                let restored: &BTreeSet<_> =
+                    restored.entry((row_entry.table, key_index)).or_insert_with(|| {
+                        let own = record
+                            .rows
+                            .iter()
+                            .zip(&first_images)
+                            .filter(|(row, _)| row.table == row_entry.table);
+                        own.filter_map(|(_, first)| first.map(referenced)).collect()
+                    });
 
                 // The value is not gone if another restored row has it, or if the table has it in a spelling that its
                 // collation equates.
@@ -446,6 +488,35 @@ impl Undo<'_> {
         }
         Ok(())
     }
+}
+
+/// Splits the first possible update in two, with NULL in its changing unique columns in between. Returns false if no step can
+/// be split.
+fn split_at_null(
+    record: &UndoRecord,
+    entries: &[Arc<Entry>],
+    tables: &[Table],
+    steps: &mut Vec<Cow<'_, Step<'_>>>,
+) -> bool {
+    for position in 0..steps.len() {
+        let (_, entry) = entry_of(record, entries, &steps[position]);
+        if let Some(nullable) = entry.nullable_columns()
+            && let Some(halves) = apart(record, tables, &steps[position], nullable)
+        {
+            steps.splice(position..=position, halves.map(Cow::Owned));
+            return true;
+        }
+    }
+    false
+}
+
+/// A row's values in these columns. The outer `None` stands for a column that images lack, and the inner one for NULL.
+fn values_in<'c>(
+    table: &Table,
+    row: &Row,
+    columns: impl Iterator<Item = &'c String>,
+) -> Vec<Option<Option<Datum>>> {
+    columns.map(|column| table.column(column).and_then(|at| row.0.get(at).cloned())).collect()
 }
 
 /// The table that a step writes, and its index in the record.
@@ -466,18 +537,19 @@ fn statement_of<'s>(
 
 /// The index in the record of the table that has this foreign key.
 fn child_of(entries: &[Arc<Entry>], reference: &Reference) -> Option<usize> {
-    let is_child = |table: &Table| (&table.schema, &table.name) == (&reference.child.0, &reference.child.1);
+    let (schema, name) = &reference.child;
+    let is_child = |table: &Table| table.schema == *schema && table.name == *name;
     entries.iter().position(|entry| entry.table.as_ref().is_ok_and(is_child))
 }
 
 /// Whether the step deletes a row of a table without a key.
-fn deletes_copy(table: &Table, step: &Step<'_>) -> bool {
+fn deletes_keyless_row(table: &Table, step: &Step<'_>) -> bool {
     table.is_keyless() && step.to.is_none()
 }
 
 /// Whether the step would cascade through this foreign key, if rows reference its row. Each of `reference.columns` is a pair of
 /// the child's column and this table's.
-fn fires(table: &Table, reference: &Reference, step: &Step<'_>) -> bool {
+fn sets_off_cascade(table: &Table, reference: &Reference, step: &Step<'_>) -> bool {
     match (step.from.as_deref(), step.to.as_deref()) {
         (None, _) => false,
         (Some(_), None) => reference.on_delete,
@@ -490,32 +562,35 @@ fn fires(table: &Table, reference: &Reference, step: &Step<'_>) -> bool {
 }
 
 /// The steps at the front of `steps` that can be merged into one statement. They do the same to different rows of one table, and
-/// fit the size limits. None of them concerns a row in `waiting`, which has the rows of postponed steps.
-fn alike<'s, 'r>(
+/// fit the size limits. None of them concerns one of the `postponed_rows`.
+fn mergeable_prefix<'s, 'r>(
     record: &UndoRecord,
     entries: &[Arc<Entry>],
     steps: &'s [Cow<'_, Step<'r>>],
-    waiting: &BTreeSet<usize>,
+    postponed_rows: &BTreeSet<usize>,
 ) -> Vec<&'s Step<'r>> {
     let Some(first) = steps.first() else { return Vec::new() };
-    let (at, entry) = entry_of(record, entries, first);
+    let (table_index, entry) = entry_of(record, entries, first);
     let Ok(table) = &entry.table else { return Vec::new() };
     // MySQL merges updates into an upsert, which would fire the triggers for INSERT.
-    if !entry.triggers.is_empty() && !deletes_copy(table, first) {
+    if !entry.triggers.is_empty() && !deletes_keyless_row(table, first) {
         return Vec::new();
     }
-    let (mut rows, mut bytes) = (BTreeSet::new(), 0);
-    let fits = |step: &&Step<'r>| {
-        let &[row] = step.rows.as_slice() else { return false };
+    let mut mergeable = Vec::new();
+    let mut rows = BTreeSet::new();
+    let mut bytes = 0;
+    for step in steps.iter().take(rows_per_statement(table)) {
+        // A step with two rows changes a key, and is never merged.
+        let &[row] = step.rows.as_slice() else { break };
         let image = step.to.as_deref().or(step.from.as_deref());
-        bytes += image.iter().map(|row| row.size()).sum::<usize>();
-        record.rows[row].table as usize == at
-            && step.is_like(first)
-            && bytes <= MERGED_BYTES
-            && !waiting.contains(&row)
-            && rows.insert(row)
-    };
-    steps.iter().map(|step| &**step).take(rows_per_statement(table)).take_while(fits).collect()
+        bytes += image.map_or(0, Row::size);
+        let does_the_same = record.rows[row].table as usize == table_index && step.is_like(first);
+        if !does_the_same || bytes > MERGED_BYTES || postponed_rows.contains(&row) || !rows.insert(row) {
+            break;
+        }
+        mergeable.push(&**step);
+    }
+    mergeable
 }
 
 /// The rows of the record whose next step deletes them.

@@ -27,7 +27,7 @@ use atone_proxy_database::{Backend, BackendError, Entry, Tx};
 use atone_sql::table::{Row, Table};
 use atone_undo_log::{
     record::{Dropped, Environment, UndoRecord},
-    reverse::{Verdict, dirty_rows, force, reverse},
+    reverse::{Step, Verdict, dirty_rows, force, reverse},
 };
 use std::{
     collections::BTreeSet,
@@ -45,6 +45,14 @@ pub(crate) struct Undo<'a> {
     /// Indexes of the record's tables for which the server's foreign key checks were off in some step. On PostgreSQL, such a step
     /// fires no triggers at all. The undo checks those keys itself afterwards.
     pub(crate) unchecked: BTreeSet<usize>,
+}
+
+/// What a table without a key must have after the undo.
+struct ExpectedCopies {
+    /// The table's index in the record.
+    table: usize,
+    /// `None` if its rows could not be counted.
+    copies: Option<Copies>,
 }
 
 impl Undo<'_> {
@@ -74,7 +82,7 @@ impl Undo<'_> {
             self.assume_time_zone(&record, &entries, forced).await?;
         }
         let begun = Instant::now();
-        let current = self.current(&record, &entries).await?;
+        let current = self.lock_current_rows(&record, &entries).await?;
         if begun.elapsed() > RECHECK_AFTER {
             // The row locks now prevent DDL, but the tables may have been altered during the wait.
             let now = self.entries(&mut record, dropped).await?;
@@ -86,21 +94,22 @@ impl Undo<'_> {
 
         // Check that the rows are still those of an operator's preview. Then account for what other transactions have added to
         // the same counters since.
-        let known = || Vec::from_iter(entries.iter().cloned().map(Some));
-        order.check_digest(|| remedy::digest(backend, &record, &known(), &current))?;
+        let known_entries = || Vec::from_iter(entries.iter().cloned().map(Some));
+        order.check_digest(|| remedy::digest(backend, &record, &known_entries(), &current))?;
         record.rebase(&current, |at| backend.counters().for_undo(&entries[at])).map_err(Stop::Blocked)?;
 
         // Plan the steps. `direct_writes` are the rows that have changed since the branch. `found` keeps the images as they were
         // before the remedy has rewritten them, for `atone.resolutions`. Only a branch with such rows, or an operator's order,
         // needs that.
         let direct_writes = dirty_rows(&record, &tables, &current);
-        let found = (order.remedy != Remedy::Undo || !direct_writes.is_empty()).then(|| Found {
-            record: record.clone(),
-            current: current.clone(),
-            entries: known(),
-            trouble: String::new(),
-        });
-        if found.is_some() {
+        let mut found = None;
+        if order.remedy != Remedy::Undo || !direct_writes.is_empty() {
+            found = Some(Found {
+                record: record.clone(),
+                current: current.clone(),
+                entries: known_entries(),
+                trouble: String::new(),
+            });
             remedy::adjust(backend, &mut record, &entries, &current, order.remedy);
         }
 
@@ -128,11 +137,7 @@ impl Undo<'_> {
             // zone.
             self.tx.announce_undo(record.time_zone.as_deref()).await?;
         }
-        let mut expected_copies = Vec::new();
-        for (at, entry) in entries.iter().enumerate().filter(|(at, _)| tables[*at].is_keyless()) {
-            let copies = Copies::count(self.tx, &record, (at, entry)).await?;
-            expected_copies.push((at, copies.map(|copies| copies.after(&record, at, &steps))));
-        }
+        let expected_copies = self.expected_copies(&record, &entries, &tables, &steps).await?;
         self.tx.defer_constraints().await?;
         self.take(&record, &entries, &tables, &steps).await?;
         self.tx.check_constraints().await?;
@@ -141,14 +146,7 @@ impl Undo<'_> {
         // constraints that the server has not checked.
         if !steps.is_empty() {
             self.check_restored(&record, &entries).await?;
-            for (at, expected) in expected_copies {
-                if Copies::count(self.tx, &record, (at, &entries[at])).await? != expected {
-                    let name = &entries[at].name;
-                    return Err(Stop::Blocked(format!(
-                        "rows of {name} do not match their before images after the undo"
-                    )));
-                }
-            }
+            self.check_copies(&record, &entries, expected_copies).await?;
             if !forced {
                 self.check_computed_values(&record, &entries, environment).await?;
             }
@@ -157,6 +155,43 @@ impl Undo<'_> {
         }
         self.tx.delete_large_objects(&record.large_objects).await?;
         Ok(resolution)
+    }
+
+    /// Counts the copies in each table without a key, and works out how many there must be after these steps.
+    async fn expected_copies(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+        tables: &[Table],
+        steps: &[Step<'_>],
+    ) -> Result<Vec<ExpectedCopies>, Stop> {
+        let mut expected = Vec::new();
+        for (at, entry) in entries.iter().enumerate() {
+            if tables[at].is_keyless() {
+                let counted = Copies::count(self.tx, record, (at, entry)).await?;
+                let copies = counted.map(|counted| counted.after(record, at, steps));
+                expected.push(ExpectedCopies { table: at, copies });
+            }
+        }
+        Ok(expected)
+    }
+
+    /// Counts the copies again after the steps, and blocks the undo unless they are as expected.
+    async fn check_copies(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+        expected: Vec<ExpectedCopies>,
+    ) -> Result<(), Stop> {
+        for ExpectedCopies { table, copies } in expected {
+            if Copies::count(self.tx, record, (table, &entries[table])).await? != copies {
+                let name = &entries[table].name;
+                return Err(Stop::Blocked(format!(
+                    "rows of {name} do not match their before images after the undo"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// The current descriptions of the record's tables, with only the record's columns. It blocks the undo if a PostgreSQL table
@@ -177,14 +212,14 @@ impl Undo<'_> {
     }
 
     /// Every row of the record, locked, in the record's order.
-    async fn current(
+    async fn lock_current_rows(
         &mut self,
         record: &UndoRecord,
         entries: &[Arc<Entry>],
     ) -> Result<Vec<Option<Row>>, Stop> {
         let mut current = vec![None; record.rows.len()];
         for (at, entry) in entries.iter().enumerate() {
-            rows_of(self.tx, record, (at, entry), &mut current).await?.map_err(Stop::Blocked)?;
+            rows_of(self.tx, record, at, entry, &mut current).await?.map_err(Stop::Blocked)?;
         }
         Ok(current)
     }
@@ -220,8 +255,8 @@ impl Undo<'_> {
         for difference in &differences {
             let correction = difference.correction().ok_or_else(|| Stop::Blocked(difference.reason()))?;
 
-            // `false` leaves the foreign key checks on.
-            self.tx.take(difference.entry, &correction, false).await?;
+            let skips_foreign_key_checks = false;
+            self.tx.take(difference.entry, &correction, skips_foreign_key_checks).await?;
         }
         match self.differences(record, entries).await?.first() {
             Some(difference) => Err(Stop::Blocked(difference.reason())),
@@ -237,7 +272,7 @@ impl Undo<'_> {
     ) -> Result<Vec<Difference<'r>>, Stop> {
         let mut now = vec![None; record.rows.len()];
         for (at, entry) in entries.iter().enumerate().filter(|(at, _)| !record.tables[*at].key.is_empty()) {
-            rows_of(self.tx, record, (at, entry), &mut now).await?.map_err(Stop::Blocked)?;
+            rows_of(self.tx, record, at, entry, &mut now).await?.map_err(Stop::Blocked)?;
         }
         Ok(Difference::all(record, entries, &now))
     }

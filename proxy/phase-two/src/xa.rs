@@ -29,6 +29,10 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 const HEURISTIC: &str = "the prepared transaction was committed outside Atone, and has no undo record. Correct its rows \
     by hand, then use --give-up";
 
+/// The values for the last argument of `Backend::finish_prepared`. That call does nothing if the branch is not prepared.
+const COMMIT: bool = true;
+const ROLL_BACK: bool = false;
+
 /// Finds out whether a branch is prepared. If it is, the result is [`Probe::Committed`], as for a branch with an undo record that
 /// has committed locally. If it is not, this inserts the guard, so it never will be.
 #[dyn_future]
@@ -67,9 +71,7 @@ pub(crate) async fn commit(
 ) -> Result<(TaskOutcome, Arc<str>), BackendError> {
     failpoint::reach("proxy.before_xa_finish").await;
 
-    // The last argument of `finish_prepared` is true for a commit and false for a rollback. The call does nothing if the branch
-    // is not prepared.
-    let primary = backend.finish_prepared(xid, branch, true).await?;
+    let primary = backend.finish_prepared(xid, branch, COMMIT).await?;
     failpoint::reach("proxy.after_xa_finish").await;
     Ok((TaskOutcome::Done, primary))
 }
@@ -90,7 +92,7 @@ pub(crate) async fn roll_back(
         super::forget::forget(backend, &[(xid, branch)]).await?;
         return Ok(done);
     }
-    backend.finish_prepared(xid, branch, false).await?;
+    backend.finish_prepared(xid, branch, ROLL_BACK).await?;
     failpoint::reach("proxy.after_xa_finish").await;
 
     // Insert the guard. A branch that is prepared meanwhile would block that insert, so it is rolled back as well.
@@ -111,7 +113,7 @@ pub(crate) async fn roll_back(
     let prepared_late = async {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if let Err(error) = backend.finish_prepared(xid, branch, false).await {
+            if let Err(error) = backend.finish_prepared(xid, branch, ROLL_BACK).await {
                 tracing::debug!(%xid, %branch, %error, "cannot roll back an XA branch; will retry");
             }
         }
@@ -128,17 +130,17 @@ pub(crate) async fn roll_back(
 /// Every proxy that can prepare branches does this. It is not left to the *maintainer*, the proxy that does the database's other
 /// background work, because that one may use only undo records (`mode = "at"`), and then lacks the privileges for XA.
 pub(crate) async fn sweep_loop(backend: &Backend, coordinator: &Client) {
-    // These sets last from round to round. `seen` has the prepared branches of the last round, and `recorded` the branches that
-    // had a row in the undo table.
-    let (mut seen, mut reported) = (BTreeSet::new(), BTreeSet::new());
+    // What the last round has found: the prepared branches, and those with a row in the undo table.
+    let mut prepared = BTreeSet::new();
     let mut recorded = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
 
         // Background tasks pause while the database is unused.
         backend.await_wake().await;
         let round = async {
-            sweep(backend, coordinator, &mut seen, &mut reported).await?;
+            sweep(backend, coordinator, &mut prepared, &mut reported).await?;
             delete_leftover_rows(backend, coordinator, &mut recorded).await
         };
 
@@ -177,14 +179,15 @@ async fn sweep(
     seen: &mut BTreeSet<(Xid, BranchId)>,
     reported: &mut BTreeSet<(Xid, BranchId)>,
 ) -> Result<(), BackendError> {
-    let (resource, before) =
-        (backend.name(), std::mem::replace(seen, BTreeSet::from_iter(backend.prepared().await?.0)));
+    let resource = backend.name();
+    let (prepared, _) = backend.prepared().await?;
+    let before = std::mem::replace(seen, BTreeSet::from_iter(prepared));
     reported.retain(|branch| seen.contains(branch));
     for &(xid, branch) in before.intersection(seen) {
         let finished = match coordinator.status(xid).await {
             Ok(Some((TxStatus::Committed, _))) => commit(backend, xid, branch).await.map(drop),
             Ok(Some((TxStatus::RollingBack | TxStatus::Blocked | TxStatus::RolledBack, _))) => {
-                backend.finish_prepared(xid, branch, false).await.map(drop)
+                backend.finish_prepared(xid, branch, ROLL_BACK).await.map(drop)
             }
             Ok(None) if reported.insert((xid, branch)) => {
                 let name = backend.xa_name(xid, branch);

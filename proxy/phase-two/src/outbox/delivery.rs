@@ -195,30 +195,37 @@ impl Delivery {
             }
             let page = self.backend.ready_messages(&self.target, scan.from, PAGE).await?;
 
-            // `end` is the creation time of a full page's last message, and `None` for the last page. `has_new`: the page has
-            // added a lane to the schedule.
-            let (end, now, mut has_new) =
-                (page.get(PAGE - 1).map(|last| last.created_at), Instant::now(), false);
+            let end_of_full_page = page.get(PAGE - 1).map(|last| last.created_at);
+            let now = Instant::now();
+            let mut has_added_lane = false;
             for listed in page {
                 self.last_busy = now;
-                has_new |= listed.is_due
-                    && listed.is_retry == (scan.class == Class::Retry)
-                    && self.schedule.add_scanned(listed.lane, scan.class);
+                let is_of_this_class = listed.is_retry == (scan.class == Class::Retry);
+                if listed.is_due && is_of_this_class {
+                    has_added_lane |= self.schedule.add_scanned(listed.lane, scan.class);
+                }
             }
-            let has_progress = std::mem::take(&mut scan.delivered) >= MIN_PROGRESS && has_new;
-            (scan.from, scan.next_page) = match end {
+            let has_progress = std::mem::take(&mut scan.delivered) >= MIN_PROGRESS && has_added_lane;
+            match end_of_full_page {
                 // Further messages may have the same time as the last, so the next page begins at that time. It must advance,
                 // though, even if a whole page has one time.
-                Some(end) => (end.max(scan.from + 1), if has_progress { now } else { now + PAGE_PAUSE }),
-                None => (0, now + POLL_INTERVAL),
-            };
+                Some(end) => {
+                    scan.from = end.max(scan.from + 1);
+                    scan.next_page = if has_progress { now } else { now + PAGE_PAUSE };
+                }
+                None => {
+                    scan.from = 0;
+                    scan.next_page = now + POLL_INTERVAL;
+                }
+            }
         }
         Ok(())
     }
 
     /// Starts a run for each turn whose lane can be claimed, and ends the other turns.
     async fn start(&mut self, mut turns: Vec<Turn>, policy: Policy) -> Result<(), BackendError> {
-        let (backend, coordinator) = (self.backend.clone(), self.coordinator.clone());
+        let backend = self.backend.clone();
+        let coordinator = self.coordinator.clone();
 
         // These runs share one `Claim`. `self.claim` fills in its end, `until`, once it has read the server's clock.
         let mut claim = Claim { backend, coordinator, policy, since: Instant::now(), until: 0 };
